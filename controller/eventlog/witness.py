@@ -53,7 +53,7 @@ async def contains_history(log: Log, head: Head, earlier_head: Head) -> bool:
     except IndexError:
         return False  # The log was rolled back after its head was read.
     except HashUnknown:
-        return True  # `seen` is older than the retained history.
+        return True  # `earlier_head` is older than the retained history.
 
 
 async def check_continuity(witness: Witness, log: Log) -> Continuity:

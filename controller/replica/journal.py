@@ -82,16 +82,16 @@ TIME_SLICE_S = 0.001
 class RebuildRequired(Exception):
     """The replica must restart, because applied events became invalid or its own incarnation has ended.
 
-    `known_invalidations` must be preloaded for the next replay, and is None if the state is still valid. `own` is true
-    if this controller's own latest events may be invalid.
+    `known_invalidations` must be preloaded for the next replay, and is None if the state is still valid.
+    `affects_own_events` is true if the latest events written by this controller may be invalid.
     """
 
     def __init__(
-        self, known_invalidations: KnownInvalidations | None, *, own: bool = False
+        self, known_invalidations: KnownInvalidations | None, *, affects_own_events: bool = False
     ) -> None:
         super().__init__("previously applied events were invalidated")
         self.known_invalidations = known_invalidations
-        self.own = own
+        self.affects_own_events = affects_own_events
 
 
 class CommitResult(NamedTuple, Generic[T]):
@@ -292,7 +292,7 @@ class Journal:
         rebuild_error = self._on_applied(
             applied_commit, built_commit.commit, len(built_commit.data)
         )
-        if rebuild_error is None or not rebuild_error.own:
+        if rebuild_error is None or not rebuild_error.affects_own_events:
             self._complete_in_flight(built_commit.commit.offset)
         if rebuild_error is not None:
             raise rebuild_error

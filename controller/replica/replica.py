@@ -399,7 +399,7 @@ class Replica:
                 if self.state.validity.is_final
                 else self.state.validity.invalidations_to_preload()
             )
-            return RebuildRequired(preload, own=is_incarnation_ended)
+            return RebuildRequired(preload, affects_own_events=is_incarnation_ended)
         self.refresh_signing_key()
         return None
 
@@ -424,7 +424,7 @@ class Replica:
         try:
             await record_restore(self.state, journal)
         finally:
-            error = journal.close_for_rebuild(RebuildRequired(None, own=True))
+            error = journal.close_for_rebuild(RebuildRequired(None, affects_own_events=True))
         raise error
 
     def refresh_signing_key(self) -> None:

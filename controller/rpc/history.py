@@ -282,7 +282,7 @@ class HistoricalView:
 
 
 async def nodes_at(
-    replica: Replica, subjects: Sequence[str], time_ms: int, *, ahead: bool = False
+    replica: Replica, subjects: Sequence[str], time_ms: int, *, prefetch: bool = False
 ) -> HistoricalView:
     """Returns the state of the given nodes at `time_ms`, including their policies, releases and authority records.
 
@@ -293,7 +293,7 @@ async def nodes_at(
     ancestors = _with_ancestors(state, domains)
     label = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
     keys = _node_and_policy_keys(state, subjects, ancestors)
-    return await _build_view(replica, keys, ancestors, time_ms, label, ahead=ahead)
+    return await _build_view(replica, keys, ancestors, time_ms, label, prefetch=prefetch)
 
 
 async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> HistoricalView:
@@ -352,7 +352,7 @@ async def all_records_at(replica: Replica, domains: Sequence[str], time_ms: int)
         for aspect in state.table.peek(domain, subject)
     )
     return await _build_view(
-        replica, keys, related_domains, time_ms, "a requested domain", ahead=True
+        replica, keys, related_domains, time_ms, "a requested domain", prefetch=True
     )
 
 
@@ -363,7 +363,7 @@ async def _build_view(
     time_ms: int,
     label: str,
     *,
-    ahead: bool = False,
+    prefetch: bool = False,
 ) -> HistoricalView:
     """Reconstructs the values of `keys` and the authority records of `domains` as of `time_ms`.
 
@@ -372,7 +372,7 @@ async def _build_view(
     reader, state = HistoryReader(replica), replica.state
     siblings: dict[Key, Siblings] = {}
     try:
-        if ahead:
+        if prefetch:
             await reader.read_ahead(time_ms, set(domains))
         for count, key in enumerate(keys, 1):
             siblings[key] = await siblings_at(reader, key, time_ms)
@@ -450,7 +450,11 @@ async def _authority_at(
 
 
 async def siblings_at(
-    reader: HistoryReader, key: Key, time_ms: int, later: Siblings = (), undone: Dot | None = None
+    reader: HistoryReader,
+    key: Key,
+    time_ms: int,
+    start_values: Siblings = (),
+    excluded_write: Dot | None = None,
 ) -> Siblings:
     """Returns a key's concurrent values as of `time_ms`.
 
@@ -458,15 +462,15 @@ async def siblings_at(
         reader: The event source.
         key: The key to look up.
         time_ms: The local commit time, in ms since the epoch.
-        later: The values from which to search backwards. Defaults to the current values.
-        undone: A write to treat as if it had never happened.
+        start_values: The values from which to search backwards. Defaults to the current values.
+        excluded_write: A write to treat as if it had never happened.
 
     Raises:
         ReadLimitExceeded: If the history is too long.
         LogError: If the log cannot be read.
     """
-    current = later or reader.present.siblings(key)
-    current_by_dot = {write.dot: write for write in current if write.dot != undone}
+    current = start_values or reader.present.siblings(key)
+    current_by_dot = {write.dot: write for write in current if write.dot != excluded_write}
     pending = head_refs(key, current)
     visited = set(pending)
     writes: list[Write] = []
@@ -481,7 +485,7 @@ async def siblings_at(
         historical_event = await reader.read_event(ref)
         if historical_event is None:
             continue
-        if historical_event.time_ms <= time_ms and ref.dot != undone:
+        if historical_event.time_ms <= time_ms and ref.dot != excluded_write:
             writes.append(historical_event.write)
             continue
         predecessors = [
@@ -573,7 +577,7 @@ async def columns_at(
     )
     if len(subjects) > MAX_HISTORICAL_NODES:
         raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
-    facts = await nodes_at(replica, subjects, time_ms, ahead=True)
+    facts = await nodes_at(replica, subjects, time_ms, prefetch=True)
     columns, analyzer = NodeColumns(facts), DriftAnalyzer(facts, time_ms)
     for count, subject in enumerate(subjects, 1):
         node = find_node(facts, subject)

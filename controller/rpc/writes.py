@@ -35,7 +35,7 @@ async def write(
     domain: str,
     resource: str,
     decide: Callable[[WriteContext], None],
-    show: Callable[[Facts, Any], None] = lambda facts, reply: None,
+    fill_response: Callable[[Facts, Any], None] = lambda facts, reply: None,
     *,
     needs_authority: bool = True,
 ) -> Any:
@@ -52,7 +52,7 @@ async def write(
         resource: The resource name for the audit log.
         decide: Drafts the events, or raises a `FederationError` to reject the write. The events must then pass the
             admission rules in `rules/table.py`.
-        show: Populates the response from the state after the write.
+        fill_response: Populates the response from the state after the write.
         needs_authority: If False, the write is committed locally, regardless of the master-of-record.
 
     Raises:
@@ -74,7 +74,7 @@ async def write(
         check_rules(context)
         if request.validate_only:
             reply.Clear()  # The journal may rerun the decision.
-            show(context.proposal, reply)
+            fill_response(context.proposal, reply)
             previewed = True
 
     result = await _execute(
@@ -97,7 +97,7 @@ async def write(
         reply.ParseFromString(result.response)
         return reply
     if not previewed:
-        show(replica.state, reply)
+        fill_response(replica.state, reply)
     _add_receipts(reply, result.receipt, is_preview=request.validate_only)
     return reply
 
@@ -134,7 +134,7 @@ async def write_as_parent(
     parent: str,
     resource: str,
     decide: Callable[[WriteContext], None],
-    show: Callable[[Facts, Any], None] = lambda facts, reply: None,
+    fill_response: Callable[[Facts, Any], None] = lambda facts, reply: None,
 ) -> Any:
     """Performs a write that is reserved for the master-of-record of `parent`, such as revoking a controller.
 
@@ -153,7 +153,9 @@ async def write_as_parent(
             )
         decide(context)
 
-    return await write(replica, request, caller, parent, resource, decide_with_authority, show)
+    return await write(
+        replica, request, caller, parent, resource, decide_with_authority, fill_response
+    )
 
 
 def generate_id(caller: Caller, request_id: str, digits: int, *discriminators: object) -> str:

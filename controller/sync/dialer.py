@@ -238,7 +238,7 @@ class ParentDialer:
                 keep_open=strategy.keep_open,
                 sync_interval_ms=int(strategy.interval_s * 1000),
                 leader_for_ms=int((time.monotonic() - self._leader_since_s) * 1000),
-                batch_events_of=lambda parent: strategy.batch_events,
+                get_batch_size=lambda parent: strategy.batch_events,
                 heartbeat_ms=min(HEARTBEAT_MS, int(strategy.frequency_s * 1000)),
                 backlog_events=self._backlog_events(),
                 path_of=self._links.peer_path,

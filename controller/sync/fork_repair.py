@@ -54,11 +54,11 @@ class StreamComparison:
             self._replica.incarnation,
             peer,
             effect.positions,
-            with_parent=self._session.peer_role is PeerRole.PARENT,
+            peer_is_parent=self._session.peer_role is PeerRole.PARENT,
         )
         outcome: fork_search.ForkResult = await self._run_search(search)
-        if outcome.forgotten_incarnation:
-            await self._replica.handle_log_rollback(outcome.forgotten_incarnation, peer)
+        if outcome.lost_incarnation:
+            await self._replica.handle_log_rollback(outcome.lost_incarnation, peer)
         if outcome.local_truncations:
             await self._journal.submit(
                 lambda proposal: truncate(

@@ -111,9 +111,9 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 peer_role=PeerRole.CHILD,
                 peers=self._allowed_peers(),
                 replay_limit=replay_limit,
-                batch_events_of=downstream.batch_events,
-                is_held=downstream.should_defer if downstream.may_defer else None,
-                budget_of=self._links.budgets.for_child,
+                get_batch_size=downstream.batch_events,
+                should_defer=downstream.should_defer if downstream.may_defer else None,
+                get_budget=self._links.budgets.for_child,
                 path_of=self._links.peer_path,
             ),
         )

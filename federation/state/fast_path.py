@@ -39,7 +39,7 @@ class MergeTarget(Protocol):
     audits_seen: int
 
 
-def merge_plain(
+def merge_fast_path(
     state: MergeTarget, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
 ) -> Iterator[Write]:
     """Merges the writes that qualify for the fast path, and yields the rest, in stream order.

@@ -14,14 +14,14 @@ from federation.state.table import Aspects
 class StateScan:
     """A reader like `FederationState` that does not promote cold subjects to memory.
 
-    The subjects in `ahead` are prefetched in one batch. The most recently read cold subject is also cached, because its
+    The subjects in `prefetch` are read in one batch. The most recently read cold subject is also cached, because its
     aspects are usually read together. These caches become stale on the next commit, so create a new scan after every
     `await`.
     """
 
-    def __init__(self, state: FederationState, ahead: Iterable[str] = ()) -> None:
+    def __init__(self, state: FederationState, prefetch: Iterable[str] = ()) -> None:
         self.state = state
-        self._prefetched = state.table.peek_all(ahead)
+        self._prefetched = state.table.peek_all(prefetch)
         self._domain = self._subject = ""
         self._aspects: Aspects = {}
 

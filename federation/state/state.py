@@ -58,7 +58,7 @@ from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
 from federation.state.deletions import find_lost_values
 from federation.state.dropped_events import DroppedEvents
-from federation.state.fast_path import merge_plain
+from federation.state.fast_path import merge_fast_path
 from federation.state.requests import IdempotencyCache
 from federation.state.run_applier import MergeFunctions, RunApplier
 from federation.state.table import Aspects, SubjectTable
@@ -344,7 +344,7 @@ class FederationState:
         control_offsets = self.control_offsets
         if stream.lane is Lane.CONTROL and not (control_offsets and control_offsets[-1] == offset):
             control_offsets.append(offset)
-        merges = MergeFunctions(self._merge_plain, self._merge)
+        merges = MergeFunctions(self._merge_fast_path, self._merge)
         self._applier.advance(stream, stream_state, applied, merges)
         if stream_state.waiting and stream_state.waiting[-1] is received_run:
             stream_state.waiting[-1] = received_run.with_events(run.events, previous_hash)
@@ -355,10 +355,10 @@ class FederationState:
             ):
                 self._applier.advance(blocked_stream, self.streams[blocked_stream], applied, merges)
 
-    def _merge_plain(
+    def _merge_fast_path(
         self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
     ) -> Iterator[Write]:
-        return merge_plain(self, stream, writes, applied)
+        return merge_fast_path(self, stream, writes, applied)
 
     def _merge(self, stream: StreamId, write: Write, applied: AppliedCommit) -> None:
         """Merges one write into the state, and updates conflict tracking and any affected control state."""

@@ -86,7 +86,7 @@ class ChildForkDetector:
         for position in positions:
             stream = stream_from_message(position.stream)
             head = peer_position(stream, position)
-            is_local_decision = resolves_forks(state, stream, scope.peer, with_parent=False)
+            is_local_decision = resolves_forks(state, stream, scope.peer, peer_is_parent=False)
             if not (is_local_decision and scope.is_shared(stream.domain)) or (
                 yield from has_position(state, head)
             ):
@@ -143,7 +143,9 @@ class ChildForkDetector:
             PeerPosition(stream, fork.runs[-1].seal.sequence, fork.runs[-1].seal.chain_hash)
             for stream, fork in forks.items()
         ]
-        search = compare(self._state, self._incarnation, self._scope.peer, ends, with_parent=False)
+        search = compare(
+            self._state, self._incarnation, self._scope.peer, ends, peer_is_parent=False
+        )
         reply: Any = None
         try:
             while True:

@@ -44,17 +44,21 @@ class DivergenceTracker:
         """Compares one of the peer's positions with the local log, and records any difference."""
         state = self._state
         local_position = state.received(stream), state.chain_hash(stream)
-        with_parent = self._scope.peer_role is PeerRole.PARENT
+        peer_is_parent = self._scope.peer_role is PeerRole.PARENT
         is_writer_known = bool(state.keys.domains_of(stream.origin.controller))
-        if not with_parent and position.sequence > state.received(stream) and not is_writer_known:
+        if (
+            not peer_is_parent
+            and position.sequence > state.received(stream)
+            and not is_writer_known
+        ):
             self._unknown_writers.add(stream)
         if (position.sequence, position.chain_hash) == local_position:
             return
-        if resolves_forks(state, stream, self._scope.peer, with_parent=with_parent):
+        if resolves_forks(state, stream, self._scope.peer, peer_is_parent=peer_is_parent):
             self.differing.append(peer_position(stream, position))
             writer = stream.origin.controller
             if (
-                not with_parent
+                not peer_is_parent
                 and writer != state.controller
                 and position.sequence > local_position[0]
             ):
@@ -143,6 +147,6 @@ class DivergenceTracker:
         unknown_writers -= identified_streams
         return any(
             self._scope.is_unambiguous(stream.domain)
-            and resolves_forks(state, stream, self._scope.peer, with_parent=False)
+            and resolves_forks(state, stream, self._scope.peer, peer_is_parent=False)
             for stream in identified_streams
         )

@@ -83,7 +83,7 @@ class ForkResult:
 
     #: Nonzero if the peer has events from this controller's current or a later incarnation that are missing locally,
     #: which proves a rollback. The value is the highest such incarnation.
-    forgotten_incarnation: int = 0
+    lost_incarnation: int = 0
     #: The streams to truncate locally in favour of the peer's fork, with the last sequence number to keep.
     local_truncations: dict[StreamId, int] = field(default_factory=dict)
     #: Offset of the first commit that contains part of the peer's fork, or None if none is stored yet.
@@ -226,7 +226,7 @@ def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[ev
 
 
 def resolves_forks(
-    state: FederationState, stream: StreamId, peer: str, *, with_parent: bool
+    state: FederationState, stream: StreamId, peer: str, *, peer_is_parent: bool
 ) -> bool:
     """Returns whether this side of the link is responsible for resolving a fork in `stream`.
 
@@ -237,7 +237,7 @@ def resolves_forks(
         state: The local state.
         stream: The stream whose positions differ.
         peer: The peer's controller ID.
-        with_parent: True if the peer is the parent, and false if it is a child.
+        peer_is_parent: True if the peer is the parent, and false if it is a child.
     """
     writer = stream.origin.controller
     if writer == state.controller:
@@ -245,13 +245,13 @@ def resolves_forks(
     if writer == peer or state.limit(stream) is not None:
         return False
     writer_domains = state.keys.domains_of(writer)
-    child_domains = state.keys.domains_of(state.controller if with_parent else peer)
+    child_domains = state.keys.domains_of(state.controller if peer_is_parent else peer)
     is_in_child_subtree = any(
         state.authority.is_within(domain, child_domain)
         for domain in writer_domains
         for child_domain in child_domains
     )
-    return bool(writer_domains) and is_in_child_subtree == with_parent
+    return bool(writer_domains) and is_in_child_subtree == peer_is_parent
 
 
 def third_party_revocation(
@@ -272,7 +272,7 @@ def compare(
     peer: str,
     positions: Iterable[PeerPosition],
     *,
-    with_parent: bool,
+    peer_is_parent: bool,
 ) -> PeerQuery[ForkResult]:
     """Finds the forks between the local log and a peer's log, and decides which side must truncate.
 
@@ -290,7 +290,7 @@ def compare(
         incarnation: This controller's current incarnation.
         peer: The peer's controller ID.
         positions: The peer's positions in revoked streams and in the streams selected by `resolves_forks`.
-        with_parent: True if the peer is the parent, and false if it is a child.
+        peer_is_parent: True if the peer is the parent, and false if it is a child.
 
     Raises:
         PeerError: If the peer sends an invalid response or invalid signatures.
@@ -307,7 +307,7 @@ def compare(
             diverged.append(position)
     #: The child's positions that are signed with a rotated-out key, mapped to the key ID.
     old_keys: dict[PeerPosition, str] = {}
-    if not with_parent:
+    if not peer_is_parent:
         verified_keys = yield from _verify_positions(state, diverged)
         diverged = list(verified_keys)
         old_keys = {
@@ -315,7 +315,7 @@ def compare(
             for position, key_id in verified_keys.items()
             if state.keys.is_replaced(position.stream, key_id, state.authority)
         }
-    result.forgotten_incarnation = max(
+    result.lost_incarnation = max(
         (
             position.stream.origin.incarnation
             for position in diverged
@@ -325,7 +325,7 @@ def compare(
         ),
         default=0,
     )
-    if result.forgotten_incarnation:
+    if result.lost_incarnation:
         return result
     # Snapshot the local positions, because the log may grow during the search.
     received = {position.stream: state.received(position.stream) for position in diverged}
@@ -340,7 +340,7 @@ def compare(
         stream, sequence, chain_hash, _ = position
         last_sequence = forks.get(stream, 0)
         is_fork = last_sequence < received[stream]
-        if with_parent:
+        if peer_is_parent:
             if is_fork:
                 index = state.streams[stream].index
                 end = min(sequence, index.last_sequence(index.find_run(last_sequence + 1)))
@@ -368,7 +368,9 @@ def compare(
         else:
             to_adopt.append((stream, last_sequence, sequence))
     result.local_truncations = {stream: last_sequence for stream, last_sequence, _ in to_adopt}
-    result.adopted_offset = yield from _adopt_peer_events(state, to_adopt, with_parent=with_parent)
+    result.adopted_offset = yield from _adopt_peer_events(
+        state, to_adopt, peer_is_parent=peer_is_parent
+    )
     for position, limit in revoked.items():
         yield from _compare_revoked(state, position, limit, result)
     return result
@@ -411,7 +413,7 @@ def _fetch_revoked(
 ) -> PeerQuery[bool]:
     """Fetches a revoked stream's events from the peer, and returns whether they match the revocation's hash.
 
-    Fetching starts after `after_sequence`. If `adopt_into` is given, the events are also stored. Pruned runs never
+    Fetching starts after event `after`. If `adopt_into` is given, the events are also stored. Pruned runs never
     match, because only a signature from the revoked key could verify them.
     """
     chain_hash = yield from chain_hash_at(state, stream, after)
@@ -464,7 +466,7 @@ def _is_key_superseded(state: FederationState, position: PeerPosition, key_id: s
 
 
 def _adopt_peer_events(
-    state: FederationState, ranges: Iterable[tuple[StreamId, int, int]], *, with_parent: bool
+    state: FederationState, ranges: Iterable[tuple[StreamId, int, int]], *, peer_is_parent: bool
 ) -> PeerQuery[int | None]:
     """Fetches and stores the peer's events for each (stream, last common sequence, end sequence) in `ranges`.
 
@@ -476,7 +478,7 @@ def _adopt_peer_events(
         chain_hash = yield from chain_hash_at(state, stream, last_sequence)
         while last_sequence < end_sequence:
             run = yield from _fetch_run_after(stream, last_sequence)
-            if with_parent and not state.keys.has_key(stream.origin.controller, run.seal.key_id):
+            if peer_is_parent and not state.keys.has_key(stream.origin.controller, run.seal.key_id):
                 break
             if not (
                 _is_continuation(run, stream, last_sequence, chain_hash or b"")

@@ -34,7 +34,7 @@ def build_hello(
         credit_bytes=CREDIT_BYTES,
         backlog_events=settings.backlog_events,
         sync_interval_ms=settings.sync_interval_ms,
-        batches_changes=settings.is_held is not None,
+        batches_changes=settings.should_defer is not None,
         leader_for_ms=settings.leader_for_ms,
     )
 

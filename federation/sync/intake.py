@@ -108,16 +108,16 @@ class Inbox:
 class IntakeLimiter:
     """Enforces a child's rate limits in one session, and reports throttling in credit frames.
 
-    `budget_of` looks up a child's rate limiter by controller ID. It is None if the peer is not rate limited.
+    `get_budget` looks up a child's rate limiter by controller ID. It is None if the peer is not rate limited.
     """
 
     def __init__(
         self,
         state: FederationState,
         scope: LinkScope,
-        budget_of: Callable[[str], ChildBudget] | None,
+        get_budget: Callable[[str], ChildBudget] | None,
     ) -> None:
-        self._budget_of = budget_of
+        self._get_budget = get_budget
         self._budget: ChildBudget | None = None
         self._state = state
         self._scope = scope
@@ -126,8 +126,8 @@ class IntakeLimiter:
 
     def start(self, controller: str) -> None:
         """Starts enforcing the limits of the peer `controller`."""
-        if self._budget_of is not None:
-            self._budget = self._budget_of(controller)
+        if self._get_budget is not None:
+            self._budget = self._get_budget(controller)
 
     def admit_runs(self, runs: Sequence[ArrivedRun], now_ms: int) -> list[ArrivedRun]:
         """Returns the runs that are not throttled, and charges their new events against the limits.

@@ -244,11 +244,11 @@ class Outbox:
         return bool(self._ready.runs or self._deferred.runs) or self._has_transport_backlog
 
     def next_frame(
-        self, in_flight_bytes: int, *, control_is_live: bool = False
+        self, in_flight_bytes: int, *, expect_control_events: bool = False
     ) -> RunsFrame | None:
         """Returns the next frame, or None if there is nothing to send or the backlog must yield to control events.
 
-        `in_flight_bytes` is the amount sent but not acknowledged. Set `control_is_live` if more control events are
+        `in_flight_bytes` is the amount sent but not acknowledged. Set `expect_control_events` if more control events are
         expected shortly.
         """
         is_slow = self._is_slow_link
@@ -258,7 +258,7 @@ class Outbox:
         if not self._deferred.runs:
             return None
         # On a slow link, the transport prioritizes control events, so it is enough to reserve credit for them.
-        if control_is_live and not is_slow:
+        if expect_control_events and not is_slow:
             if in_flight_bytes:
                 return None
             return self._build_frame(self._deferred.pop_part(), is_backlog=True)

@@ -28,11 +28,11 @@ def has_only_reports(applied: AppliedCommit) -> bool:
 class Pacer:
     """Controls how far into the log a session may read. In all methods, `end` is the log's next offset.
 
-    No new commits are released while `is_held` returns true.
+    No new commits are released while `should_defer` returns true.
     """
 
-    def __init__(self, is_held: Callable[[], bool] | None = None) -> None:
-        self._is_held = is_held
+    def __init__(self, should_defer: Callable[[], bool] | None = None) -> None:
+        self._should_defer = should_defer
         self._released_offset = 0
         self._burst = BURST
 
@@ -42,7 +42,7 @@ class Pacer:
 
     def release(self, end: int) -> None:
         """Releases all commits before `end`, unless sending is on hold."""
-        if self._is_held is None or not self._is_held():
+        if self._should_defer is None or not self._should_defer():
             self._released_offset = end
 
     def on_reports(self, end: int) -> None:

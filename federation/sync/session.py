@@ -91,13 +91,13 @@ class SyncSession:
         self.heartbeats = Heartbeats(
             self.transport, settings.heartbeat_ms, settings.peer_heartbeat_ms
         )
-        self._pacer = Pacer(settings.is_held)
+        self._pacer = Pacer(settings.should_defer)
         self.last_in_sync_ms: int | None = None
         self._state = state
         self._settings = settings
         #: Determines which streams are replicated on this link.
         self.scope = LinkScope(state, settings.domain, settings.controller, settings.peer_role)
-        self._intake = IntakeLimiter(state, self.scope, settings.budget_of)
+        self._intake = IntakeLimiter(state, self.scope, settings.get_budget)
         self._comparison = LogComparison(state, self.scope.is_shared)
         self._outbox = Outbox(
             state,
@@ -379,7 +379,7 @@ class SyncSession:
         self.peer_domain = hello.domain
         self.peer_replica = hello.replica
         self.scope.peer, self.scope.peer_domain = hello.controller, hello.domain
-        self._outbox.batch_events = self._settings.batch_events_of(self.peer)
+        self._outbox.batch_events = self._settings.get_batch_size(self.peer)
         self._credit.set_initial(hello.credit_bytes)
         self._intake.start(hello.controller)
         self._replay = ReplaySlot(
@@ -483,7 +483,7 @@ class SyncSession:
         credit = self._credit
         while credit.can_send:
             outgoing = self._outbox.next_frame(
-                credit.in_flight_bytes, control_is_live=now_ms < self._control_live_until_ms
+                credit.in_flight_bytes, expect_control_events=now_ms < self._control_live_until_ms
             )
             if outgoing is None:
                 break

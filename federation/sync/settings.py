@@ -51,9 +51,9 @@ class SyncSessionSettings:
     sync_interval_ms: int | None = None
     leader_for_ms: int = 0
     #: Returns the maximum events per run for a peer ID, or 0 for the default.
-    batch_events_of: Callable[[str], int] = lambda peer: 0
+    get_batch_size: Callable[[str], int] = lambda peer: 0
     #: Returns whether new commits must wait for the next scheduled sync. None if there is no schedule.
-    is_held: Callable[[], bool] | None = None
+    should_defer: Callable[[], bool] | None = None
     heartbeat_ms: int = HEARTBEAT_MS
     #: The peer's maximum heartbeat interval. Its sync strategy can only shorten the interval.
     peer_heartbeat_ms: int = HEARTBEAT_MS
@@ -62,7 +62,7 @@ class SyncSessionSettings:
     #: Limits concurrent backlog replays. None on the connecting side.
     replay_limit: ReplayLimit | None = None
     #: Returns a child's rate limiter by controller ID. None on the connecting side.
-    budget_of: Callable[[str], ChildBudget] | None = None
+    get_budget: Callable[[str], ChildBudget] | None = None
     #: Returns the link state saved by earlier sessions, by peer ID.
     path_of: Callable[[str], PeerPath] = lambda peer: PeerPath()
     #: True if the driver stores blobs. Telemetry is then acknowledged only after its blobs have arrived.

@@ -170,9 +170,9 @@ class End(Side):
     def must_begin_anew(self) -> bool:
         """Follows the result of comparing positions. Returns whether another session is needed."""
         found, peer = self.comparison, self.session.peer
-        if found is not None and found.forgotten_incarnation:
+        if found is not None and found.lost_incarnation:
             self.owner.tell(f"finds that {peer} has more of its events than its own log")
-            self.owner.go_on_after(found.forgotten_incarnation)
+            self.owner.go_on_after(found.lost_incarnation)
         elif found is not None and found.local_truncations:
             self.owner.tell(f"finds that {peer} has other events under the same numbers")
             self.owner.submit(

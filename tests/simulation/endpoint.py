@@ -100,9 +100,9 @@ class Endpoint:
                 peer_role=role,
                 peers=peers,
                 keep_open=keep_open,
-                batch_events_of=lambda peer: batch_events,
+                get_batch_size=lambda peer: batch_events,
                 replay_limit=Crowd(replica),
-                budget_of=replica.controller.budget_of if role is PeerRole.CHILD else None,
+                get_budget=replica.controller.get_budget if role is PeerRole.CHILD else None,
                 path_of=lambda _: path,
             ),
         )
@@ -201,7 +201,7 @@ class Endpoint:
                     own.origin(state).incarnation,
                     self.session.peer,
                     effect.positions,
-                    with_parent=self.role is PeerRole.PARENT,
+                    peer_is_parent=self.role is PeerRole.PARENT,
                 )
                 self._compare(None)
             elif isinstance(effect, Deliver):
@@ -336,9 +336,9 @@ class Endpoint:
             return
         self._comparing = None
         replica, peer = self.replica, self.session.peer
-        if outcome.forgotten_incarnation:
+        if outcome.lost_incarnation:
             if replica.is_up_to_date:
-                replica.forgot(outcome.forgotten_incarnation)
+                replica.forgot(outcome.lost_incarnation)
             else:
                 self.close("this replica is behind its log")
         elif outcome.local_truncations:

@@ -121,7 +121,7 @@ class Controller:
         self._budgets: dict[str, ChildBudget] = {}
         self.replicas = [Replica(self, n) for n in range(2 if chance(0.4) else 1)]
 
-    def budget_of(self, child: str) -> ChildBudget:
+    def get_budget(self, child: str) -> ChildBudget:
         """Returns what a child may still send. The processes of a controller remember what is used."""
         if child not in self._budgets:
             self._budgets[child] = ChildBudget(self.fleet.child_limit, {}, 0)

@@ -51,7 +51,7 @@ class ObservedState(FederationState):
         )
         super()._append_run(stream, run, decoded, commit, applied)
 
-    def _merge_plain(
+    def _merge_fast_path(
         self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
     ) -> Iterator[Write]:
         others: set[int] = set()
@@ -62,7 +62,7 @@ class ObservedState(FederationState):
                 if write.sequence not in others:
                     self._check_effect(stream, write)
 
-        for write in super()._merge_plain(stream, checked(), applied):
+        for write in super()._merge_fast_path(stream, checked(), applied):
             others.add(write.sequence)
             yield write
 

@@ -212,9 +212,9 @@ def _refuse_other_versions(original: Callable[..., Any]) -> Callable[..., Any]:
 def _leave_old_versions(original: Callable[..., Any]) -> Callable[..., Any]:
     """Returns replaced versions of a stream from a child, if the child is faster than the parent."""
 
-    def compare(*arguments: Any, with_parent: bool) -> Any:
-        found = yield from original(*arguments, with_parent=with_parent)
-        if with_parent:
+    def compare(*arguments: Any, peer_is_parent: bool) -> Any:
+        found = yield from original(*arguments, peer_is_parent=peer_is_parent)
+        if peer_is_parent:
             found.adopted_offset = None
         else:
             found.peer_truncations.clear()

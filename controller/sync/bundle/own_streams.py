@@ -132,8 +132,8 @@ async def repair_from_child(replica: Replica, child_forks: ChildForkDetector, ch
         result: ForkResult = done.value
     except PeerError as error:
         raise _chain_conflict_error(f"failed to import the bundle from {child}: {error}") from error
-    if result.forgotten_incarnation:
-        await _start_incarnation(replica, result.forgotten_incarnation, child)
+    if result.lost_incarnation:
+        await _start_incarnation(replica, result.lost_incarnation, child)
     if result.local_truncations:
         await _truncate(replica, result.local_truncations, child, result.adopted_offset)
 

@@ -56,8 +56,8 @@ def _repair(parent: Replica, child: Replica) -> bool:
         offset = adopt(proposal, result, peer)
         parent.commit_now(proposal)
         result = _search(parent, search, offset)
-    if result.forgotten_incarnation:
-        parent.forgot(result.forgotten_incarnation)
+    if result.lost_incarnation:
+        parent.forgot(result.lost_incarnation)
     elif result.local_truncations:
         parent.submit(
             lambda p: truncate(p, result.local_truncations, peer, result.adopted_offset),

@@ -107,7 +107,7 @@ class Side:
                     self.controller.identity.incarnation,
                     self.session.peer,
                     effect.positions,
-                    with_parent=self.session.peer_role is PeerRole.PARENT,
+                    peer_is_parent=self.session.peer_role is PeerRole.PARENT,
                 )
                 self._compare(None)
             elif isinstance(effect, Deliver):

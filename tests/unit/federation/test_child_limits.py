@@ -105,7 +105,7 @@ def budget(root: MemoryController) -> ChildBudget:
 def linked(
     region: MemoryController, root: MemoryController, budget: ChildBudget
 ) -> tuple[Side, Side]:
-    return connected(region, root, {"budget_of": lambda _: budget})
+    return connected(region, root, {"get_budget": lambda _: budget})
 
 
 def write_nodes(region: MemoryController, count: int) -> None:
@@ -193,7 +193,7 @@ def test_limits_are_enforced_on_a_child_that_ignores_them(
         below.outgoing.clear()
         above.outgoing.clear()  # An old child ignores what it is told.
     assert received(root, Lane.STATE) == 2
-    again = opened(region, root, None, {"budget_of": lambda _: budget})
+    again = opened(region, root, None, {"get_budget": lambda _: budget})
     exchange(*again)
     assert received(root, Lane.STATE) == 2
     declare(root)

@@ -322,13 +322,13 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     stream, common = stream_from_message(run.stream), run.first_sequence - 1
     claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
 
-    search = compare(root.state, 1, region.name, [claimed], with_parent=False)
+    search = compare(root.state, 1, region.name, [claimed], peer_is_parent=False)
     read_on(search, root.read)
     read_on(search, root.read, sync_pb2.ForkFound(seals=[run.seal]))
     fork = sync_pb2.StreamPosition(sequence=common)
     result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
 
-    assert (result.forgotten_incarnation, result.local_truncations, result.peer_truncations) == (
+    assert (result.lost_incarnation, result.local_truncations, result.peer_truncations) == (
         0,
         {},
         {stream: common},

@@ -182,7 +182,7 @@ def test_reports_of_a_new_domain_do_not_overtake_its_throttled_declaration(
     budget = ChildBudget(lambda: ChildLimit(events_per_day=10), {}, root.now_ms)
     budget.charge(DataCategory.RECORDS, 10, 0)
     declare_staging(b)
-    connected(b, root, {"budget_of": lambda _: budget})
+    connected(b, root, {"get_budget": lambda _: budget})
     assert not any(stream.domain == "staging" for stream in root.state.streams)
 
 

@@ -250,9 +250,9 @@ def test_backlog_leaves_capacity_for_live_control_events(region: MemoryControlle
     outbox = outbox_of(region)
     while (reading := outbox.next_read()) is not None:
         outbox.add_commits(reading, commits_from(region, reading, count=3))
-        outbox.next_frame(1, control_is_live=True)
-    assert outbox.next_frame(1, control_is_live=True) is None
-    assert outbox.next_frame(0, control_is_live=True) is not None
+        outbox.next_frame(1, expect_control_events=True)
+    assert outbox.next_frame(1, expect_control_events=True) is None
+    assert outbox.next_frame(0, expect_control_events=True) is not None
 
 
 def test_joined_run_is_split_at_its_seals_during_live_control_traffic(
@@ -266,7 +266,7 @@ def test_joined_run_is_split_at_its_seals_during_live_control_traffic(
     assert reading is not None
     outbox.add_commits(reading, commits_from(region, reading)[:-1])
     parts = []
-    while (part := outbox.next_frame(0, control_is_live=True)) is not None:
+    while (part := outbox.next_frame(0, expect_control_events=True)) is not None:
         parts += spans(part[0].runs)
         [run] = part[0].runs.runs
         sealed = [r for commit in region.commits for r in commit.runs if r.seal == run.seal]

@@ -82,7 +82,7 @@ class DecoderOfSingleEvents(EventDecoder):
 
 
 class StateWithoutPlainWrites(FederationState):
-    def _merge_plain(
+    def _merge_fast_path(
         self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
     ) -> Iterator[Write]:
         return iter(writes)

@@ -112,7 +112,7 @@ def test_position_beyond_the_last_write_acknowledges_nothing(
     assert above.closed is None
     assert below.acknowledged == []
     assert below.comparison is not None
-    assert below.comparison.forgotten_incarnation == 1
+    assert below.comparison.lost_incarnation == 1
 
 
 def write_inventory(controller: MemoryController, domain: str, digest: str) -> StreamId:

@@ -64,7 +64,7 @@ def test_lost_events_are_recovered(
     below, above = connected(region, root)
     side = below if controller is region else above
     assert side.comparison is not None
-    assert side.comparison.forgotten_incarnation == 1
+    assert side.comparison.lost_incarnation == 1
     assert side.live == 0
 
     controller.go_on_after(1)
@@ -200,7 +200,7 @@ def test_child_discards_a_dropped_version_if_the_parents_arrives_during_the_sear
     stream, fork = give_up_a_version(root, region, zone, is_pinned=False)
     held = PeerPosition(stream, zone.state.received(stream), zone.state.chain_hash(stream))
     incarnation = region.identity.incarnation
-    search = compare(region.state, incarnation, zone.name, [held], with_parent=False)
+    search = compare(region.state, incarnation, zone.name, [held], peer_is_parent=False)
     outcome = read_on(search, region.read)
     while isinstance(outcome, sync_pb2.FindFork):
         found = read_on(answer_find_fork(zone.state, outcome), zone.read)
@@ -223,7 +223,7 @@ def test_no_fork_is_found_if_the_childs_events_and_more_arrive_during_the_search
     root.write_policy(ROOT, "v2")
     stream = stream_of(root)
     held = PeerPosition(stream, zone.state.received(stream), zone.state.chain_hash(stream))
-    search = compare(region.state, 1, zone.name, [held], with_parent=False)
+    search = compare(region.state, 1, zone.name, [held], peer_is_parent=False)
     outcome = read_on(search, region.read)
 
     # The root is faster than the zone's first answer.
@@ -261,7 +261,7 @@ def test_child_must_prove_events_that_it_claims_the_parent_lost(
     connected(region, root)
     stream = stream_of(root)
     claimed = PeerPosition(stream, root.state.received(stream) + 5, b"x" * 32)
-    search = compare(root.state, 1, region.name, [claimed], with_parent=False)
+    search = compare(root.state, 1, region.name, [claimed], peer_is_parent=False)
     assert isinstance(read_on(search, root.read), sync_pb2.FindFork)
     forged = event_pb2.Seal(
         sequence=claimed.sequence,

@@ -273,7 +273,7 @@ async def test_historical_list_matches_the_list_at_that_time(root: Controller, s
 
     subjects = [s for s in replica.state.domains_of_subject if s.startswith("nodes/")]
     for now_ms, wanted in remembered:
-        facts = await node_past.nodes_at(replica, subjects, now_ms, ahead=True)
+        facts = await node_past.nodes_at(replica, subjects, now_ms, prefetch=True)
         freshness = Freshness(replica.state, "global", now_ms, historical_state=facts)
         for subject in subjects:
             with contextlib.suppress(NotFound):
