@@ -248,7 +248,7 @@ class Outbox:
     ) -> RunsFrame | None:
         """Returns the next frame, or None if there is nothing to send or the backlog must yield to control events.
 
-        `in_flight_bytes` is the amount sent but not acknowledged. Set `expect_control_events` if more control events are
+        `in_flight_bytes` is the amount sent but not acknowledged. Set `expect_control_events` if control events are
         expected shortly.
         """
         is_slow = self._is_slow_link

@@ -306,7 +306,7 @@ PLANTED: dict[str, PlantedBug] = {
     "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
     "versions-refused": PlantedBug(
-        "I15", receipt_module, "_check_other_version", _refuse_other_versions
+        "I15", receipt_module, "_classify_mismatched_run", _refuse_other_versions
     ),
     "detours-open": PlantedBug(
         "I11", receipt_module, "_is_outside_peer_subtree", _always(False), "versions-refused"
@@ -378,7 +378,7 @@ PLANTED: dict[str, PlantedBug] = {
     "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
     "recovery-mode-skipped": PlantedBug("I30", recovery_module, "is_recovering", _always(False)),
     "recovery-ends-alone": PlantedBug("I30", recovery_module, "_has_caught_up", _catch_up_at_once),
-    "decisions-not-copied": PlantedBug("I31", copies_module, "_is_decision", _always(False)),
+    "decisions-not-copied": PlantedBug("I31", copies_module, "_needs_backup_copy", _always(False)),
     "late-zones-not-retired": PlantedBug("I31", MembershipCopies, "_lost_join", _always(None)),
     "parent-never-answers": PlantedBug(
         "I32", recovery_module, "_children_awaiting_target", _always(iter(()))

@@ -84,7 +84,7 @@ async def test_unavailable_times_and_domains_are_rejected(
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
     assert "starts after the requested time" in text
     request.as_of_time.CopyFrom(await moment())
-    for limit in ("MAX_PAST_NODES", "MAX_PAST_SUBJECTS"):
+    for limit in ("MAX_HISTORICAL_NODES", "MAX_HISTORICAL_SUBJECTS"):
         with monkeypatch.context() as patched:
             patched.setattr(node_past, limit, 0)
             code, info, _ = await refusal(root.stub.ListAttentionItems(request))
