@@ -26,9 +26,7 @@ NOTICE_AFTER_S = 120.0
 
 
 class ContentMethods(ServicePart):
-    """Implements the ContentService RPCs. They raise `AccessDenied` unless the caller is a replica of this
-    controller.
-    """
+    """Implements the ContentService RPCs, which raise `AccessDenied` unless the caller is a fellow replica."""
 
     def __init__(
         self, replica: Replica, blobs: BlobStore, payloads: ReplicatedPayloads, feeds: FeedExchange
@@ -42,11 +40,11 @@ class ContentMethods(ServicePart):
             content_pb2.CONTENT_STORE_PAYLOADS: payloads.additions,
         }
 
-    def lagging_replicas(self, for_s: float = 0.0) -> dict[str, str]:
-        """Returns the replicas that may have been missing content for at least `for_s` seconds, with the reasons."""
+    def lagging_replicas(self, min_lag_s: float = 0.0) -> dict[str, str]:
+        """Returns the replicas that may have been missing content for at least `min_lag_s` seconds, with the reasons."""
         return self._blobs.additions.lagging_replicas(
-            for_s
-        ) | self._payloads.additions.lagging_replicas(for_s)
+            min_lag_s
+        ) | self._payloads.additions.lagging_replicas(min_lag_s)
 
     def signals(self) -> Iterator[ContentReplicationSignal]:
         """Yields a signal for each replica that has been missing content for at least `NOTICE_AFTER_S`."""
@@ -129,8 +127,9 @@ class ContentMethods(ServicePart):
             yield [*chunks, *await self._blobs.owners.index(prefix)]
 
     def _require_replica(self, caller: Caller) -> None:
-        """Raises `AccessDenied` unless the caller is a replica of this controller. Without TLS, replicas are
-        anonymous.
+        """Raises `AccessDenied` unless the caller is a replica of this controller.
+
+        Without TLS, replicas are anonymous, so any anonymous caller is accepted.
         """
         own_identity = (f"controller:{self._replica.config.controller.id}", self._own_domain)
         expected = own_identity if self._replica.credentials is not None else (ANONYMOUS, "")

@@ -113,6 +113,7 @@ async def _copy_log(
 
 
 async def _check_witness(witness: Witness, source: StoredLog) -> Continuity:
+    """Checks whether `source` continues the log whose head this replica last recorded in its witness file."""
     try:
         return await check_continuity(witness, source)
     except Trimmed:
@@ -140,6 +141,7 @@ async def _publish(marker: MovedLog, target: EtcdLog, prefix: str) -> None:
 
 
 async def _contains_head(target: EtcdLog, head: Head) -> bool:
+    """Returns whether the etcd log is the same log as `head` and extends at least that far."""
     current_head = await target.head()
     if current_head.nonce != head.nonce or current_head.next_offset < head.next_offset:
         return False

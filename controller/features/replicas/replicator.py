@@ -126,9 +126,7 @@ class ContentReplicator:
         return None
 
     async def _backfill_archive(self) -> None:
-        """Downloads the older archive segments that replay did not need, in case the other replicas lose their
-        copies.
-        """
+        """Downloads the older archive segments that replay skipped, so that this replica has a complete archive."""
         log = self._replica.log
         while isinstance(log, ArchivedLog):
             with suppress(LogError):
@@ -234,6 +232,7 @@ class ContentReplicator:
             await cancel_and_wait(*filter(None, [index_task]))
 
     async def _copy_index(self, stub: Any, source: str, store: Any) -> None:
+        """Copies all missing content listed in the source replica's full index."""
         call = stub.DownloadIndex(content_pb2.DownloadIndexRequest(store=store))
         async with aclosing(_read_with_timeout(call)) as pages:
             async for page in pages:
@@ -242,6 +241,8 @@ class ContentReplicator:
         (self._payloads if is_payloads else self._blobs).additions.mark_index_scanned(source)
 
     async def _copy(self, stub: Any, store: int, items: Sequence[Item]) -> None:
+        """Copies the listed payloads or blobs from another replica."""
+
         def download_payload(digest: str, offset: int) -> PayloadChunks:
             return self._download_chunks(stub, payload=digest, offset=offset)
 

@@ -119,8 +119,9 @@ class RotationService(ServicePart):
     async def sign_rotation(
         self, request: rotation_pb2.SignRotationRequest, caller: Caller
     ) -> rotation_pb2.SignRotationResponse:
-        """Stores the new CA's externally signed certificate. Raises `InvalidField` if it is invalid or for
-        another key.
+        """Stores the new CA's externally signed certificate.
+
+        Raises `InvalidField` if the certificate is invalid or does not match the new CA key.
         """
 
         def sign(facts: Facts, trust: DomainTrust, _: int) -> tuple[CertificateAuthority, str]:
@@ -199,8 +200,9 @@ class RotationService(ServicePart):
     async def get_trust_bundle(
         self, request: rotation_pb2.GetTrustBundleRequest, caller: Caller
     ) -> rotation_pb2.GetTrustBundleResponse:
-        """Returns the trust bundle and records which CAs the caller has installed. Raises `JournalClosed` on a
-        standby.
+        """Returns the trust bundle, and records which CAs the caller has installed.
+
+        Raises `JournalClosed` on a standby.
         """
         self._replica.require_leader()
         if isinstance(client := current_identity(), ClientIdentity) and request.HasField("held"):
@@ -304,6 +306,7 @@ class RotationService(ServicePart):
         roots: tuple[x509.Certificate, ...],
         new_root: rotation_pb2.NewRoot,
     ) -> None:
+        """Raises `InvalidField` unless the new root is endorsed by a trusted root and certifies the active CA key."""
         if self._state.authority.records[trust.fact.domain].parent:
             raise InvalidField("new_root", "can only be set for the root domain")
         with _raise_as_invalid_field("new_root"):

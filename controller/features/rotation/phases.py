@@ -222,6 +222,7 @@ def _withdraw_compromised(
     certificates: Sequence[x509.Certificate],
     compromised_ms: int,
 ) -> None:
+    """Marks `certificates` as withdrawn (no longer trusted), recording the earliest known compromise time."""
     for certificate in certificates:
         if not trust.is_withdrawn(certificate):
             record.withdrawn.add(certificate=to_der(certificate))
@@ -244,6 +245,7 @@ def _retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:
 
 
 def _finish_rotation(record: CertificateAuthority, trust: DomainTrust, now_ms: int) -> None:
+    """Removes the outgoing CAs and roots from the record, and marks them as withdrawn."""
     retained = _retained_certificates(trust)
     record.certificates[:] = [to_der(cert) for cert in trust.certificates if cert in retained]
     record.roots[:] = [to_der(root) for root in trust.roots if root in retained]

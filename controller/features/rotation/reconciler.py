@@ -88,9 +88,7 @@ class RotationReconciler(Reconciler[str]):
         )
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues all tasks when a CA, the domain tree or recovery mode changes, and a child when it reports
-        progress.
-        """
+        """Queues all tasks after a CA, domain tree or recovery mode change, and any child that reported progress."""
         if applied.authority_changed or applied.keys_for(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK):
             self.enqueue_initial()
         children = self.state.authority.children_of
@@ -101,7 +99,7 @@ class RotationReconciler(Reconciler[str]):
         )
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Runs one CA rotation task, and schedules a retry if the CA key is unavailable."""
         problems = self._issuer.key_problems if self._issuer is not None else {}
         try:
             outcome = await (self._move_keys_to_token() if key == OWN_KEYS else self._rotate(key))
@@ -125,6 +123,7 @@ class RotationReconciler(Reconciler[str]):
                 self._issuer.key_problems.clear()
 
     async def _rotate(self, key: str) -> ReconcileResult:
+        """Dispatches a queue key to its task: reporting progress, updating the local CA, or signing a child's CA."""
         if not has_rotated(self.state, self._domain if key in (OWN_CA, REPORT) else key):
             return None
         if key == REPORT:
@@ -202,8 +201,9 @@ class RotationReconciler(Reconciler[str]):
             self.enqueue_initial()
 
     def _desired_ca(self, trust: DomainTrust, current_ca: IssuingCa) -> IssuingCa | None:
-        """Returns the first published CA whose key is available, or None if there is none or its chain is
-        incomplete.
+        """Returns the first published CA whose private key is available.
+
+        Returns None if no key is available or the CA's certificate chain is incomplete.
         """
         for certificate in trust.certificates:
             if (key := self._find_private_key(certificate, current_ca)) is not None:
@@ -221,6 +221,7 @@ class RotationReconciler(Reconciler[str]):
         return next((key for key in keys if key.public_key() == certificate.public_key()), None)
 
     def _load_spare_keys(self) -> dict[str, TlsKey]:
+        """Returns the inactive CA keys (next and previous) from the key store, by entry name."""
         entries = self.replica.keys.store.shared.entries
         return {
             name: read_ca_key(pem)
@@ -276,6 +277,7 @@ class RotationReconciler(Reconciler[str]):
     def _publish(
         self, proposal: Proposal, expected: DomainTrust, ca_record: CertificateAuthority
     ) -> None:
+        """Writes a child's CA record, unless the record has changed since it was read."""
         current = read_domain_trust(proposal, ca_record.domain)
         if current is not None and current.fact == expected.fact:
             proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)
@@ -286,6 +288,7 @@ class RotationReconciler(Reconciler[str]):
     # Progress reporting.
 
     async def _report(self) -> ReconcileResult:
+        """Reports this controller's progress in each CA rotation, including the clients that are not ready yet."""
         start_s = time.monotonic()
         if start_s < self._next_search_s:
             return self._next_search_s - start_s
@@ -303,12 +306,12 @@ class RotationReconciler(Reconciler[str]):
             )
             if not (trust.is_rotating and trust.certificates):
                 continue
-            is_own = trust.fact.domain == self._domain
+            is_local_domain = trust.fact.domain == self._domain
             stragglers = await self._search.find(
-                trust, is_key_missing=is_own and self._is_key_missing(trust)
+                trust, is_key_missing=is_local_domain and self._is_key_missing(trust)
             )
             progress.stragglers.CopyFrom(stragglers)
-            if is_own and trust.awaits_signature:
+            if is_local_domain and trust.awaits_signature:
                 progress.request = read_pending_csr(self.state, trust) or await self._create_csr(
                     trust
                 )
@@ -323,6 +326,7 @@ class RotationReconciler(Reconciler[str]):
         return b"" if key is None else await asyncio.to_thread(new_csr, key)
 
     def _is_key_missing(self, trust: DomainTrust) -> bool:
+        """Returns whether this controller is missing the private key of the CA that it must switch to."""
         if self._issuer is None or not trust.rotation.signed:
             return False
         is_preparing = phases.RotationPhase(trust.rotation.phase) is phases.RotationPhase.PREPARING

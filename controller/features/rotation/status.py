@@ -18,7 +18,7 @@ from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import Straggler, Stragglers
 
 #: Maximum number of stragglers listed in a status.
-MAX_LISTED = 256
+MAX_LISTED_STRAGGLERS = 256
 
 #: Maximum length of a string copied from a downstream controller's report.
 MAX_STRING_LENGTH = 256
@@ -89,7 +89,7 @@ def build_rotation_status(
             straggler.state != rotation_pb2.STRAGGLER_STATE_MANUAL,
         )
     )
-    status.stragglers.listed.extend(stragglers[:MAX_LISTED])
+    status.stragglers.listed.extend(stragglers[:MAX_LISTED_STRAGGLERS])
     for field in ("count", "blocking_count", "offline_count"):
         total = sum(getattr(report, field) for report in reports)
         setattr(status.stragglers, field, min(total, MAX_COUNT))
@@ -99,6 +99,7 @@ def build_rotation_status(
 def _collect_stragglers(
     facts: Facts, trust: DomainTrust, is_reachable: Callable[[str], bool]
 ) -> Iterator[Stragglers]:
+    """Yields, for each controller in the subtree, the members that are not ready for the next rotation step."""
     table, rotating_domain = get_authority_table(facts), trust.fact.domain
     if trust.awaits_signature:
         has_parent = bool(table.records[rotating_domain].parent)
@@ -149,7 +150,7 @@ def _sanitize_report(table: AuthorityTable, domain: str, report: Stragglers) -> 
             state=straggler.state,
             reason=straggler.reason[:MAX_STRING_LENGTH],
         )
-        for straggler in report.listed[:MAX_LISTED]
+        for straggler in report.listed[:MAX_LISTED_STRAGGLERS]
     )
     return Stragglers(
         listed=stragglers,

@@ -64,13 +64,14 @@ class PhaseRequirements:
         )
 
     def is_locked_out(self, issuer_key: bytes) -> bool:
-        """Returns whether certificates from `issuer_key` are already rejected, so the rotation need not wait
-        for them.
-        """
+        """Returns whether certificates from `issuer_key` are already rejected, and so cannot delay the rotation."""
         return self.is_compromised or issuer_key in self.trust.withdrawn
 
     def compromise_time_ms(self, issuer_key: bytes) -> int | None:
-        """Returns the compromise time before which an agent key must have been pinned, or None if there is none."""
+        """Returns when the issuing CA was compromised, or None if it was not.
+
+        Agent keys that were pinned after that time cannot be trusted.
+        """
         withdrawn = self.trust.withdrawn
         if issuer_key in withdrawn:
             return withdrawn[issuer_key].earliest_compromise_ms(withdrawn.values())
@@ -165,6 +166,7 @@ class StragglerSearch:
     def _check_controller(
         self, requirements: PhaseRequirements, is_key_missing: bool
     ) -> Iterator[Straggler]:
+        """Yields this controller if it is not ready for the next rotation step."""
         config, credentials = self._replica.config, self._credentials.current
         issuer_key, installed_trust = (
             certificate_key_hash(credentials.ca_chain[0]),
@@ -191,6 +193,7 @@ class StragglerSearch:
             yield _straggler(self._domain, f"controller:{config.controller.id}", state, reason)
 
     def _check_users(self, requirements: PhaseRequirements) -> Iterator[_StragglerEntry]:
+        """Yields the users that are not ready for the next rotation step."""
         for name, user in self.users.active_users():
             installed_trust = user.held if user.HasField("held") else None
             if reason := requirements.find_unmet(user.issuer_key, installed_trust):
@@ -212,6 +215,7 @@ class StragglerSearch:
             yield _StragglerEntry(_straggler(self._domain, "listen.user_address", MANUAL, reason))
 
     async def _check_nodes(self, requirements: PhaseRequirements) -> AsyncIterator[_StragglerEntry]:
+        """Yields the nodes that are not ready for the next rotation step."""
         if requirements.is_preparing and not requirements.trust.rotation.replaces_root:
             return
         state = self._state
@@ -235,6 +239,7 @@ class StragglerSearch:
     def _check_node(
         self, requirements: PhaseRequirements, domain: str, subject: str, chain: TrustChain
     ) -> Straggler | None:
+        """Returns why a node is not ready for the next rotation step, or None if it is ready or no longer active."""
         state, node = self._state, subject.removeprefix("nodes/")
         installed_trust = chain.held if chain.HasField("held") else None
         reason = requirements.find_unmet(chain.issuer_key, installed_trust)
@@ -254,6 +259,7 @@ class StragglerSearch:
     def _choose_remedy(
         self, requirements: PhaseRequirements, domain: str, node: str, chain: TrustChain
     ) -> tuple[StragglerState, str]:
+        """Returns whether a lagging node will catch up automatically, and the advice to show to the operator."""
         rotation, is_connected = requirements.trust.rotation, self._links.get(node) is not None
         if not chain.HasField("held"):
             return (

@@ -29,7 +29,7 @@ class CompromisePropagator(Reconciler[str]):
             self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Starts an emergency CA rotation for a moved domain if its key was reported compromised under its old ID."""
         trust = read_domain_trust(self.state, key)
         for move in coordinated_moves(self.state):
             shares_key = move.successor == key and MovePhase(move.phase) in COPYING_PHASES

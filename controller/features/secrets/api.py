@@ -94,6 +94,7 @@ class SecretService(ServicePart):
         return paginate(request, sorted(secrets), build_entry)
 
     def _domains_readable_by(self, reader: str) -> set[str]:
+        """Returns the domains whose secrets can be decrypted by a controller in the subtree of `reader`."""
         tree = self._state.authority
         reader_domain = reader if reader in tree.records else tree.domain_served_by(reader)
         return {

@@ -50,7 +50,7 @@ class SecretKeyReconciler(Reconciler[str]):
         self._add_subtree(self._domain)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Queues the domains affected by a key publication, revocation, log rollback or authority change."""
         if applied.authority_changed or applied.keys_for(STREAM_SEALED, LOG_ROLLED_BACK):
             self.enqueue_initial()
         for key in applied.keys_for(SECRET_KEY):
@@ -58,6 +58,7 @@ class SecretKeyReconciler(Reconciler[str]):
             self._add_subtree(key.domain if is_in_subtree else self._domain)
 
     def _add_subtree(self, domain: str) -> None:
+        """Queues all domains in a subtree, if secret encryption keys are needed."""
         tree = self.state.authority
         published_keys = (
             self.state.siblings(published_key(ancestor))
@@ -68,7 +69,7 @@ class SecretKeyReconciler(Reconciler[str]):
             self.queue.add_all(tree.subtree_of(domain))
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Publishes the secret encryption key of a local domain, or wraps keys for a downstream controller."""
         if self.replica.is_recovering:
             return None
         if self.replica.membership_copies.has_work():
@@ -81,6 +82,7 @@ class SecretKeyReconciler(Reconciler[str]):
         return self._wrap_for(key) if key in tree.records and tree.records[key].controller else None
 
     async def _publish(self, domain: str) -> ReconcileResult:
+        """Publishes a domain's public encryption key if the key or its CA chain has changed."""
         replica, entry = self.replica, self._keys.seed_entry
         if replica.keys.store.get(entry) is None:
             await replica.keys.share(replica.journal(), {entry: new_seed()})

@@ -72,7 +72,8 @@ def _evaluate_rows(
     finding_indices[selected] = inverse
     pairs = (divmod(code, len(installed)) for code in combinations.tolist())
     return [
-        _describe_worst_component(supply_policy, domains[d], installed[i]) for d, i in pairs
+        _describe_worst_component(supply_policy, domains[domain_code], installed[installed_code])
+        for domain_code, installed_code in pairs
     ], finding_indices
 
 

@@ -199,8 +199,9 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
     check = staticmethod(check_supply_policy)
 
     def preserve_fields(self, request: Any, old: Any, new: Any) -> None:
-        """Preserves pin successions unless explicitly updated, because offline nodes need the full chain to
-        catch up.
+        """Preserves the history of pinned signer changes unless the request updates it explicitly.
+
+        Offline nodes need the full history to catch up.
         """
         if not new.pin_successions and "spec.pin_successions" not in request.update_mask.paths:
             new.pin_successions.extend(old.pin_successions)

@@ -44,7 +44,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         self.queue.scan(self._artifacts)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Enqueues the artifacts that a commit changed."""
         for domain, subject, _ in applied.keys_for(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
             if subject.startswith("artifacts/"):
                 self.queue.add((domain, subject))
@@ -57,7 +57,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
                 self.queue.add(key)
 
     async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Records which of an artifact's uploads are stored on this controller, and which have gone missing."""
         state, domain = self.state, key[0]
         spec = ARTIFACT.read(state, *key)
         if spec is None or not exists(state, *key) or not self._is_writable(domain):

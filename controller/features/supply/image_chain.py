@@ -39,8 +39,9 @@ class ImageChainVerifier:
     async def find_problem(
         self, domain: str, spec: artifact_pb2.ArtifactSpec
     ) -> artifact_pb2.Finding | None:
-        """Returns a finding if an image's platforms cannot be verified. Returns None if they match, or for
-        non-images.
+        """Returns a finding if an image's declared platforms cannot be verified.
+
+        Returns None if the platforms match the image, or if the artifact is not an image.
         """
         for number, content in enumerate(spec.platforms):
             if not content.image_id:

@@ -78,36 +78,39 @@ class PayloadMethods(ServicePart):
             InvalidField: If the stream is empty or a chunk is too large.
             ServiceError: If the offset does not match the number of stored bytes.
         """
-        first = await _next_request(requests)
-        if first is None:
+        first_request = await _next_request(requests)
+        if first_request is None:
             raise InvalidField("digest", "is missing: the stream is empty")
-        check_digest(first.digest, "digest")
+        check_digest(first_request.digest, "digest")
         self._replica.require_leader()  # Only the leader can write the audit record.
-        owner = resolve_upload_owner(self._replica, first.domain)
+        owner = resolve_upload_owner(self._replica, first_request.domain)
 
         async def read_chunks(digest: str, stored_bytes: int) -> PayloadChunks:
-            if first.offset != stored_bytes:
+            if first_request.offset != stored_bytes:
                 raise ServiceError(
                     grpc.StatusCode.ABORTED,
                     "UPLOAD_OFFSET",
-                    f"cannot resume the upload of {digest} at offset {first.offset}; resume at offset "
+                    f"cannot resume the upload of {digest} at offset {first_request.offset}; resume at offset "
                     f"{stored_bytes}",
                 )
-            request: payload_pb2.UploadPayloadRequest | None = first
+            request: payload_pb2.UploadPayloadRequest | None = first_request
             while request is not None:
                 if len(request.data) > CHUNK_BYTES:
                     raise InvalidField("data", f"must be at most {CHUNK_BYTES} bytes")
-                yield PayloadChunk(0, request.data, first.size_bytes)
+                yield PayloadChunk(0, request.data, first_request.size_bytes)
                 request = await _next_request(requests)
 
-        await self._payloads.store_upload(first.digest, read_chunks)
+        await self._payloads.store_upload(first_request.digest, read_chunks)
         pending_replicas = self._payloads.additions.lagging_replicas()
-        await record_owner(self._rights.owners, owner, [first.digest])
-        self._on_change(first.digest)
-        await audit_upload(self._replica, caller, first, owner, f"payloads/{first.digest}")
+        await record_owner(self._rights.owners, owner, [first_request.digest])
+        self._on_change(first_request.digest)
+        await audit_upload(
+            self._replica, caller, first_request, owner, f"payloads/{first_request.digest}"
+        )
         await self._blobs.additions.wait_until_replicated()
         return payload_pb2.UploadPayloadResponse(
-            payload=await self._payloads.stat(first.digest), pending_replicas=pending_replicas
+            payload=await self._payloads.stat(first_request.digest),
+            pending_replicas=pending_replicas,
         )
 
     async def download_payload(
@@ -125,11 +128,11 @@ class PayloadMethods(ServicePart):
         self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], caller: Caller
     ) -> AsyncGenerator[bytes]:
         """Like `download_payload`, but sends only as much data as the caller's flow-control grants allow."""
-        first = await next_grant(grants)
-        with self._translate_not_found(first.digest):
-            await self._authorize_download(first.digest, caller)
-            source = self._payloads.read(first.digest, first.offset)
-            async with aclosing(pace_chunks(source, first, grants)) as chunks:
+        first_grant = await next_grant(grants)
+        with self._translate_not_found(first_grant.digest):
+            await self._authorize_download(first_grant.digest, caller)
+            source = self._payloads.read(first_grant.digest, first_grant.offset)
+            async with aclosing(pace_chunks(source, first_grant, grants)) as chunks:
                 async for chunk in chunks:
                     yield _serialize_chunk(chunk)
 

@@ -100,7 +100,9 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
     level = min(proof.level for proof in proofs)
     missing = sorted(trust.requirements - fulfilled)
     if missing:
-        names = ", ".join(enum_name(artifact_pb2.Requirement.DESCRIPTOR, m) for m in missing)
+        names = ", ".join(
+            enum_name(artifact_pb2.Requirement.DESCRIPTOR, requirement) for requirement in missing
+        )
         # This message is also shown in domains that do not enforce verification.
         detail = f"verification in domain {trust.domain} requires {names}"
         if any(proof.requirements.intersection(missing) for proof in proofs):
@@ -212,6 +214,7 @@ def _verify_statement(
     signers: Sequence[VerifiedSigner],
     signer_name: str,
 ) -> None:
+    """Evaluates an in-toto statement, accepting it if any signer is trusted for its type of evidence."""
     subjects = evaluation.match_subjects(statement)
     use, prove = _select_prover(statement, subjects)
     problems: list[tuple[str, str]] = []
@@ -357,7 +360,10 @@ def _verify_summary(
     signers: Sequence[VerifiedSigner],
     controllers: Sequence[SummaryKey],
 ) -> None:
-    trusted = [s for s in signers if artifact_pb2.SIGNER_USE_SUMMARY in s.signer.uses]
+    """Evaluates a SLSA verification summary attestation signed by a controller or trusted signer."""
+    trusted = [
+        verified for verified in signers if artifact_pb2.SIGNER_USE_SUMMARY in verified.signer.uses
+    ]
     if controllers:
         signer_name, expire_ms = controllers[0].controller, None
     elif trusted:
@@ -403,7 +409,11 @@ def _verify_payload_signature(
     evaluation: ArtifactEvaluation, signature: artifact_pb2.PayloadSignature
 ) -> None:
     evidence, digest = "payload_signature", bytes.fromhex(evaluation.digest)
-    candidates = [s for s in evaluation.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
+    candidates = [
+        signer
+        for signer in evaluation.usable_signers
+        if artifact_pb2.SIGNER_USE_PAYLOAD in signer.uses
+    ]
 
     def is_signed_by(key: PublicKey) -> bool:
         return is_valid_signature(key, signature.signature, digest, Prehashed(hashes.SHA256()))

@@ -74,23 +74,24 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         return self.state.subjects_in_all_domains("artifacts")
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Enqueues changed artifacts, or all artifacts if the trust settings may have changed."""
         for key in applied.keys_for(ARTIFACT, ARTIFACT_CONTENT):
             self.queue.add((key.domain, key.subject))
         if applied.keys_for(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
             self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Reverifies an artifact if its verdict is missing or outdated, and schedules the next check."""
         domain, subject = key
         spec = _read_artifact(self.state, domain, subject)
         verdict = recorded_verdict(self.state, domain, subject, spec) if spec is not None else None
         now_ms = wall_clock_ms()
         if verdict is None or is_stale(self.state, domain, verdict, now_ms):
             return await self._verify(domain, subject)
-        bounds = self.state.validity.restrictions
+        restrictions = self.state.validity.restrictions
         if any(
-            bounds.revoked_incarnation(finding.signer) or finding.reason in _MISSING_BLOB_REASONS
+            restrictions.revoked_incarnation(finding.signer)
+            or finding.reason in _MISSING_BLOB_REASONS
             for finding in verdict.findings
         ):
             # A summary's signing key may have been revoked, or a missing blob may have arrived.

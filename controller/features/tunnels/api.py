@@ -142,6 +142,7 @@ class TunnelService(ServicePart):
         target: str,
         response: Callable[..., Any],
     ) -> AsyncGenerator[Any, None]:
+        """Opens a tunnel for a client's RPC, and streams the node's responses back."""
         with _convert_tunnel_errors():
             first_request = await read_first_request(requests)
             reject_unknown_fields(first_request)
@@ -235,6 +236,7 @@ class TunnelService(ServicePart):
     async def _monitor_route(
         self, request: TunnelRequest, caller: Caller, next_hop: NextHop
     ) -> None:
+        """Periodically reauthorizes a tunnel, and raises an error once access is revoked or the route changes."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             self._check_route(request, caller, next_hop)
@@ -246,6 +248,7 @@ class TunnelService(ServicePart):
         next_hop: NextHop,
         run: Callable[[ServedStream], Coroutine[Any, Any, None]],
     ) -> None:
+        """Asks the next hop to connect back to this controller, then relays the tunnel over that connection."""
         self._check_route(
             request, caller, next_hop
         )  # Check again, because writing the audit entry took time.

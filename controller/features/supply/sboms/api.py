@@ -67,23 +67,23 @@ class SbomQueries(ServicePart):
         matches = await asyncio.to_thread(self._sboms.store.find, query)
         ranks = DocumentRanks(matches)
         selection = await select_nodes(self._replica, request, domains)
-        result = self._sboms.nodes.evaluate(ranks, selection.mask)
+        node_ranks = self._sboms.nodes.evaluate(ranks, selection.mask)
         mask = (
-            result > RANK[artifact_pb2.EXPOSURE_NOT_AFFECTED]
+            node_ranks > RANK[artifact_pb2.EXPOSURE_NOT_AFFECTED]
             if request.include_unknown
-            else result == RANK[artifact_pb2.EXPOSURE_AFFECTED]
+            else node_ranks == RANK[artifact_pb2.EXPOSURE_AFFECTED]
         )
         if request.exclude_affected:
-            mask &= result != RANK[artifact_pb2.EXPOSURE_AFFECTED]
+            mask &= node_ranks != RANK[artifact_pb2.EXPOSURE_AFFECTED]
         rows = self._replica.nodes.columns.ids.next_rows(mask, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
-            counts=exposure_counts(result),
+            counts=exposure_counts(node_ranks),
             version_scheme=query.scheme,
-            oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
+            oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(node_ranks)),
             as_of_time=current_freshness(self._replica).oldest_as_of(domains),
         )
         exposures = (
-            self._build_node_exposure(row, EXPOSURES_BY_RANK[result.item(row)], matches, ranks)
+            self._build_node_exposure(row, EXPOSURES_BY_RANK[node_ranks.item(row)], matches, ranks)
             for row in rows
         )
         reply.nodes.extend(takewhile(PageBudget().try_add, islice(exposures, page.size)))
@@ -156,10 +156,10 @@ class SbomQueries(ServicePart):
                 artifact=artifact,
             )
 
-        if (claim := sboms.host_sbom(f"nodes/{node.node}")) is not None:
-            node.sbom_digest = claim.digest
-            if claim.observed_ms != NEVER:
-                node.sbom_time.CopyFrom(timestamp(claim.observed_ms))
+        if (host_sbom := sboms.host_sbom(f"nodes/{node.node}")) is not None:
+            node.sbom_digest = host_sbom.digest
+            if host_sbom.observed_ms != NEVER:
+                node.sbom_time.CopyFrom(timestamp(host_sbom.observed_ms))
         add_component(sboms.nodes.host_document(row), node.sbom_digest)
         for running in sboms.running_components(row):
             sbom = running.release.sbom
@@ -170,11 +170,12 @@ class SbomQueries(ServicePart):
                 running.release.artifact,
             )
         node.purls.extend(
-            sorted({p for component in node.components for p in component.purls})[:MAX_PURLS]
+            sorted({purl for component in node.components for purl in component.purls})[:MAX_PURLS]
         )
         return node
 
     def _unknown_components(self, subject: str, lineage: facts_pb2.NodeSbom) -> Iterator[str]:
+        """Yields the running components whose current SBOM is unknown or not yet in the node's SBOM history."""
         row = self._replica.nodes.columns.ids.find_row(subject.partition("/")[2])
         for component, release, _ in self._sboms.running_components(row) if row is not None else ():
             newest = [version.digest for version in sbom_history(lineage, component)[:1]]
@@ -218,7 +219,11 @@ def exposure_counts(result: Ranks) -> artifact_pb2.ExposureCounts:
 
 def _diff_sboms(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:
     before, after = _versions_by_package(old), _versions_by_package(new)
-    changed = sorted(p for p in {*before, *after} if before.get(p) != after.get(p))
+    changed = sorted(
+        candidate
+        for candidate in {*before, *after}
+        if before.get(candidate) != after.get(candidate)
+    )
     for package in changed[:MAX_CHANGES]:
         yield artifact_pb2.ComponentChange(
             purl=package.purl(),

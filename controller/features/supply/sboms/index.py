@@ -103,7 +103,7 @@ class RunningComponent(NamedTuple):
 
 
 class LiveSboms:
-    """A replica's SBOM index. Requires a task that executes `run` and, on the leader, another for `lineage.run`."""
+    """A replica's SBOM index. Start `run` as a background task and, on the leader, `lineage.run` too."""
 
     def __init__(
         self, replica: Replica, blobs: BlobStore, exchange: SbomExchange, path: Path
@@ -254,6 +254,7 @@ class LiveSboms:
             self._queue.add_all(columns.subjects(changed))
 
     def _get_indexed_codes(self) -> npt.NDArray[np.int32]:
+        """Returns the last indexed "installed" code of each node, growing the array if nodes were added."""
         rows = len(self._replica.nodes.columns)
         if rows > len(self._indexed_codes):
             self._indexed_codes = np.pad(
@@ -268,6 +269,7 @@ class LiveSboms:
             self._queue.scan(self._stale_subjects)
 
     def _stale_subjects(self) -> Iterator[str]:
+        """Returns the nodes with installed components in the domains marked for reindexing, and clears the marks."""
         columns = self._replica.nodes.columns
         domains, self._stale_domains = self._stale_domains, set()
         is_stale = columns.in_domains(domains) & (columns.column("installed") != 0)
@@ -295,6 +297,7 @@ class LiveSboms:
         return True
 
     async def _index_node(self, subject: str) -> None:
+        """Records a node's host and release SBOMs, and queues any that are not indexed yet."""
         domain, host_sbom = self.read_host_claim(subject)
         document = (
             await self._lookup_document(ContentClaim(domain, host_sbom.digest))
@@ -425,6 +428,7 @@ class LiveSboms:
                 self.nodes.put_host(row, INVALID, 0)
 
     async def _index_batch(self, batch: dict[_Claim, Sbom | str]) -> None:
+        """Adds parsed host SBOMs to the index, and requeues the nodes that were waiting for them."""
         content_claims = {claim: ContentClaim(claim[0], claim[1].digest) for claim in batch}
         await self._blobs.owners.reported.add(content_claims.values())
         documents = [(content_claims[claim].digest, parsed) for claim, parsed in batch.items()]

@@ -68,7 +68,7 @@ class LineageRecorder(Reconciler[str]):
             self.queue.add(subject)
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Adds a node's newly observed SBOMs to its SBOM history."""
         observed = self._pending.get(key, ())
         if observed and self._find_unrecorded(self.state, key, observed)[1]:
             return partial(self._write, subject=key, observed=observed)
@@ -114,7 +114,9 @@ class LineageRecorder(Reconciler[str]):
 
 def _is_newest(lineage: facts_pb2.NodeSbom, observed: SbomObservation) -> bool:
     newest = sbom_history(lineage, observed.component)[:1]
-    return [(v.digest, v.artifact) for v in newest] == [(observed.digest, observed.artifact)]
+    return [(entry.digest, entry.artifact) for entry in newest] == [
+        (observed.digest, observed.artifact)
+    ]
 
 
 def _build_history_entry(

@@ -127,11 +127,15 @@ def _apply_string_equality(
     """Yields the conjunctions whose "===" constraints match `version`, with those constraints removed."""
     for conjunction in conjunctions:
         if all(
-            c.text.lower() == version.lower()
-            for c in conjunction
-            if c.comparator == _STRING_EQUALITY
+            constraint.text.lower() == version.lower()
+            for constraint in conjunction
+            if constraint.comparator == _STRING_EQUALITY
         ):
-            yield tuple(c for c in conjunction if c.comparator != _STRING_EQUALITY)
+            yield tuple(
+                constraint
+                for constraint in conjunction
+                if constraint.comparator != _STRING_EQUALITY
+            )
 
 
 def _satisfies(conjunction: Conjunction, key: Any, scheme: VersionScheme) -> bool:
@@ -185,22 +189,24 @@ def parse_constraints(text: str, scheme: VersionScheme) -> VersionRange:
                 f"{str(first)!r} and {str(second)!r} refer to the same version; VERS allows only one "
                 "constraint per version"
             )
-    excluded = tuple(c for c in constraints if c.comparator == "!=")
-    included = [c for c in constraints if c.comparator != "!="]
+    excluded = tuple(constraint for constraint in constraints if constraint.comparator == "!=")
+    included = [constraint for constraint in constraints if constraint.comparator != "!="]
     for first, second in pairwise(included):
         if first.comparator == "=" and second.comparator in _UPPER:
             raise InvalidRange(
                 f"{str(first)!r} is already included in {str(second)!r}; VERS does not allow redundant "
                 "constraints"
             )
-    bounds = [c for c in included if c.comparator != "="]
+    bounds = [constraint for constraint in included if constraint.comparator != "="]
     for first, second in pairwise(bounds):
         if (first.comparator in _LOWER) == (second.comparator in _LOWER):
             raise InvalidRange(
                 f"{str(first)!r} is followed by {str(second)!r}, but VERS requires lower and upper "
                 "bounds to alternate; remove the redundant bound"
             )
-    conjunctions: list[Conjunction] = [(c,) for c in included if c.comparator == "="]
+    conjunctions: list[Conjunction] = [
+        (constraint,) for constraint in included if constraint.comparator == "="
+    ]
     if bounds and bounds[0].comparator in _UPPER:
         conjunctions.append((bounds.pop(0),))
     conjunctions.extend(tuple(bounds[index : index + 2]) for index in range(0, len(bounds), 2))
@@ -290,6 +296,7 @@ class _RangeParser:
         return _require_satisfiable(tuple(bounds))
 
     def _expand_operator(self, operator: str, text: str) -> Conjunction:
+        """Converts an operator and version, such as "^1.2" or "1.x", to basic lower and upper bounds."""
         notation = self._notation
         comparator = "=" if operator in ("", "==") else notation.comparators.get(operator, operator)
         if comparator == _STRING_EQUALITY and operator in notation.comparators:
