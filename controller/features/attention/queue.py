@@ -69,33 +69,33 @@ class _Member(NamedTuple):
 class _Bucket:
     """All conditions of one kind in one domain."""
 
-    __slots__ = ("_order", "_severities", "is_grouped", "members")
+    __slots__ = ("_heap", "_severity_counts", "is_grouped", "members")
 
     def __init__(self) -> None:
         self.members: dict[str, _Member] = {}
         self.is_grouped = False
-        self._severities = [0] * (max(Severity) + 1)
+        self._severity_counts = [0] * (max(Severity) + 1)
         #: Lazily built heap of (since_ms, subject). May contain stale entries.
-        self._order: list[tuple[int, str]] | None = None
+        self._heap: list[tuple[int, str]] | None = None
 
     def put(self, subject: str, member: _Member) -> None:
         previous = self.members.get(subject)
         if previous is not None:
-            self._severities[previous.severity] -= 1
+            self._severity_counts[previous.severity] -= 1
         self.members[subject] = member
-        self._severities[member.severity] += 1
-        if self._order is not None and (previous is None or previous.since_ms != member.since_ms):
-            heapq.heappush(self._order, (member.since_ms, subject))
+        self._severity_counts[member.severity] += 1
+        if self._heap is not None and (previous is None or previous.since_ms != member.since_ms):
+            heapq.heappush(self._heap, (member.since_ms, subject))
 
     def drop(self, subject: str) -> None:
         member = self.members.pop(subject, None)
         if member is not None:
-            self._severities[member.severity] -= 1
+            self._severity_counts[member.severity] -= 1
 
     @property
     def severity(self) -> Severity:
         """The highest severity of any member."""
-        return next(level for level in reversed(Severity) if self._severities[level])
+        return next(level for level in reversed(Severity) if self._severity_counts[level])
 
     def group(self) -> None:
         """Marks the bucket as grouped, and saves memory by discarding the conditions that can be recomputed."""
@@ -107,17 +107,17 @@ class _Bucket:
 
     def oldest(self, limit: int) -> list[tuple[int, str]]:
         """Returns the members with the oldest conditions, oldest first."""
-        if self._order is None or len(self._order) > 2 * len(self.members) + MAX_STALE_HEAP_ENTRIES:
-            self._order = [(member.since_ms, subject) for subject, member in self.members.items()]
-            heapq.heapify(self._order)
+        if self._heap is None or len(self._heap) > 2 * len(self.members) + MAX_STALE_HEAP_ENTRIES:
+            self._heap = [(member.since_ms, subject) for subject, member in self.members.items()]
+            heapq.heapify(self._heap)
         entries: list[tuple[int, str]] = []
-        while self._order and len(entries) < limit:
-            entry = heapq.heappop(self._order)
+        while self._heap and len(entries) < limit:
+            entry = heapq.heappop(self._heap)
             member = self.members.get(entry[1])
             if member is not None and member.since_ms == entry[0] and entry not in entries:
                 entries.append(entry)
         for entry in entries:
-            heapq.heappush(self._order, entry)
+            heapq.heappush(self._heap, entry)
         return entries
 
 

@@ -125,7 +125,7 @@ class BackupSchedule:
                 await self._attempt(await self._wait_until_due(newest_s))
 
     async def _wait_until_due(self, last_backup_s: float | None) -> _BackupSeries:
-        """Waits until a backup is due and returns its series. `last_backup_s` is the time of the last scheduled backup."""
+        """Waits until a backup is due and returns its series. `last_backup_s` is the last scheduled backup time."""
         wait_s = (
             last_backup_s + self._interval_s - time.time() if last_backup_s is not None else 0.0
         )

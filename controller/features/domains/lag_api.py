@@ -74,12 +74,12 @@ class DomainLags(ServicePart):
         return reply
 
 
-def _clamp_baseline(usual: Lag) -> Lag:
+def _clamp_baseline(baseline: Lag) -> Lag:
     """Raises a baseline to at least `MIN_BASELINE_S` and `MIN_BASELINE_EVENTS`."""
-    waiting_events = usual.waiting_events
+    waiting_events = baseline.waiting_events
     return Lag(
-        usual.minute,
-        max(usual.behind_s, MIN_BASELINE_S),
+        baseline.minute,
+        max(baseline.behind_s, MIN_BASELINE_S),
         max(waiting_events, MIN_BASELINE_EVENTS) if waiting_events is not None else None,
     )
 

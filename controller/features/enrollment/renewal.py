@@ -95,7 +95,7 @@ class CertificateRenewals:
             signature: The current key's signature over `nonce` and `request`.
             action: The action to record in the audit log.
             caller: The sender of the RPC, which may be a relay.
-            user_life: The lifetime of a user certificate. If None, only nodes and relays are accepted.
+            user_lifetime: The lifetime of a user certificate. If None, only nodes and relays are accepted.
 
         Raises:
             EnrollmentRejected: If the proof is invalid, or the renewal is not allowed or is rate-limited.

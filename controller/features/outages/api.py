@@ -90,9 +90,13 @@ class OutageService(ServicePart):
                 stream.domain, domain
             )
             if is_relevant and stream.lane is not Lane.TELEMETRY:
-                remote_controller, is_end = history.hop.far, history.is_end
+                remote_controller, is_link_endpoint = history.hop.far, history.is_link_endpoint
                 events[stream] = find_outage_events(
-                    period, stream, stream_state, remote_controller, is_end=is_end
+                    period,
+                    stream,
+                    stream_state,
+                    remote_controller,
+                    is_link_endpoint=is_link_endpoint,
                 )
                 await asyncio.sleep(0)
         reply = outage_pb2.ExplainOutageResponse(
@@ -107,7 +111,7 @@ class OutageService(ServicePart):
                 if stream.domain not in ancestors
             }
             await add_consequences(reply, self._state, subtree_events, budget)
-            if history.is_end and has_role(Role.VIEWER, caller, history.hop.domain):
+            if history.is_link_endpoint and has_role(Role.VIEWER, caller, history.hop.domain):
                 backlog = await self._controllers().backlog_for(history.hop.far)
                 reply.consequences.MergeFrom(outage_pb2.OutageConsequences(backlog=backlog))
         decisions = DecisionReader(self._replica, domain, history.hop.domain, events)
@@ -156,17 +160,19 @@ class OutageService(ServicePart):
         hidden_ancestors: set[str],
     ) -> Iterator[str]:
         """Yields the reasons why a report may be incomplete."""
-        near_controller, far_controller, _ = history.hop
+        near_end, far_end, _ = history.hop
         # An outage ends only after the far controller's own events have arrived.
         synced_domains = (
-            self._state.authority.domains_represented_by(far_controller) if history.is_end else ()
+            self._state.authority.domains_represented_by(far_end)
+            if history.is_link_endpoint
+            else ()
         )
         other_domains = {stream.domain for stream in events}.difference(synced_domains)
         disconnected_since = current_freshness(self._replica).unreachable_domains(
             sorted(other_domains)
         )
         if period.end_ms == NEVER:
-            yield f"the outage is ongoing, so changes made at {far_controller} or on its side of the link may be missing"
+            yield f"the outage is ongoing, so changes made at {far_end} or on its side of the link may be missing"
         elif stale_domains := {
             domain for domain, since_ms in disconnected_since.items() if since_ms < period.end_ms
         }:
@@ -186,7 +192,7 @@ class OutageService(ServicePart):
         if delayed_origins := {
             stream.origin.controller
             for stream, sequences in events.items()
-            if stream.origin.controller not in (near_controller, far_controller)
+            if stream.origin.controller not in (near_end, far_end)
             and has_delayed_events(period, self._state.streams[stream], sequences)
         }:
             yield (
@@ -198,10 +204,10 @@ class OutageService(ServicePart):
                 f"inherited changes from {_format_names(hidden_ancestors)} are not shown; viewing "
                 "them requires the operator role in those domains"
             )
-        if not history.is_end:
+        if not history.is_link_endpoint:
             yield (
                 "this report relies on the clocks of other controllers; for an exact report, query "
-                f"{near_controller}, which is an endpoint of the link"
+                f"{near_end}, which is an endpoint of the link"
             )
 
 

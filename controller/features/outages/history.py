@@ -31,7 +31,7 @@ class LinkHistory:
         self.hop = (
             Hop(controller, parent, domain) if is_downstream else Hop(parent, controller, domain)
         )
-        self.is_end = self.hop.near == replica.state.controller
+        self.is_link_endpoint = self.hop.near == replica.state.controller
         #: Whether earlier records were needed but were pruned or exceeded the read limit.
         self.is_truncated = False
 
@@ -73,14 +73,14 @@ class LinkHistory:
         far_periods = (
             period for period in derive_periods(far_records) if period.end_offset in link_up_offsets
         )
-        periods = merge_periods(near_periods, far_periods, is_end=self.is_end)
+        periods = merge_periods(near_periods, far_periods, is_link_endpoint=self.is_link_endpoint)
         if not (periods and periods[0].end_ms == NEVER):
             periods[:0] = self._find_unrecorded_outage(is_first=not periods)
         return periods
 
     def _find_unrecorded_outage(self, *, is_first: bool) -> list[OutagePeriod]:
         """Returns the ongoing outage that this replica observes but has not yet recorded, if any."""
-        view = self._replica.live_view(time.monotonic()) if self.is_end else None
+        view = self._replica.live_view(time.monotonic()) if self.is_link_endpoint else None
         since_ms = current_freshness(self._replica).link_down_since_ms(self.hop)
         if view is None or since_ms is None:
             return []

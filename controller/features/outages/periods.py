@@ -95,12 +95,12 @@ def derive_periods(records: Iterable[LinkRecord]) -> Iterator[OutagePeriod]:
 
 
 def merge_periods(
-    near_periods: Sequence[OutagePeriod], far: Iterable[OutagePeriod], *, is_end: bool
+    near_periods: Sequence[OutagePeriod], far: Iterable[OutagePeriod], *, is_link_endpoint: bool
 ) -> list[OutagePeriod]:
     """Merges the outages recorded by both endpoints, newest first and without duplicates.
 
-    Both lists are needed because an endpoint records nothing while it is down. `near_periods` must be ordered oldest first.
-    `is_end` is true if this controller is the near end.
+    Both lists are needed because an endpoint records nothing while it is down. `near_periods` must be oldest first.
+    `is_link_endpoint` is true if this controller is an endpoint of the link.
     """
     periods = list(near_periods)
     for far_period in far:
@@ -108,7 +108,9 @@ def merge_periods(
         capped_period = far_period.ending_at(
             min(far_period.end_ms, far_period.arrival_ms + MAX_AHEAD_MS)
         )
-        local_period = far_period.ending_at(far_period.arrival_ms) if is_end else capped_period
+        local_period = (
+            far_period.ending_at(far_period.arrival_ms) if is_link_endpoint else capped_period
+        )
         time_index = (
             bisect_left(near_periods, local_period.end_ms, key=lambda period: period.start_ms) - 1
         )
@@ -145,7 +147,12 @@ def _write_time_ms(stream_state: StreamState, sequence: int) -> int:
 
 
 def find_outage_events(
-    period: OutagePeriod, stream: StreamId, stream_state: StreamState, far_end: str, *, is_end: bool
+    period: OutagePeriod,
+    stream: StreamId,
+    stream_state: StreamState,
+    far_end: str,
+    *,
+    is_link_endpoint: bool,
 ) -> range:
     """Returns the sequence numbers of a stream's received events that belong to an outage.
 
@@ -154,13 +161,13 @@ def find_outage_events(
         stream: The event stream.
         stream_state: This controller's state for the stream, including its index.
         far_end: The ID of the controller at the far end of the link.
-        is_end: Whether this controller is the near end. If not, only the writers' timestamps are used.
+        is_link_endpoint: Whether this controller is an endpoint. If not, only the writers' timestamps are used.
     """
     index, sequences = stream_state.index, range(1, stream_state.received + 1)
     write_time_ms = partial(_write_time_ms, stream_state)
     writer_period = period.far if stream.origin.controller == far_end else None
     last_written = bisect_right(sequences, (writer_period or period).end_ms, key=write_time_ms)
-    if not is_end:
+    if not is_link_endpoint:
         return sequences[
             bisect_left(
                 sequences, (writer_period or period).start_ms, key=write_time_ms

@@ -41,7 +41,7 @@ class ContentMethods(ServicePart):
         }
 
     def lagging_replicas(self, min_lag_s: float = 0.0) -> dict[str, str]:
-        """Returns the replicas that may have been missing content for at least `min_lag_s` seconds, with the reasons."""
+        """Returns the replicas that may have been missing content for at least `min_lag_s`, with the reasons."""
         return self._blobs.additions.lagging_replicas(
             min_lag_s
         ) | self._payloads.additions.lagging_replicas(min_lag_s)

@@ -120,12 +120,10 @@ class VulnerabilityItems:
         """Recomputes the attention items and their fix suggestions if any input has changed."""
         state, revision = self._replica.state, await self._matches.revision()
         if self._selection is None or revision != self._selection_revision:
-            survey = await self._matches.survey_domains(state.authority.records)
-            if not survey.feeds:  # The first matching pass has not finished.
+            scan = await self._matches.scan_domains(state.authority.records)
+            if not scan.feeds:  # The first matching pass has not finished.
                 return
-            self._selection = await asyncio.to_thread(
-                VulnerabilitySelection, survey, self._selection
-            )
+            self._selection = await asyncio.to_thread(VulnerabilitySelection, scan, self._selection)
             self._selection_revision = revision
         if (inputs := (revision, self._commits)) == self._suggestion_revision:
             return

@@ -16,7 +16,7 @@ from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.matcher import OTHER_ORIGINS
 from controller.features.advisories.matching.matches import MatchedVulnerability
 from controller.features.advisories.matching.messages import SEVERITIES
-from controller.features.advisories.matching.survey import Survey
+from controller.features.advisories.matching.scan import VulnerabilityScan
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
@@ -42,9 +42,9 @@ _LEVELS: Final = {severity: level for level, severity in SEVERITIES.items()}
 class ReleaseFindings:
     """The vulnerabilities of one release. The constructor blocks."""
 
-    def __init__(self, survey: Survey) -> None:
-        vulnerabilities = survey.vulnerabilities()
-        self.survey = survey
+    def __init__(self, scan: VulnerabilityScan) -> None:
+        vulnerabilities = scan.vulnerabilities()
+        self.scan = scan
         #: Keyed by ID, most severe first. Excludes suppressed vulnerabilities.
         self.affected = {
             matched.id: matched
@@ -54,11 +54,11 @@ class ReleaseFindings:
         self.undecided = [
             matched.id for matched in vulnerabilities if matched.status is MatchStatus.UNKNOWN
         ]
-        self.gaps = [gap.reason for gap in survey.gaps()]
-        self.has_pending_sbom = bool(survey.locations_with_pending_sbom())
+        self.gaps = [gap.reason for gap in scan.gaps()]
+        self.has_pending_sbom = bool(scan.locations_with_pending_sbom())
         #: Whether a suppression may apply. If not, the findings are the same in all domains.
         self.depends_on_domain = any(
-            survey.suppressions.mentions(matched.ids) for matched in vulnerabilities
+            scan.suppressions.mentions(matched.ids) for matched in vulnerabilities
         )
         self._exposures: dict[str, int] = {}
 
@@ -77,14 +77,14 @@ class ReleaseFindings:
         fix. All Linux distributions are treated as one ecosystem, because a different base image may contain the same
         vulnerable package.
         """
-        lookup, matches = self.survey.look_up(id_), self.survey.matches
+        lookup, matches = self.scan.look_up(id_), self.scan.matches
         families = {_ecosystem_family(key.ecosystem) for key in lookup.packages}
         origins = {
             key: documents
             for key, documents in matches.origins.items()
             if _ecosystem_family(key.ecosystem) in families or key == OTHER_ORIGINS
         }
-        return replace(self.survey, matches=replace(matches, origins=origins)).exposure(id_)
+        return replace(self.scan, matches=replace(matches, origins=origins)).exposure(id_)
 
 
 def _ecosystem_family(ecosystem: str) -> str:
@@ -135,8 +135,8 @@ class ReleaseReviewer:
 
     async def findings(self, release: ReviewedRelease) -> ReleaseFindings:
         """Returns the vulnerabilities of a release. Raises `OSError`."""
-        survey = await self._matches.survey_release(release.domain, release.artifact, release.spec)
-        return await asyncio.to_thread(ReleaseFindings, survey)
+        scan = await self._matches.scan_release(release.domain, release.artifact, release.spec)
+        return await asyncio.to_thread(ReleaseFindings, scan)
 
     async def rejection_reason(self, release: ReviewedRelease) -> str:
         """See `ReleaseReview.rejection_reason`. Raises `ServiceError` if the release has not been matched yet."""
@@ -161,9 +161,9 @@ class ReleaseReviewer:
         if time.monotonic() >= self._cooldown_until_s:
             await self._prefetch(release)
         findings = await self.findings(release)
-        if not findings.survey.is_current:
+        if not findings.scan.is_current:
             stores, cause = (
-                findings.survey.stores,
+                findings.scan.stores,
                 "advisories are still being matched; retry later",
             )
             if stores is not None and stores.feeds.corruption:
@@ -234,13 +234,11 @@ class ReleaseReviewer:
                 else ["the nodes' measurements match no registered release"]
             )
             reasons += [f"version {old_version}: {gap}" for gap in gaps]
-        surveys = [findings.survey for findings in (old_findings, new_findings) if findings]
-        if not all(survey.is_current for survey in surveys):
+        scans = [findings.scan for findings in (old_findings, new_findings) if findings]
+        if not all(scan.is_current for scan in scans):
             reasons.insert(0, "newer advisories are still being matched")
         result.unknown.extend(reasons[:MAX_REASONS])
-        feeds = (
-            feed for survey in surveys for feed in survey.feeds if feed.HasField("content_time")
-        )
+        feeds = (feed for scan in scans for feed in scan.feeds if feed.HasField("content_time"))
         if times_ms := [feed.content_time.ToMilliseconds() for feed in feeds]:
             result.feed_time.FromMilliseconds(min(times_ms))
         return result

@@ -20,7 +20,7 @@ import numpy.typing as npt
 
 from controller.features.advisories.matching.matches import WORST_FIRST, MatchedVulnerability
 from controller.features.advisories.matching.postings import IntArray
-from controller.features.advisories.matching.survey import Survey, VulnerabilityFinding
+from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.sbom import SbomComponent
@@ -81,11 +81,11 @@ def needs_attention(matched: MatchedVulnerability) -> bool:
 
 
 class VulnerabilitySelection:
-    """The vulnerabilities in a node survey that need attention. `previous` is the result of the last pass, if any."""
+    """The vulnerabilities in a node scan that need attention. `previous` is the result of the last pass, if any."""
 
-    def __init__(self, survey: Survey, previous: VulnerabilitySelection | None) -> None:
-        self._survey = survey
-        locations = survey.uses.locations
+    def __init__(self, scan: VulnerabilityScan, previous: VulnerabilitySelection | None) -> None:
+        self._scan = scan
+        locations = scan.uses.locations
         self._domain_codes = {
             name: code
             for code, name in enumerate(dict.fromkeys(entry.domain for entry in locations))
@@ -93,7 +93,7 @@ class VulnerabilitySelection:
         domain_codes = np.array(
             [self._domain_codes[location.domain] for location in locations], np.int64
         )
-        self._domain_of_use = domain_codes[survey.uses.location_codes]
+        self._domain_of_use = domain_codes[scan.uses.location_codes]
         #: Maps an item subject to its rank in each domain. Ranks vary because distributions rate differently.
         self._ranks: dict[str, npt.NDArray[np.int16]] = {}
         self.overflow: dict[str, OverflowSummary] = {}
@@ -104,7 +104,7 @@ class VulnerabilitySelection:
         #: The (domain, component) pairs that have been waiting for an SBOM or feed ever since startup. `_once_shown`
         #: tracks the items raised for them in the meantime.
         self._pending_since_startup: set[tuple[str, str]] = (
-            survey.locations_with_pending_sbom() | survey.locations_without_feed()
+            scan.locations_with_pending_sbom() | scan.locations_without_feed()
         )
         self._shown = {(item.domain, item.subject) for item in self.affected}
         self._shown |= {(domain, OVERFLOW_SUBJECT) for domain in self.overflow}
@@ -135,7 +135,7 @@ class VulnerabilitySelection:
     def _select_most_severe(self) -> Iterator[AffectedNodes]:
         """Yields each domain's `MAX_ITEMS` most severe vulnerabilities, and summarizes the rest in `overflow`."""
         causes = []
-        for matched in filter(needs_attention, self._survey.vulnerabilities()):
+        for matched in filter(needs_attention, self._scan.vulnerabilities()):
             for component, findings in self._fixable_by_component(matched).items():
                 ranks = np.full(len(self._domain_codes), _ABSENT, np.int16)
                 for finding in sorted(findings, key=_finding_rank, reverse=True):
@@ -163,7 +163,7 @@ class VulnerabilitySelection:
         self, matched: MatchedVulnerability
     ) -> dict[str, list[VulnerabilityFinding]]:
         by_component = defaultdict(list)
-        for finding in self._survey.findings(matched):
+        for finding in self._scan.findings(matched):
             is_active = finding.is_affected and finding.suppression is None
             if (
                 is_active
@@ -181,7 +181,7 @@ class VulnerabilitySelection:
         for finding in self._fixable_by_component(matched)[component]:
             uses = finding.uses[self._domain_of_use[finding.uses].argsort()]
             codes, starts = np.unique(self._domain_of_use[uses], return_index=True)
-            parts = np.split(self._survey.uses.rows[uses], starts[1:])
+            parts = np.split(self._scan.uses.rows[uses], starts[1:])
             for code, part in zip(codes.tolist(), parts, strict=True):
                 rows[code][finding] = part
         for domain in domains:
@@ -201,12 +201,12 @@ class VulnerabilitySelection:
 
         Returns the previous items that remain open only because of such nodes.
         """
-        uses, matches = self._survey.uses, self._survey.matches
+        uses, matches = self._scan.uses, self._scan.matches
         is_sbom_missing = (uses.documents < 0) | (uses.documents >= matches.documents)
         without_sbom = self._group_by_location([np.flatnonzero(is_sbom_missing)])
         undecided = functools.cache(self._find_undecided_uses)
         inconclusive = functools.cache(
-            lambda package: self._group_by_location([self._survey.inconclusive_uses(package)])
+            lambda package: self._group_by_location([self._scan.inconclusive_uses(package)])
         )
         retained: dict[str, list[AffectedNodes]] = defaultdict(list)
         for item in previous.affected:
@@ -232,13 +232,13 @@ class VulnerabilitySelection:
 
     def _find_undecided_uses(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:
         """Returns the (node, SBOM) pairs whose exposure is unknown, as indices grouped by (domain, component)."""
-        matched = self._survey.matches.vulnerabilities[vulnerability]
+        matched = self._scan.matches.vulnerabilities[vulnerability]
         verdicts = {
             id_: verdict
             for id_, verdict in matched.verdicts.items()
             if verdict.status is MatchStatus.UNKNOWN
         }
-        findings = self._survey.findings(matched._replace(verdicts=verdicts))
+        findings = self._scan.findings(matched._replace(verdicts=verdicts))
         return self._group_by_location(
             finding.uses for finding in findings if finding.suppression is None
         )
@@ -247,7 +247,7 @@ class VulnerabilitySelection:
         self, selections: Iterable[IntArray]
     ) -> dict[tuple[str, str], list[IntArray]]:
         """Groups indices into the `SbomUses` table by (domain, component). Each array covers a single location."""
-        uses, groups = self._survey.uses, defaultdict(list)
+        uses, groups = self._scan.uses, defaultdict(list)
         for selected in selections:
             ordered = selected[uses.location_codes[selected].argsort()]
             codes, starts = np.unique(uses.location_codes[ordered], return_index=True)
@@ -259,7 +259,7 @@ class VulnerabilitySelection:
         self, affected: AffectedNodes, matched: MatchedVulnerability, use: int
     ) -> bool:
         """Returns whether the vulnerability is suppressed for all affected packages in row `use` of `SbomUses`."""
-        uses, suppressions = self._survey.uses, self._survey.suppressions
+        uses, suppressions = self._scan.uses, self._scan.suppressions
         product = uses.locations[uses.location_codes[use]].product
         return all(
             suppressions.find(affected.domain, matched.ids, package, product) is not None

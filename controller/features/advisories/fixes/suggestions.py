@@ -122,7 +122,7 @@ class FixFinder:
     def _later_releases(
         self, domain: str, component: str, running_versions: frozenset[str]
     ) -> list[tuple[str, ReviewedRelease, bool]]:
-        """Returns (version, release, is_verified) for releases newer than all `running_versions` versions, lowest first."""
+        """Returns (version, release, is_verified) for releases newer than all `running_versions`, lowest first."""
         index = self._supply_policy.index
         versions = {
             entry.claim.version

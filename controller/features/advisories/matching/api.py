@@ -23,7 +23,7 @@ from controller.features.advisories.matching.messages import (
     vulnerability_message,
 )
 from controller.features.advisories.matching.postings import IntArray
-from controller.features.advisories.matching.survey import Survey, VulnerabilityFinding
+from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.supply.artifacts import ArtifactMethods
@@ -84,7 +84,7 @@ class VulnerabilityQueries(ServicePart):
         """Lists the vulnerabilities of the nodes in the requested domains."""
         domains = DomainScope(self._replica, request).domains()
         async with self._query_slots:
-            return await self._list(request, await self._survey(request, domains), domains)
+            return await self._list(request, await self._scan(request, domains), domains)
 
     async def list_node_vulnerabilities(
         self, request: vulnerability_pb2.ListNodeVulnerabilitiesRequest, caller: Caller
@@ -93,9 +93,9 @@ class VulnerabilityQueries(ServicePart):
         subject = f"nodes/{check_id(request.node, 'node')}"
         domain = require_node(self._state, subject).home.domain
         row = self._replica.nodes.read_now(subject)
-        survey = await self._matches.survey_rows(np.array([] if row is None else [row], np.int64))
+        scan = await self._matches.scan_rows(np.array([] if row is None else [row], np.int64))
         async with self._query_slots:
-            return await self._list(request, survey, [domain])
+            return await self._list(request, scan, [domain])
 
     async def list_artifact_vulnerabilities(
         self, request: vulnerability_pb2.ListArtifactVulnerabilitiesRequest, caller: Caller
@@ -103,9 +103,9 @@ class VulnerabilityQueries(ServicePart):
         """Lists the vulnerabilities of a release. Raises `NotFound`."""
         domain, subject = ArtifactMethods.kind.parse_name(request.name)
         artifact = ArtifactMethods.kind.require(self._state, domain, subject)
-        survey = await self._matches.survey_release(domain, artifact.name, artifact.spec)
+        scan = await self._matches.scan_release(domain, artifact.name, artifact.spec)
         async with self._query_slots:
-            return await self._list(request, survey, [domain])
+            return await self._list(request, scan, [domain])
 
     async def find_vulnerable_nodes(
         self, request: vulnerability_pb2.FindVulnerableNodesRequest, caller: Caller
@@ -118,27 +118,27 @@ class VulnerabilityQueries(ServicePart):
             )
         page, domains = parse_page(request), DomainScope(self._replica, request).domains()
         async with self._query_slots:
-            survey = await self._survey(request, domains)
-            result = await asyncio.to_thread(find_exposure, request, survey)
+            scan = await self._scan(request, domains)
+            result = await asyncio.to_thread(find_exposure, request, scan)
             ids = self._replica.nodes.columns.ids
             mask = np.zeros(len(ids), np.bool_)
             mask[result.listed_rows] = True
             rows = ids.next_rows(mask, page.after, page.size + 1).tolist()
             page_ids = {row: ids.id_at(row) for row in rows[: page.size]}
-            nodes = await asyncio.to_thread(_build_node_exposures, survey, result, page_ids)
+            nodes = await asyncio.to_thread(_build_node_exposures, scan, result, page_ids)
         reply = result.reply
         reply.nodes.extend(takewhile(PageBudget().try_add, map(self._with_sbom, nodes)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
         return self._with_as_of_time(reply, domains)
 
-    async def _survey(self, request: Any, domains: Sequence[str]) -> Survey:
-        """Returns a vulnerability snapshot of the nodes that the request selects."""
+    async def _scan(self, request: Any, domains: Sequence[str]) -> VulnerabilityScan:
+        """Returns a vulnerability scan of the nodes that the request selects."""
         selection = await select_nodes(self._replica, request, domains)
-        return await self._matches.survey_rows(np.flatnonzero(selection.mask))
+        return await self._matches.scan_rows(np.flatnonzero(selection.mask))
 
-    async def _list(self, request: Any, survey: Survey, domains: Sequence[str]) -> Any:
-        return self._with_as_of_time(await asyncio.to_thread(list_page, request, survey), domains)
+    async def _list(self, request: Any, scan: VulnerabilityScan, domains: Sequence[str]) -> Any:
+        return self._with_as_of_time(await asyncio.to_thread(list_page, request, scan), domains)
 
     def _with_as_of_time(self, reply: Any, domains: Sequence[str]) -> Any:
         if (as_of_time := current_freshness(self._replica).oldest_as_of(domains)) is not None:
@@ -154,9 +154,9 @@ class VulnerabilityQueries(ServicePart):
         return node
 
 
-def list_page(request: Any, survey: Survey) -> Any:
+def list_page(request: Any, scan: VulnerabilityScan) -> Any:
     """Builds one page of a vulnerability list, leaving `as_of_time` unset. Blocks, and raises `InvalidWrite`."""
-    vulnerabilities = survey.vulnerabilities()
+    vulnerabilities = scan.vulnerabilities()
     by_sort_key = {
         vulnerability.order: vulnerability
         for vulnerability in vulnerabilities
@@ -167,7 +167,7 @@ def list_page(request: Any, survey: Survey) -> Any:
     def build_message(sort_key: str) -> vulnerability_pb2.Vulnerability:
         matched = by_sort_key[sort_key]
         return vulnerability_message(
-            survey, matched, survey.findings(matched), include_suppressed=request.include_suppressed
+            scan, matched, scan.findings(matched), include_suppressed=request.include_suppressed
         )
 
     return paginate(
@@ -175,12 +175,12 @@ def list_page(request: Any, survey: Survey) -> Any:
         by_sort_key,
         build_message,
         counts=count_vulnerabilities(vulnerabilities),
-        coverage=coverage_message(survey),
+        coverage=coverage_message(scan),
     )
 
 
 class ExposureResult(NamedTuple):
-    """The exposure of a survey's nodes to the vulnerabilities that an ID resolves to."""
+    """The exposure of a scan's nodes to the vulnerabilities that an ID resolves to."""
 
     #: The response, with `nodes` still empty.
     reply: vulnerability_pb2.FindVulnerableNodesResponse
@@ -191,38 +191,38 @@ class ExposureResult(NamedTuple):
 
 
 def find_exposure(
-    request: vulnerability_pb2.FindVulnerableNodesRequest, survey: Survey
+    request: vulnerability_pb2.FindVulnerableNodesRequest, scan: VulnerabilityScan
 ) -> ExposureResult:
-    """Computes every surveyed node's exposure to the requested vulnerability or advisory. Blocks."""
-    lookup = survey.look_up(request.vulnerability)
-    reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_message(survey))
+    """Computes every scanned node's exposure to the requested vulnerability or advisory. Blocks."""
+    lookup = scan.look_up(request.vulnerability)
+    reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_message(scan))
     findings, messages = [], reply.vulnerabilities
     for matched in lookup.matched:
-        findings += (new_findings := survey.findings(matched))
+        findings += (new_findings := scan.findings(matched))
         if new_findings and len(messages) < MAX_VULNERABILITIES_PER_ID:
             messages.append(
-                vulnerability_message(survey, matched, new_findings, include_suppressed=True)
+                vulnerability_message(scan, matched, new_findings, include_suppressed=True)
             )
     absent_ids = sorted(set(lookup.names) - {message.id for message in messages})[
         : MAX_VULNERABILITIES_PER_ID - len(messages)
     ]
     messages.extend(message_without_findings(lookup, name) for name in absent_ids)
-    rank_by_sbom_use = survey.ranks(lookup, findings)
-    rank_by_node_row = np.full(survey.uses.rows.max(initial=-1) + 1, UNSELECTED)
-    np.maximum.at(rank_by_node_row, survey.uses.rows, rank_by_sbom_use)
+    rank_by_sbom_use = scan.ranks(lookup, findings)
+    rank_by_node_row = np.full(scan.uses.rows.max(initial=-1) + 1, UNSELECTED)
+    np.maximum.at(rank_by_node_row, scan.uses.rows, rank_by_sbom_use)
     reply.counts.CopyFrom(exposure_counts(rank_by_node_row))
     return ExposureResult(
         reply,
         findings,
         rank_by_sbom_use,
         rank_by_node_row,
-        _listed_rows(request, survey, findings, rank_by_node_row),
+        _listed_rows(request, scan, findings, rank_by_node_row),
     )
 
 
 def _listed_rows(
     request: vulnerability_pb2.FindVulnerableNodesRequest,
-    survey: Survey,
+    scan: VulnerabilityScan,
     findings: Sequence[VulnerabilityFinding],
     rank_by_node_row: Ranks,
 ) -> IntArray:
@@ -232,7 +232,7 @@ def _listed_rows(
     ) & request.include_unknown
     for finding in findings if request.include_suppressed else ():
         if finding.suppression is not None:
-            is_listed[survey.uses.rows[finding.uses]] = True
+            is_listed[scan.uses.rows[finding.uses]] = True
     is_listed[
         rank_by_node_row == RANK[artifact_pb2.EXPOSURE_AFFECTED]
     ] = not request.exclude_affected
@@ -240,10 +240,10 @@ def _listed_rows(
 
 
 def _build_node_exposures(
-    survey: Survey, result: ExposureResult, ids: dict[int, str]
+    scan: VulnerabilityScan, result: ExposureResult, ids: dict[int, str]
 ) -> list[artifact_pb2.NodeExposure]:
     """Builds the exposure messages for a page of nodes. `ids` maps node table rows to node IDs."""
-    uses, purls = survey.uses, defaultdict(set)
+    uses, purls = scan.uses, defaultdict(set)
     is_on_page = np.isin(uses.rows, list(ids))
     for finding in result.findings:
         purl = finding.purl

@@ -9,7 +9,7 @@ from typing import Final
 
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.messages import count_vulnerabilities
-from controller.features.advisories.matching.survey import Survey
+from controller.features.advisories.matching.scan import VulnerabilityScan
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
@@ -51,20 +51,20 @@ class VulnerabilityGauges:
         if revision is None:
             self._values = ()
         elif revision != self._revision:
-            survey = await self._matches.survey_domains(self._replica.state.authority.records)
-            if survey.feeds:
-                self._values, spent_s = await asyncio.to_thread(_compute_gauges, survey)
+            scan = await self._matches.scan_domains(self._replica.state.authority.records)
+            if scan.feeds:
+                self._values, spent_s = await asyncio.to_thread(_compute_gauges, scan)
                 await asyncio.sleep(PAUSE_FACTOR * spent_s)
         self._revision = revision
 
 
-def _compute_gauges(survey: Survey) -> tuple[list[GaugeValue], float]:
+def _compute_gauges(scan: VulnerabilityScan) -> tuple[list[GaugeValue], float]:
     """Returns the gauge values, and the CPU seconds spent computing them."""
     start_s = time.thread_time()
-    counts = count_vulnerabilities(survey.vulnerabilities())
+    counts = count_vulnerabilities(scan.vulnerabilities())
     names = counts.DESCRIPTOR.fields_by_name
     values: list[GaugeValue] = [
         (catalogue.VULNERABILITIES, getattr(counts, name), name) for name in names
     ]
-    values.append((catalogue.VULNERABILITY_UNKNOWN_NODES, survey.count_unknown_nodes()))
+    values.append((catalogue.VULNERABILITY_UNKNOWN_NODES, scan.count_unknown_nodes()))
     return values, time.thread_time() - start_s

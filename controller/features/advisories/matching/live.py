@@ -1,4 +1,4 @@
-"""Keeps a replica's advisory matches up to date, and creates surveys from them.
+"""Keeps a replica's advisory matches up to date, and creates scans from them.
 
 A feed change triggers a matching pass. New SBOMs are matched on demand, so node reports cause no matching work. During
 a long pass, queries use the previous result and are marked as not current.
@@ -19,7 +19,7 @@ from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.matching.matcher import Matcher
 from controller.features.advisories.matching.matches import Matches
 from controller.features.advisories.matching.postings import IntArray
-from controller.features.advisories.matching.survey import MatchStores, Survey
+from controller.features.advisories.matching.scan import MatchStores, VulnerabilityScan
 from controller.features.advisories.matching.uses import (
     SbomLocation,
     SbomUses,
@@ -39,10 +39,10 @@ from controller.telemetry import catalogue
 from federation.events.aspects import ARTIFACT
 from souverix.v1 import advisory_feed_pb2, artifact_pb2
 
-#: A node survey waits until the pending pass is this many seconds old. Most passes take milliseconds.
+#: A node scan waits until the pending pass is this many seconds old. Most passes take milliseconds.
 NODES_WAIT_S: Final = 2.0
 
-#: A release survey waits longer, because its SBOM is often new and therefore absent from the previous pass.
+#: A release scan waits longer, because its SBOM is often new and therefore absent from the previous pass.
 RELEASE_WAIT_S: Final = 10.0
 
 #: The work queue's only key.
@@ -86,21 +86,21 @@ class LiveMatches:
                         self._queue.done(key)
 
     async def revision(self) -> Hashable | None:
-        """Returns a value that changes whenever survey results may change, or None if there are no feeds."""
+        """Returns a value that changes whenever scan results may change, or None if there are no feeds."""
         await self._feeds.loaded.wait()
         if not self._feeds.current:
             return None
         self._request_pass()
         return self._matched_revision, self._sboms.nodes.revision, await self._vex.current()
 
-    async def survey_domains(self, domains: Iterable[str]) -> Survey:
-        """Returns a vulnerability snapshot of all nodes in the given domains."""
+    async def scan_domains(self, domains: Iterable[str]) -> VulnerabilityScan:
+        """Returns a vulnerability scan of all nodes in the given domains."""
         nodes = self._replica.nodes
         await nodes.catch_up()
-        return await self.survey_rows(np.flatnonzero(nodes.columns.in_domains(set(domains))))
+        return await self.scan_rows(np.flatnonzero(nodes.columns.in_domains(set(domains))))
 
-    async def survey_rows(self, rows: IntArray) -> Survey:
-        """Returns a vulnerability snapshot of the nodes in the given rows of the node table."""
+    async def scan_rows(self, rows: IntArray) -> VulnerabilityScan:
+        """Returns a vulnerability scan of the nodes in the given rows of the node table."""
         product = functools.cache(self._product)
 
         def resolve_releases(
@@ -118,12 +118,12 @@ class LiveMatches:
         uses = await node_uses(
             self._replica.nodes.columns, self._sboms.nodes, rows, resolve_releases
         )
-        return await self._create_survey(uses, NODES_WAIT_S)
+        return await self._create_scan(uses, NODES_WAIT_S)
 
-    async def survey_release(
+    async def scan_release(
         self, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec, declared_in: str = ""
-    ) -> Survey:
-        """Returns a survey of all platforms of a release. Raises `OSError`.
+    ) -> VulnerabilityScan:
+        """Returns a scan of all platforms of a release. Raises `OSError`.
 
         A missing SBOM is requested from peers, and is reported as a coverage gap until it arrives.
 
@@ -147,7 +147,7 @@ class LiveMatches:
                 domain, product, spec.component, artifact, spec.version, sbom.digest
             )
             contents.append((document, location))
-        return await self._create_survey(release_uses(contents), RELEASE_WAIT_S)
+        return await self._create_scan(release_uses(contents), RELEASE_WAIT_S)
 
     @property
     def _input_revision(self) -> int:
@@ -158,11 +158,11 @@ class LiveMatches:
         spec = ARTIFACT.read(self._replica.state, *artifact.split("/", 2)[1:]) if artifact else None
         return release_product(spec or artifact_pb2.ArtifactSpec(), digest)
 
-    async def _create_survey(self, uses: SbomUses, wait_s: float) -> Survey:
-        """Creates a vulnerability snapshot, waiting at most `wait_s` for pending advisory matching to finish."""
+    async def _create_scan(self, uses: SbomUses, wait_s: float) -> VulnerabilityScan:
+        """Creates a vulnerability scan, waiting at most `wait_s` for pending advisory matching to finish."""
         await self._feeds.loaded.wait()
         if not self._feeds.current:
-            return Survey(None, Matches(), (), await self._vex.current(), uses)
+            return VulnerabilityScan(None, Matches(), (), await self._vex.current(), uses)
         target_revision = self._input_revision
         self._request_pass()
         if self._due_since_s is not None:
@@ -178,7 +178,7 @@ class LiveMatches:
         feeds = self._feeds.list_feeds() if is_latest else self._matched_feeds
         stores = MatchStores(self._feeds.store, self._sboms.store)
         is_current = self._matched_revision >= target_revision
-        return Survey(stores, self._matches, feeds, suppressions, uses, is_current)
+        return VulnerabilityScan(stores, self._matches, feeds, suppressions, uses, is_current)
 
     def _on_feeds(self, ids: frozenset[str]) -> None:
         self._changed_ids |= ids

@@ -1,4 +1,4 @@
-"""Converts survey results to API messages. All functions that take a survey block."""
+"""Converts scan results to API messages. All functions that take a scan block."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from controller.features.advisories.matching.lookup import AdvisoryLookup
 from controller.features.advisories.matching.matches import MatchedVulnerability, rate_vulnerability
-from controller.features.advisories.matching.survey import Survey, VulnerabilityFinding
+from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.exposure import RANK
@@ -41,20 +41,20 @@ def count_vulnerabilities(
     return vulnerability_pb2.VulnerabilityCounts(**counts)
 
 
-def coverage_message(survey: Survey) -> vulnerability_pb2.AdvisoryCoverage:
-    """Describes the feeds that a survey used, and its coverage gaps."""
+def coverage_message(scan: VulnerabilityScan) -> vulnerability_pb2.AdvisoryCoverage:
+    """Describes the feeds that a scan used, and its coverage gaps."""
     return vulnerability_pb2.AdvisoryCoverage(
-        feeds=survey.feeds,
-        gaps=survey.gaps()[:MAX_GAPS],
-        nodes=survey.uses.nodes,
-        unknown_nodes=survey.count_unknown_nodes(),
-        matching=not survey.is_current,
-        oldest_sbom_time=optional_timestamp(survey.uses.oldest_sbom_ms),
+        feeds=scan.feeds,
+        gaps=scan.gaps()[:MAX_GAPS],
+        nodes=scan.uses.nodes,
+        unknown_nodes=scan.count_unknown_nodes(),
+        matching=not scan.is_current,
+        oldest_sbom_time=optional_timestamp(scan.uses.oldest_sbom_ms),
     )
 
 
 def vulnerability_message(
-    survey: Survey,
+    scan: VulnerabilityScan,
     matched: MatchedVulnerability,
     findings: Sequence[VulnerabilityFinding],
     *,
@@ -63,9 +63,9 @@ def vulnerability_message(
     """Builds the API message for a vulnerability and its findings.
 
     Args:
-        survey: The survey in which affected nodes are counted.
+        scan: The scan in which affected nodes are counted.
         matched: The vulnerability.
-        findings: The vulnerability's findings in the survey. Must not be empty.
+        findings: The vulnerability's findings in the scan. Must not be empty.
         include_suppressed: Whether to list suppressed findings. Their nodes are counted either way.
     """
     unsuppressed = [finding for finding in findings if finding.suppression is None]
@@ -77,12 +77,12 @@ def vulnerability_message(
     message.exposure = max(
         (finding.exposure for finding in findings), key=lambda exposure: int(RANK[exposure])
     )
-    message.affected_nodes = survey.count_nodes(
+    message.affected_nodes = scan.count_nodes(
         finding for finding in unsuppressed if finding.is_affected
     )
-    unsuppressed_nodes = survey.count_nodes(unsuppressed)
+    unsuppressed_nodes = scan.count_nodes(unsuppressed)
     message.unknown_nodes = unsuppressed_nodes - message.affected_nodes
-    message.suppressed_nodes = survey.count_nodes(findings) - unsuppressed_nodes
+    message.suppressed_nodes = scan.count_nodes(findings) - unsuppressed_nodes
     sorted_findings = sorted(
         findings if include_suppressed else unsuppressed,
         key=lambda finding: (
@@ -102,7 +102,7 @@ def vulnerability_message(
             reason=finding.verdict.unknown_reason,
             fixed_version=finding.fixed_version,
             severity=SEVERITIES[finding.severity.level],
-            nodes=survey.count_nodes([finding]),
+            nodes=scan.count_nodes([finding]),
             suppression=finding.suppression,
         )
     return message

@@ -40,14 +40,14 @@ class SbomUses(NamedTuple):
     #: Indices into `locations`.
     location_codes: IntArray
     locations: Sequence[SbomLocation]
-    #: The number of nodes. In a release survey, this count and all `rows` are 0.
+    #: The number of nodes. In a release scan, this count and all `rows` are 0.
     nodes: int = 0
     #: When the oldest host SBOM was collected, or None if no host has an SBOM.
     oldest_sbom_ms: int | None = None
 
 
 def release_uses(contents: Sequence[tuple[int, SbomLocation]]) -> SbomUses:
-    """Builds the table for a release survey from one (document number, location) pair per platform."""
+    """Builds the table for a release scan from one (document number, location) pair per platform."""
     documents = np.array([document for document, _ in contents], np.int64)
     locations = [location for _, location in contents]
     return SbomUses(documents, np.zeros_like(documents), np.arange(len(locations)), locations)

@@ -143,7 +143,7 @@ class ConflictTracker(Tracker):
         return map("\0".join, list(get_conflict_ledger(self.facts).open_keys))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """See `Tracker.evaluate`."""
+        """Checks the key encoded in `source` for an open conflict."""
         domain, subject, aspect = source.split("\0")
         key = Key(domain, subject, aspect_by_name(aspect))
         if key in get_conflict_ledger(self.facts).open_keys:
@@ -203,7 +203,7 @@ class LateWriteTracker(Tracker):
         return self._record_entries(list(committed_state(self.facts).audits))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """See `Tracker.evaluate`."""
+        """Checks whether a former master-of-record recently wrote after its authority term had ended."""
         entry = self._entries.get(source)
         if entry is None:
             return CheckResult()

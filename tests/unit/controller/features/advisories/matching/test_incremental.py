@@ -19,7 +19,7 @@ from controller.features.advisories.matching import matcher as matcher_module
 from controller.features.advisories.matching.matcher import MAX_ORIGINS, OTHER_ORIGINS, Matcher
 from controller.features.advisories.matching.matches import Matches
 from controller.features.advisories.matching.postings import components_in, documents_with
-from controller.features.advisories.matching.survey import MatchStores, Survey
+from controller.features.advisories.matching.scan import MatchStores, VulnerabilityScan
 from controller.features.advisories.matching.uses import SbomLocation, SbomUses
 from controller.features.advisories.osv.ecosystems import package_key
 from controller.features.advisories.osv.evaluation import MatchStatus, evaluate
@@ -77,14 +77,14 @@ class World:
         self.stores.sboms.add([(str(n), each) for n, each in enumerate(sboms, len(self.documents))])
         self.documents += documents
 
-    def survey(self, matches: Matches, pairs: list[tuple[int, int]]) -> Survey:
-        """Returns a survey of pairs of row and document."""
+    def scan(self, matches: Matches, pairs: list[tuple[int, int]]) -> VulnerabilityScan:
+        """Returns a scan of pairs of row and document."""
         rows, documents = np.array(pairs).T
         uses = SbomUses(
             documents, rows, np.zeros_like(rows), [SbomLocation("zone")], len(set(rows))
         )
         feeds = list(self.stores.feeds.feeds().values())
-        return Survey(self.stores, matches, feeds, Suppressions(), uses)
+        return VulnerabilityScan(self.stores, matches, feeds, Suppressions(), uses)
 
     def plainly(self, pairs: list[tuple[int, int]]) -> dict[Any, Any]:
         verdicts, rows = defaultdict[Any, list[Any]](list), defaultdict(set)
@@ -140,18 +140,18 @@ def test_incremental_results_equal_a_full_evaluation(world: World, seed: int) ->
             continue
         matches, changed = world.matcher.update(changed), set()
         pairs = [(chance.randrange(4), chance.randrange(len(world.documents))) for _ in range(6)]
-        survey = world.survey(matches, pairs)
+        scan = world.scan(matches, pairs)
         found = {
-            (matched.id, each.package): (*each.verdict[:3], survey.count_nodes([each]))
-            for matched in survey.vulnerabilities()
-            for each in survey.findings(matched)
+            (matched.id, each.package): (*each.verdict[:3], scan.count_nodes([each]))
+            for matched in scan.vulnerabilities()
+            for each in scan.findings(matched)
         }
         assert found == world.plainly(pairs)
-        assert {each.id for each in survey.vulnerabilities()} == {name for name, _ in found}
+        assert {each.id for each in scan.vulnerabilities()} == {name for name, _ in found}
         fresh = Matcher(*world.stores).update()
         assert matches.vulnerabilities == fresh.vulnerabilities
         assert matches.modified_ms == fresh.modified_ms
-        assert survey.gaps() == world.survey(fresh, pairs).gaps()
+        assert scan.gaps() == world.scan(fresh, pairs).gaps()
         compared += len(found)
     assert compared
 
@@ -176,7 +176,7 @@ def test_data_added_after_matching_is_reported_as_unknown(world: World) -> None:
     matches = world.matcher.update()
     world.add([pypi("a", "1")])
     world.learn(record("NEW", affected("PyPI", "a", "introduced=0")))
-    old, new = (world.survey(matches, [(0, document)]) for document in (0, 1))
+    old, new = (world.scan(matches, [(0, document)]) for document in (0, 1))
     assert old.exposure("OLD") == artifact_pb2.EXPOSURE_NOT_AFFECTED
     assert old.exposure("NEW") == new.exposure("OLD") == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ
     assert (old.locations_with_pending_sbom(), new.locations_with_pending_sbom()) == (
@@ -210,7 +210,7 @@ def test_bogus_distribution_releases_do_not_affect_other_documents(world: World)
     world.add([red_hat("1-1", "9.4"), pypi("a", "1")])
     matches = world.matcher.update()
     assert matches.origins[OTHER_ORIGINS].tolist() == [True, False]
-    assert world.survey(matches, [(0, 1)]).gaps() == []
+    assert world.scan(matches, [(0, 1)]).gaps() == []
 
 
 def test_the_main_stream_does_not_overrule_the_advisory_of_an_update_stream(world: World) -> None:

@@ -1,4 +1,4 @@
-"""A survey applies the advisory matches and suppressions to a set of nodes or to a single release.
+"""A scan applies the advisory matches and suppressions to a set of nodes or to a single release.
 
 Listing the vulnerabilities takes one index lookup per vulnerable component. Affected nodes are counted only for the
 vulnerabilities that a caller requests. See `uses.py` for the term "SBOM use".
@@ -80,7 +80,7 @@ class VulnerabilityFinding:
     package: SbomComponent
     verdict: MatchVerdict
     suppression: vex_pb2.Suppression | None
-    #: Indices into the survey's uses.
+    #: Indices into the scan's uses.
     uses: IntArray
 
     @property
@@ -114,7 +114,7 @@ class VulnerabilityFinding:
 
 
 @dataclass(frozen=True, eq=False)
-class Survey:
+class VulnerabilityScan:
     """An immutable snapshot of the vulnerabilities of a set of nodes or a release.
 
     Methods block, so call them in a worker thread.
@@ -131,7 +131,7 @@ class Survey:
     is_current: bool = True
 
     def vulnerabilities(self) -> list[MatchedVulnerability]:
-        """Returns the vulnerabilities present, most severe first, rated only by their findings in this survey."""
+        """Returns the vulnerabilities present, most severe first, rated only by their findings in this scan."""
         all_matches = self.matches.vulnerabilities.values()
         vulnerable_ids = set[int]()
         for matched in all_matches:
@@ -157,7 +157,7 @@ class Survey:
         return sorted(results, key=lambda vulnerability: vulnerability.order)
 
     def findings(self, matched: MatchedVulnerability) -> list[VulnerabilityFinding]:
-        """Returns a vulnerability's findings in this survey, including suppressed findings."""
+        """Returns a vulnerability's findings in this scan, including suppressed findings."""
         findings, may_be_suppressed = [], self.suppressions.mentions(matched.ids)
         for id_, verdict in matched.verdicts.items():
             package, uses = self.matches.components[id_], self._uses_with([id_])
@@ -234,7 +234,7 @@ class Survey:
         return look_up(self.stores.feeds, self.matches, id_) if self.stores else AdvisoryLookup()
 
     def exposure(self, id_: str) -> artifact_pb2.Exposure:
-        """Returns the worst exposure to a vulnerability in this survey."""
+        """Returns the worst exposure to a vulnerability in this scan."""
         lookup = self.look_up(id_)
         findings = (finding for matched in lookup.matched for finding in self.findings(matched))
         return EXPOSURES_BY_RANK[self.ranks(lookup, findings).max(initial=0)]
