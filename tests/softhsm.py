@@ -59,7 +59,7 @@ def softhsm_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sof
     if not (MODULE.exists() and shutil.which("pkcs11-tool")):
         pytest.skip("needs Debian's softhsm2 and opensc")
     monkeypatch.setenv("SOFTHSM2_CONF", str(directory / "softhsm2.conf"))
-    monkeypatch.setattr("souverix.pkcs11.process.PAUSE_S", 0)
+    monkeypatch.setattr("souverix.pkcs11.process.FAILURE_CACHE_S", 0)
     monkeypatch.setattr("souverix.pkcs11.process.THREAD_WAIT_S", 60)
     monkeypatch.setattr("controller.pki.signing_queue.MAX_WAIT_S", 60)
     try:

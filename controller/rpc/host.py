@@ -43,7 +43,7 @@ from controller.telemetry.catalogue import GaugeValue
 from federation.rules.keys import KEY_UNKNOWN
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
 from souverix.payloads.files import PayloadStore
-from souverix.payloads.limited_link import Carry, apply_link_limits, carry_unlimited
+from souverix.payloads.limited_link import TrafficMeter, apply_link_limits, skip_metering
 
 _log = logging.getLogger(__name__)
 
@@ -244,11 +244,11 @@ def _create_authenticator(replica: Replica) -> CertificateAuthenticator | None:
 
 def _create_payload_components(
     replica: Replica, links: Links, blobs: BlobStore
-) -> tuple[ReplicatedPayloads, PayloadAuthorizer, Carry]:
+) -> tuple[ReplicatedPayloads, PayloadAuthorizer, TrafficMeter]:
     """Creates the payload store, its authorizer, and the bandwidth limiter for tunnel traffic."""
     config, data_dir = replica.config, replica.config.controller.data_dir
     source, fetch_owners, find_delta = None, None, None
-    throttle: Carry = carry_unlimited
+    throttle: TrafficMeter = skip_metering
     if config.parent is not None:
         parent = ParentPayloadClient(replica, links, config.parent)
         source, find_delta, throttle = apply_link_limits(

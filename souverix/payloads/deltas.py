@@ -144,13 +144,16 @@ class DeltaPayloads(Payloads):
             await self._save()
 
     def record_result(self, digest: str, error: PayloadError | None) -> None:
-        """Records a download result. A delta's result is recorded under its payload, which is what users know."""
+        """Records the result of a download. For a delta, the result is recorded under the digest of the target
+        payload.
+        """
         for payload_digest in [
             delta.payload_digest for delta in self.deltas_with_digest(digest)
         ] or [digest]:
             super().record_result(payload_digest, error)
 
     def _is_worth_trying(self, base: str, digest: str) -> bool:
+        """Returns False if an earlier attempt found no useful delta from `base` to this payload."""
         entry = self._index.get((base, digest))
         return entry is None or bool(entry.digest)
 

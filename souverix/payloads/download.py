@@ -104,7 +104,9 @@ async def download(
             elif not dialer.record_rejection(route):
                 break
     # Report "not found" only if all replicas agree, because an unavailable replica may have the payload.
-    raise next((e for e in failures if not isinstance(e, PayloadNotFound)), failures[0])
+    raise next(
+        (failure for failure in failures if not isinstance(failure, PayloadNotFound)), failures[0]
+    )
 
 
 async def find_delta(

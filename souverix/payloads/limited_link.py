@@ -26,8 +26,8 @@ FILE_NAME = "uplink.json"
 #: The daily usage is saved after this many bytes, which is the most that a crash can leave uncounted.
 SAVE_EVERY_BYTES = MIB
 
-#: Charges tunnel traffic to the link (`LimitedLink.carry`).
-Carry = Callable[[int], Awaitable[None]]
+#: Counts tunnel traffic against the link's limits (`LimitedLink.meter_traffic`).
+TrafficMeter = Callable[[int], Awaitable[None]]
 
 _log = logging.getLogger(__name__)
 
@@ -67,9 +67,9 @@ class LimitedLink:
             await self._save(self._saved.waits, 1)
 
     async def carry(self, size_bytes: int) -> None:
-        """Charges tunnel traffic to the link and waits for the rate limit. A size of 0 saves the usage to disk.
+        """Counts tunnel traffic against the link's limits and waits as long as the rate limit requires.
 
-        Raises `PayloadPostponed` if a limit forbids the traffic, or `OSError`.
+        A size of 0 saves the usage to disk. Raises `PayloadPostponed` if a limit forbids the traffic, or `OSError`.
         """
         blocker = self._budget.blocker(datetime.now(UTC))
         await self._save(self._saved.waits, SAVE_EVERY_BYTES if size_bytes else 1)
@@ -96,13 +96,13 @@ class LimitedLink:
             await run_disk_io(write_durably, self._file, json.dumps(usage._asdict()).encode())
 
 
-async def carry_unlimited(size_bytes: int) -> None:
-    """The no-op `Carry` for a link without limits."""
+async def skip_metering(size_bytes: int) -> None:
+    """Does nothing. Used as the traffic meter for a link that has no limits."""
 
 
 def apply_link_limits(
     source: Callable[..., PayloadChunks], find_delta: FindDelta, limits: LinkLimits, directory: Path
-) -> tuple[Source, FindDelta, Carry]:
+) -> tuple[Source, FindDelta, TrafficMeter]:
     """Returns a payload source, delta lookup and tunnel meter that share one set of link limits.
 
     Args:
@@ -112,7 +112,7 @@ def apply_link_limits(
         directory: Where the link's usage is saved.
     """
     if limits == NO_LIMITS:
-        return source, find_delta, carry_unlimited
+        return source, find_delta, skip_metering
     link = LimitedLink(partial(source, limits=limits), limits, directory)
 
     async def find_if_open(digest: str, bases: Sequence[str]) -> Delta | None:

@@ -116,7 +116,7 @@ async def pace_chunks(
 
 
 async def next_grant(grants: AsyncIterator[Grant]) -> Grant:
-    """Returns the receiver's next grant. Raises `PayloadUnavailable` on timeout or at the end of the stream."""
+    """Returns the receiver's next flow control grant. Raises `PayloadUnavailable` on timeout or end of stream."""
     try:
         async with asyncio.timeout(GRANT_TIMEOUT_S):
             return await anext(grants)

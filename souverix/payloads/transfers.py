@@ -50,10 +50,10 @@ MAX_CACHED_CHUNKS = 16
 MAX_FAILURES = 256
 
 #: Maximum number of missing payloads listed in a status.
-MAX_MISSING = 16
+MAX_ITEMS_LISTED = 16
 
 #: How long a payload is listed as missing after a failed request. Agents retry every 30 s.
-MISSING_FOR_S = 120.0
+MISSING_STATUS_TTL_S = 120.0
 
 _log = logging.getLogger(__name__)
 
@@ -156,7 +156,7 @@ class Payloads:
     @property
     def missing(self) -> list[payload_pb2.Payload]:
         """The recently requested payloads that failed to download, with the reason, newest first."""
-        since_s = time.monotonic() - MISSING_FOR_S
+        since_s = time.monotonic() - MISSING_STATUS_TTL_S
         failures = reversed(self._failures.items())
         recent_failures = (
             (digest, reason) for digest, (reason, at_s) in failures if at_s > since_s
@@ -165,7 +165,7 @@ class Payloads:
             payload_pb2.Payload(
                 digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT, reason=reason
             )
-            for digest, reason in islice(recent_failures, MAX_MISSING)
+            for digest, reason in islice(recent_failures, MAX_ITEMS_LISTED)
         ]
 
     async def stat(self, digest: str) -> payload_pb2.Payload:
@@ -239,7 +239,7 @@ class Payloads:
             if owners := sorted(
                 {retained[digest] for digest in await self.list_complete() if digest in retained}
             ):
-                owner_names = ", ".join(owners[:MAX_MISSING])
+                owner_names = ", ".join(owners[:MAX_ITEMS_LISTED])
                 raise InsufficientSpace(
                     f"{error}; some payloads are retained for rollbacks of {owner_names}"
                 ) from error

@@ -24,13 +24,13 @@ from souverix.tasks import is_on_event_loop
 from souverix.trust.errors import KeyUnavailable
 
 #: The worker is restarted after this long without a response. A login or key generation can take several seconds.
-HUNG_S = 30
+WORKER_TIMEOUT_S = 30
 
 #: Timeout for calls from a service's background thread. A pending call can delay shutdown by this long.
 THREAD_WAIT_S = 5.0
 
 #: How long a key's failure is cached before retrying, because each retry starts a process.
-PAUSE_S = 2.0
+FAILURE_CACHE_S = 2.0
 
 #: Maximum PIN length.
 MAX_PIN_BYTES = 1024
@@ -72,7 +72,11 @@ class ModuleProcess:
         if is_on_event_loop():
             raise RuntimeError("a PKCS#11 token must not be used on the event loop")
         # Only CLI commands call from the main thread, and they can afford to wait longer.
-        wait_s = HUNG_S if threading.current_thread() is threading.main_thread() else THREAD_WAIT_S
+        wait_s = (
+            WORKER_TIMEOUT_S
+            if threading.current_thread() is threading.main_thread()
+            else THREAD_WAIT_S
+        )
         if not self._lock.acquire(timeout=wait_s):
             raise KeyUnavailable(f"{uri.name}: timed out waiting for the PKCS#11 token")
         try:
@@ -83,7 +87,7 @@ class ModuleProcess:
                 return self._exchange(uri, operation, data, ask_pin, wait_s)
             except KeyUnavailable as error:
                 problem = f"{uri.name}: {error}"
-                self._failures[uri] = (time.monotonic() + PAUSE_S, problem)
+                self._failures[uri] = (time.monotonic() + FAILURE_CACHE_S, problem)
                 raise KeyUnavailable(problem) from None
         finally:
             self._lock.release()
@@ -112,7 +116,7 @@ class ModuleProcess:
             channel.sendall(json.dumps(request).encode() + b"\n")
             return self._read_response(channel, wait_s)
         except TimeoutError:
-            if time.monotonic() - (self._request_time_s or 0.0) >= HUNG_S:
+            if time.monotonic() - (self._request_time_s or 0.0) >= WORKER_TIMEOUT_S:
                 self.stop()
             raise KeyUnavailable("timed out waiting for the PKCS#11 token") from None
         except OSError as error:

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from pkcs11 import Attribute, KeyType, Mechanism, MechanismFlag, ObjectClass, TokenFlag
 
-from souverix.pkcs11.process import HUNG_S
+from souverix.pkcs11.process import WORKER_TIMEOUT_S
 from souverix.pkcs11.uri import KeyUri
 from souverix.trust.errors import KeyUnavailable
 
@@ -224,7 +224,7 @@ def main() -> None:
     with socket.socket(fileno=0) as channel, channel.makefile("rb") as lines:
         for request in map(json.loads, lines):
             # Terminates the worker if a call hangs, even after the parent has been killed.
-            signal.alarm(2 * HUNG_S)
+            signal.alarm(2 * WORKER_TIMEOUT_S)
             uri, operation = KeyUri.parse(request["uri"]), request["do"]
             response: dict[str, object]
             try:
@@ -236,7 +236,7 @@ def main() -> None:
                 response = {"problem": problem, "pin_refused": isinstance(error, _PIN_ERRORS)}
             channel.sendall(json.dumps(response).encode() + b"\n")
             signal.alarm(0)
-    signal.alarm(HUNG_S)
+    signal.alarm(WORKER_TIMEOUT_S)
 
 
 if __name__ == "__main__":

@@ -23,4 +23,8 @@ Command = Annotated[str, Rule("a string without NUL characters", lambda text: "\
 
 def select_labels(names: Collection[str], labels: Mapping[str, str] | None) -> dict[str, str]:
     """Returns the labels whose names are in `names`, or all labels if it contains `ALL_LABELS`."""
-    return {k: value for k, value in (labels or {}).items() if k in names or ALL_LABELS in names}
+    return {
+        name: value
+        for name, value in (labels or {}).items()
+        if name in names or ALL_LABELS in names
+    }

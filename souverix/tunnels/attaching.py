@@ -15,7 +15,7 @@ from souverix.dial.dialer import Dialer
 from souverix.dial.limits import STALL_TIMEOUT_S
 from souverix.payloads.download import OPTIONS
 from souverix.payloads.errors import PayloadPostponed
-from souverix.payloads.limited_link import Carry
+from souverix.payloads.limited_link import TrafficMeter
 from souverix.tasks import first_done
 from souverix.trust.channels import ClientTls
 from souverix.tunnels.frames import TunnelError, TunnelStream
@@ -39,7 +39,7 @@ class Attacher:
 
     name: str
     tls: Callable[[], ClientTls | None]
-    carry: Carry
+    carry: TrafficMeter
 
     async def attach(
         self, addresses: Sequence[str], node: str, id: bytes, work: TunnelHandler

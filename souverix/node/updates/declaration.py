@@ -95,14 +95,16 @@ def _are_directories_disjoint(components: dict[str, ComponentSettings]) -> bool:
     """Returns whether each `config_directory` is disjoint from the directories of updaters and other components."""
     for name, component in components.items():
         other_directories = [
-            other.config_directory for key, other in components.items() if key != name
+            other.config_directory for other_name, other in components.items() if other_name != name
         ]
-        for key, other in components.items():
+        for other_name, other in components.items():
             directory = other.environment.get("DIRECTORY", "")
-            if key != name or Path(component.config_directory) != Path(directory, "config"):
+            if other_name != name or Path(component.config_directory) != Path(directory, "config"):
                 other_directories.append(directory)
         if component.config_directory and any(
-            overlaps(component.config_directory, d) for d in other_directories if d
+            overlaps(component.config_directory, other_directory)
+            for other_directory in other_directories
+            if other_directory
         ):
             return False
     return True

@@ -65,7 +65,7 @@ class UpdateGroup:
 
     @property
     def has_started(self) -> bool:
-        """Whether another member has been changed. If so, this member must follow even if its target was replaced."""
+        """Whether another group member has applied its update. If so, this member must finish its own update too."""
         is_changed = any(update.state in _ACTIVE_STATES for update in self._member_updates.values())
         return is_changed and not self._is_follow_up
 
@@ -85,7 +85,7 @@ class UpdateGroup:
 
     @property
     def is_committed(self) -> bool:
-        """Whether another member has committed, and so lost its rollback target, since this member started soaking."""
+        """Whether another group member has committed its update, and can no longer roll back, since this soak began."""
         return any(
             update.state in (UpdateState.COMMITTING, UpdateState.SUCCEEDED)
             and update.change_us >= self._update.soak_start_us
@@ -105,7 +105,10 @@ class UpdateGroup:
         return None
 
     def find_blocking_member(self, *, open_attempt: str) -> str:
-        """Returns a member that is not staged yet, or an earlier member that is not up yet, or an empty string."""
+        """Returns the name of a group member that this update must wait for, or an empty string.
+
+        All members must be staged, and members earlier in the update order must also be healthy.
+        """
         for name, member in self._others.items():
             update = self._member_updates.get(name)
             if update is None:

@@ -33,12 +33,12 @@ def find_unsafe_permissions(file: Path, user: int = 0) -> str:
 
 
 def encode_successions(documents: Iterable[str]) -> bytes:
-    """Encodes the content of a successions file."""
+    """Encodes signer key rotation documents (successions) as a JSON list."""
     return json.dumps([*documents]).encode()
 
 
 def parse_successions(content: bytes) -> tuple[str, ...]:
-    """Parses the content of a successions file. Raises ValueError."""
+    """Parses a JSON list of signer key rotation documents (successions). Raises ValueError."""
     try:
         documents = json.loads(content)
     except RecursionError as error:

@@ -148,7 +148,7 @@ class Target:
 
     @property
     def installed_digest(self) -> str:
-        """The expected `Measured.digest` after installation, or empty if unknown."""
+        """The expected `Measurement.digest` after installation, or empty if unknown."""
         return self.image_id or self.payload
 
     @property
@@ -243,7 +243,10 @@ class Measurement:
         return self.version == target.version and not has_different_content
 
     def needs_content(self, target: Target) -> bool:
-        """Returns whether the target's payload must be installed. A command also reinstalls unidentified content."""
+        """Returns whether the target's artifact must be installed.
+
+        An explicit command also reinstalls a matching version if the digest of the installed files is unknown.
+        """
         is_requested = bool(target.command and target.payload) and not target.is_restart
         return not self.has_release(target) or (is_requested and self.is_adoptable)
 
@@ -337,7 +340,7 @@ class Update:
         )
 
 
-class Grade(StrEnum):
+class VerificationGrade(StrEnum):
     """How strongly the node has verified a release. Mirrors `souverix.v1.VerificationGrade`."""
 
     UNSPECIFIED = "UNSPECIFIED"
@@ -375,7 +378,7 @@ class Verification:
     """A component's effective pins, and the verification result of its running release."""
 
     pins: EffectivePins = EffectivePins()
-    grade: Grade = Grade.NONE
+    grade: VerificationGrade = VerificationGrade.NONE
     signer: str = ""
     counter: int = 0
     highest_counter: int = 0
@@ -416,20 +419,27 @@ class ComponentRecord:
         """
 
         def is_attempt_at_target(update: Update) -> bool:
-            attempted = update.target
-            if update.stands_for == target.key and target.attempt in ("", attempted.attempt):
+            attempted_target = update.target
+            if update.stands_for == target.key and target.attempt in ("", attempted_target.attempt):
                 return True
             if target.attempt:
-                is_same_attempt = attempted.attempt == target.attempt
-                is_same_command = bool(target.command) and attempted.key == target.key
-                return is_same_command or (is_same_attempt and attempted.is_same_change(target))
-            is_from_past_rollout = bool(attempted.attempt) and not target.command
-            return attempted.key == target.key or (
-                is_from_past_rollout and attempted.is_same_change(target)
+                is_same_attempt = attempted_target.attempt == target.attempt
+                is_same_command = bool(target.command) and attempted_target.key == target.key
+                return is_same_command or (
+                    is_same_attempt and attempted_target.is_same_change(target)
+                )
+            is_from_past_rollout = bool(attempted_target.attempt) and not target.command
+            return attempted_target.key == target.key or (
+                is_from_past_rollout and attempted_target.is_same_change(target)
             )
 
         return next(
-            (u for u in self.history if is_attempt_at_target(u) and u.has_same_labels(target)), None
+            (
+                entry
+                for entry in self.history
+                if is_attempt_at_target(entry) and entry.has_same_labels(target)
+            ),
+            None,
         )
 
 

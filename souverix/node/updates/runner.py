@@ -84,9 +84,12 @@ class UpdaterRunner:
         return ""
 
     def _needs_tmpfs(self, target: Target, record: ComponentRecord) -> bool:
+        """Returns whether the component has secrets that must be kept off the disk of a TPM-backed node."""
         if not self._secrets.is_in_tpm:
             return False
-        targets = [version for u in record.updates for version in (u.target, u.previous)]
+        targets = [
+            version for update in record.updates for version in (update.target, update.previous)
+        ]
         configs = [source.config for source in (target, record.measured, *targets) if source]
         # An update that failed before TPM migration may have left secrets on disk.
         if not self._has_checked_disk:
@@ -222,8 +225,9 @@ class UpdaterRunner:
         return None
 
     def change(self, verb: str, desired: Target, update: Update) -> CallResult:
-        """Runs a verb that changes the component. Secret values in the configuration are decrypted only at
-        this point.
+        """Runs an updater command that modifies the component, such as `apply`.
+
+        Secret values in the configuration are decrypted only at this point.
         """
         try:
             config = self._secrets.decrypt_config(desired.config)
@@ -361,6 +365,7 @@ class UpdaterRunner:
         timeout_s: float,
         extra_env: Mapping[str, str] = NO_VARIABLES,
     ) -> CallResult:
+        """Runs one updater command (`verb`), passing the desired state in environment variables."""
         directory = self._work.updater_directory()
         payload = self._work.payload_file(desired) if desired.payload else ""
         environment = {

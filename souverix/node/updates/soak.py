@@ -78,32 +78,34 @@ class SoakMonitor:
         return replace(update, soaked_s=update.soaked_s + saved_s)
 
 
-def is_replaced_by(soaking: Update, later: Update, measured: Measurement | None) -> bool:
-    """Returns whether `later`, in its current state, supersedes the soaking update."""
-    if later.state is not UpdateState.COMMITTING:
-        is_permanent = later.state is UpdateState.STUCK and bool(later.irreversible_reason)
-        return is_permanent or later.state is UpdateState.SOAKING
-    with_any_labels = replace(soaking.target, labels=None)
-    is_active = soaking.changes_release or (measured and measured.matches(with_any_labels))
-    return later.changes_release or not is_active
+def is_replaced_by(soaking: Update, new_update: Update, measured: Measurement | None) -> bool:
+    """Returns whether `new_update` supersedes an earlier update that is still in its soak period."""
+    if new_update.state is not UpdateState.COMMITTING:
+        is_permanent = new_update.state is UpdateState.STUCK and bool(
+            new_update.irreversible_reason
+        )
+        return is_permanent or new_update.state is UpdateState.SOAKING
+    unlabelled_target = replace(soaking.target, labels=None)
+    is_active = soaking.changes_release or (measured and measured.matches(unlabelled_target))
+    return new_update.changes_release or not is_active
 
 
-def inherit_rollback_target(soaking: Update, later: Update) -> Update:
-    """Returns `later`, which supersedes a soak, with the correct rollback target.
+def inherit_rollback_target(soaking: Update, new_update: Update) -> Update:
+    """Returns `new_update`, with the rollback target of the soaking update that it supersedes if necessary.
 
-    If `later` soaks the same release, that release is still unproven, so `later` inherits the earlier rollback target.
+    If both updates use the same release, that release has not completed a soak yet and is not a safe rollback target.
     """
     if (
-        later.state is not UpdateState.SOAKING
-        or later.changes_release
+        new_update.state is not UpdateState.SOAKING
+        or new_update.changes_release
         or find_rollback_blocker(soaking)
     ):
-        return later
-    group = tuple(dict.fromkeys((*soaking.target.group, *later.target.group)))
+        return new_update
+    group = tuple(dict.fromkeys((*soaking.target.group, *new_update.target.group)))
     return replace(
-        later,
-        target=replace(later.target, group=group),
-        made_in=tuple(dict.fromkeys((*soaking.attempts, *later.attempts)))[-MAX_HISTORY:],
+        new_update,
+        target=replace(new_update.target, group=group),
+        made_in=tuple(dict.fromkeys((*soaking.attempts, *new_update.attempts)))[-MAX_HISTORY:],
         previous=soaking.previous,
         previous_digest=soaking.previous_digest,
         reinstalls=soaking.reinstalls,
@@ -121,9 +123,9 @@ def attach_soak_to_target(
     if soaking is None or measured is None or not measured.matches(target):
         return soaking
     if target.version and not target.command:
-        relabelled = replace(soaking.target, labels=target.labels)
-        soaking = replace(soaking, target=relabelled, stands_for=target.key)
+        relabelled_target = replace(soaking.target, labels=target.labels)
+        soaking = replace(soaking, target=relabelled_target, stands_for=target.key)
     if not target.attempt:
         return soaking
-    reported = replace(soaking.target, attempt=target.attempt, soak_s=target.soak_s)
-    return replace(soaking, target=reported, made_in=soaking.attempts)
+    reported_target = replace(soaking.target, attempt=target.attempt, soak_s=target.soak_s)
+    return replace(soaking, target=reported_target, made_in=soaking.attempts)

@@ -151,7 +151,7 @@ def run_updater(
             while exit_code == TIMED_OUT and time.monotonic() < deadline_s:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     exit_code = process.wait(min(timeout_s, OUTPUT_POLL_S))
-                _trim(output.fileno())
+                _truncate_if_oversized(output.fileno())
         finally:
             _terminate(process)
         output.seek(max(0, output.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
@@ -171,7 +171,7 @@ def _output_file(*, in_memory: bool) -> Iterator[IO[bytes]]:
         descriptor = os.open(f"/proc/self/fd/{output.fileno()}", os.O_WRONLY)
     if _has_writer(descriptor):
         threading.Thread(
-            target=_keep_trimming, args=(descriptor,), name="output", daemon=True
+            target=_limit_output_size, args=(descriptor,), name="output", daemon=True
         ).start()
     else:
         os.close(descriptor)
@@ -199,10 +199,10 @@ def _has_writer(descriptor: int) -> bool:
     return False
 
 
-def _keep_trimming(descriptor: int) -> None:
+def _limit_output_size(descriptor: int) -> None:
     while _has_writer(descriptor):
         try:
-            _trim(descriptor)
+            _truncate_if_oversized(descriptor)
         except OSError as error:
             EventLog().error("output_truncation_failed", cause=error)
             time.sleep(OUTPUT_RETRY_S)
@@ -210,7 +210,7 @@ def _keep_trimming(descriptor: int) -> None:
     os.close(descriptor)
 
 
-def _trim(descriptor: int) -> None:
+def _truncate_if_oversized(descriptor: int) -> None:
     if os.fstat(descriptor).st_blocks * 512 > MAX_STORED_OUTPUT_BYTES:
         os.ftruncate(descriptor, 0)  # Writers keep their offsets, so the file becomes sparse.
 

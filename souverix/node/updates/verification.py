@@ -35,13 +35,13 @@ from souverix.node.updates.pin_files import (
 )
 from souverix.node.updates.records import (
     EffectivePins,
-    Grade,
     Measurement,
     Release,
     ReleaseRejection,
     Target,
     Update,
     Verification,
+    VerificationGrade,
 )
 from souverix.node.updates.states import UpdateState
 from souverix.node.updates.updater import MAX_REASON_CHARS
@@ -95,7 +95,10 @@ class _Ledger:
 
     def finalize(self) -> _Ledger:
         """Returns the ledger with the current update finalized. A rolled-back release does not count as having run."""
-        if not (self.change and self.change.is_applied) or self.change.proof.grade is Grade.NONE:
+        if (
+            not (self.change and self.change.is_applied)
+            or self.change.proof.grade is VerificationGrade.NONE
+        ):
             return replace(self, change=None)
         proof = self.change.proof
         others = (other for other in self.recent if other.identity != proof.identity)
@@ -142,7 +145,7 @@ class ReleaseGate:
         return self._pins.is_pinned
 
     def refresh(self) -> bool:
-        """Reloads the effective pins if any pin file has changed. Returns whether the pins changed."""
+        """Reloads the pinned signers if their files have changed. Returns whether the signers changed."""
         previous_pins, versions = self._pins, self._file_versions()
         if versions != self._versions or time.monotonic() > self._retry_s:
             self._versions, self._retry_s = versions, math.inf
@@ -221,7 +224,10 @@ class ReleaseGate:
         return False
 
     def verify_installed(self, target: Target, measured: Measurement | None) -> None:
-        """Verifies an already installed file, because pins or signatures can arrive later. Raises OSError."""
+        """Verifies the signature of an already installed release. Raises OSError.
+
+        This covers signers that were pinned, and signatures that arrived, after the installation.
+        """
         is_installed = measured is not None and (measured.version, measured.digest) == (
             target.version,
             target.payload,
@@ -249,7 +255,7 @@ class ReleaseGate:
             pins=self._pins, highest_counter=ledger.highest_counter, refusal=self.rejection
         )
         if measured is None or self._pins.problem:
-            return replace(report, grade=Grade.UNSPECIFIED)
+            return replace(report, grade=VerificationGrade.UNSPECIFIED)
         proofs = [
             proof
             for proof in ledger.recent
@@ -261,12 +267,15 @@ class ReleaseGate:
                     report, grade=proof.grade, signer=proof.signer, counter=proof.counter
                 )
         return (
-            replace(report, grade=Grade.UNSPECIFIED) if proofs and not measured.digest else report
+            replace(report, grade=VerificationGrade.UNSPECIFIED)
+            if proofs and not measured.digest
+            else report
         )
 
     def _admit_for_staging(
         self, update: Update, desired: Target, measure: Callable[[], Measurement | None]
     ) -> Target:
+        """Verifies a release's signature and records the rollback target before the release is staged."""
         response = self._verify(desired)
         if not response.pins.is_pinned:
             # Record the change anyway, so that the update can still apply or roll back if pins are added meanwhile.
@@ -293,7 +302,7 @@ class ReleaseGate:
         return _with_required_content(desired)
 
     def _admit_rollback(self, desired: Target, change: _PendingChange) -> Target:
-        """Admits a rollback only to the previous version, and only with the payload that previously ran."""
+        """Returns the rollback target, stripped of any version or artifact that did not run before the update."""
         # The first installation is being undone.
         if desired.is_removal and not change.previous_version:
             self._write(replace(self._ledger, change=replace(change, is_applied=False)))
@@ -311,7 +320,7 @@ class ReleaseGate:
         return _with_required_content(trusted_target)
 
     def _verify(self, target: Target | None) -> VerifierResponse:
-        """Refreshes the effective pins and verifies `target`, if given. Raises `VerificationUnavailable`."""
+        """Reloads the pinned signers and verifies `target`, if given. Raises `VerificationUnavailable`."""
         try:
             response = self._query_verifier(target)
         except (OSError, ValueError) as error:
@@ -357,7 +366,9 @@ class ReleaseGate:
         return response
 
     def _load_state(self) -> tuple[str, ...]:
-        """Loads the ledger, and returns the accepted successions. Raises OSError and ValueError."""
+        """Loads the verified release history and returns the accepted signer key rotations. Raises OSError,
+        ValueError.
+        """
         ledger = _Ledger()
         accepted: tuple[str, ...] = ()
         try:
@@ -371,6 +382,7 @@ class ReleaseGate:
         return accepted
 
     def _read_offered_successions(self) -> tuple[str, ...]:
+        """Returns the unverified signer key rotation documents that the controller sent."""
         with contextlib.suppress(OSError, ValueError):
             return parse_successions(self._agent_files.read(OFFERED_FILE))
         return ()

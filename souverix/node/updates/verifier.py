@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from souverix.node.updates.records import EffectivePins, Grade, Release, Target
+from souverix.node.updates.records import EffectivePins, Release, Target, VerificationGrade
 from souverix.node.updates.verifier_protocol import ReleaseProof, VerifierRequest, VerifierResponse
 from souverix.payloads.platforms import oci_architecture, parse_platform_list, platform_name
 from souverix.settings.declaration import from_table
@@ -56,7 +56,7 @@ class _Rejected(Exception):
 
 
 def handle_request(request: VerifierRequest) -> VerifierResponse:
-    """Applies the key successions to the pins, and verifies the request's target if it has one."""
+    """Applies key rotations to the pinned signers, then verifies the requested release, if any."""
     try:
         owner_pins = read_pins(request.pins.encode())
     except ValueError as error:
@@ -144,7 +144,10 @@ def _verify_signatures(
             )
         elif has_run or max(statement.counter, statement.rollback_from) >= request.highest_counter:
             return replace(
-                ungraded_proof, grade=Grade.STATEMENT, signer=signer, counter=statement.counter
+                ungraded_proof,
+                grade=VerificationGrade.STATEMENT,
+                signer=signer,
+                counter=statement.counter,
             )
         else:
             reason = (
@@ -156,7 +159,7 @@ def _verify_signatures(
         raise _Rejected(reason or f"no release statement from a signer pinned for {component}")
     for signer, key in keys.items():
         if any(_signs_digest(document, release.digest, key) for document in documents):
-            return replace(ungraded_proof, grade=Grade.SIGNATURE, signer=signer)
+            return replace(ungraded_proof, grade=VerificationGrade.SIGNATURE, signer=signer)
     raise _Rejected(reason or f"no signature from a signer pinned for {component}")
 
 

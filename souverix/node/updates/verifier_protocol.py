@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from souverix.node.updates.records import EffectivePins, Grade, Release, Target
+from souverix.node.updates.records import EffectivePins, Release, Target, VerificationGrade
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,7 +19,7 @@ class ReleaseProof:
     #: The digest that is signed.
     digest: str
     image_id: str = ""
-    grade: Grade = Grade.NONE
+    grade: VerificationGrade = VerificationGrade.NONE
     signer: str = ""
     #: The digest of the signer's key. The grade is valid only while that key is pinned.
     key_digest: str = ""
@@ -28,7 +28,7 @@ class ReleaseProof:
 
     @classmethod
     def from_target(cls, target: Target) -> ReleaseProof:
-        """Returns an ungraded proof that identifies the target's release."""
+        """Returns a record that identifies the target's release, with no verification result yet."""
         release = target.release or Release()
         return cls(
             version=target.version,

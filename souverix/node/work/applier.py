@@ -192,19 +192,19 @@ class Applier:
 
     @contextmanager
     def _applying(
-        self, request: action_pb2.ResolvedConfig, declared: Mapping[str, Target]
+        self, request: action_pb2.ResolvedConfig, declared_targets: Mapping[str, Target]
     ) -> Iterator[None]:
-        """Records the `declared` targets before a change and the policy after it, and reports the result once."""
+        """Records the `declared_targets` targets before a change and the policy after it, and reports the result once."""
         store = self.reporter.configuration
-        existing = {*self._components.names, *self.reporter.unmanaged_names()}
+        existing_components = {*self._components.names, *self.reporter.unmanaged_names()}
         declarations = {
             name: Declaration(
                 bool(target.version), target.config_hash if target.config else "", target.is_removal
             )
-            for name, target in declared.items()
+            for name, target in declared_targets.items()
         }
         self._is_report_due |= store.declared_values.record(
-            declarations, existing, self._config_hash
+            declarations, existing_components, self._config_hash
         )
         try:
             yield
@@ -220,12 +220,14 @@ class Applier:
                 self._is_report_due = False
 
     def _config_hash(self, name: str) -> str:
-        is_managed = name in self._components.names
-        return (self._components if is_managed else self.reporter.configuration).config_hash(name)
+        has_updater = name in self._components.names
+        return (self._components if has_updater else self.reporter.configuration).config_hash(name)
 
     async def _change_all(
         self, targets: Mapping[str, Target], change_managed: ChangeComponent
     ) -> None:
+        """Applies all targets concurrently. Components without an updater only have their configuration stored."""
+
         async def change(name: str, target: Target) -> None:
             if name in self._components.names:
                 await change_managed(name, target)
@@ -309,7 +311,9 @@ class Applier:
             raise UpdateFailed(reason)
 
     def _require_secrets(self, name: str, target: Target) -> None:
-        """Raises UpdateFailed if a secret is missing, but reports the update as pending, because a key may arrive."""
+        """Raises UpdateFailed if a secret is unavailable. The update stays pending, because the secret may arrive
+        later.
+        """
         if reason := self.secrets.find_missing_reason(target.config):
             self._components.pending_updates[name] = replace(
                 self._get_pending_update(name, target), reason=reason
@@ -326,6 +330,7 @@ class Applier:
         return update
 
     def _store_document(self, name: str, target: Target) -> None:
+        """Writes or removes the configuration file of a component that has no updater."""
         store = self.reporter.configuration
         if target.is_removal:
             if name in store.names:
@@ -344,11 +349,11 @@ class Applier:
 
         Returns the update, or None if none was needed. Raises UpdateFailed.
         """
-        persistent = self._components.persistent_target(name)
+        persistent_target = self._components.persistent_target(name)
         target = await self._prepare_target(name, target)
-        update = await self._components.update_to(name, replace(target, standing=persistent))
-        if persistent is not None:
-            self._components.set_target(name, persistent)
+        update = await self._components.update_to(name, replace(target, standing=persistent_target))
+        if persistent_target is not None:
+            self._components.set_target(name, persistent_target)
         if update is not None and not update.has_come_up:
             raise UpdateFailed(f"{update.state}: {update.reason}")
         return update

@@ -140,7 +140,7 @@ class Attestations:
                 return statement
 
     async def _sign(
-        self, attester: Attester, statement: AttestationStatement, known_boot: bytes
+        self, attester: Attester, statement: AttestationStatement, known_boot_digest: bytes
     ) -> None:
         keys = self.credentials().tpm_keys if self.credentials else None
         if keys is None:
@@ -151,11 +151,13 @@ class Attestations:
 
         log_file = Path(self.settings.boot_log)
         await keys.tpm.run(
-            partial(quote, keys.attestation, attester, statement, log_file, known_boot)
+            partial(quote, keys.attestation, attester, statement, log_file, known_boot_digest)
         )
 
     async def _measure_configuration(self) -> Register:
-        """Returns a register with one part for each component that has a configuration, sorted by name."""
+        """Returns an attestation register with the digest of each component's configuration, sorted by
+        component name.
+        """
         managed = await self.components.configurations()
         parts = [
             RegisterPart(name, NOT_INSPECTED) if config is None else measure_text(name, config)

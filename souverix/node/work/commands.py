@@ -276,9 +276,9 @@ class Commands:
     def _record_cancels(self) -> None:
         """Applies the buffered cancellations to recorded commands. Raises StateUnavailable."""
         for command_id in self._cancels - self._unrecorded.keys():
-            granted = self._finish_pending(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
+            was_cancelled = self._finish_pending(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
             self._cancels.remove(command_id)
-            self._log.info("cancel_requested", command=command_id, granted=granted)
+            self._log.info("cancel_requested", command=command_id, granted=was_cancelled)
 
     def _reject(self, frame: nodelink_pb2.CommandFrame, now_us: int, reason: str) -> None:
         self.ledger.record(frame, now_us, now_us)

@@ -52,7 +52,7 @@ MAX_UPDATER_DOWN_S = 60.0
 INSPECTION_WAIT_S = 10.0
 """How long an attestation waits until a component can be inspected. A challenge is valid for 30 s."""
 
-STEADY_S = 300.0
+MIN_STABLE_S = 300.0
 """A value that was stable for this long is reported immediately when it changes. Other values wait for the next report,
 because a counter or temperature would otherwise trigger a report after every inspection.
 """
@@ -266,10 +266,10 @@ class Components:
                 problem = f"the component cannot be inspected: {record.problem}"
                 break
             # An updater service that was started with a different configuration never processes this component.
-            is_seen = record != ComponentRecord() or any(
+            is_known_to_service = record != ComponentRecord() or any(
                 other_record.update for other_record in map(self._read_raw_record, self.names)
             )
-            if is_seen and self._is_updater_running():
+            if is_known_to_service and self._is_updater_running():
                 last_alive_s = time.monotonic()
             elif time.monotonic() - last_alive_s > MAX_UPDATER_DOWN_S:
                 problem = "the updater service is not running, or does not manage this component"
@@ -311,19 +311,22 @@ class Components:
         _aggregate_health(state)
 
     async def run(
-        self, stop: asyncio.Event, changed: Callable[[], None], ended: Callable[[str, Update], None]
+        self,
+        stop: asyncio.Event,
+        changed: Callable[[], None],
+        on_finished: Callable[[str, Update], None],
     ) -> None:
         """Watches the components until `stop` is set.
 
-        Calls `changed` whenever a change should be reported immediately. Calls `ended` with the component name and each
+        Calls `changed` whenever a change should be reported immediately. Calls `on_finished` with the component name and each
         finished update, including updates that finished while the agent was down.
         """
         records = self._records()
         last_fingerprint, values = (
             self._fingerprint(records),
-            SteadyValues(_collect_values(records)),
+            StableValueWatcher(_collect_values(records)),
         )
-        self._report_ended(records, ended)
+        self._report_ended(records, on_finished)
         while self.is_used and not stop.is_set():
             await wait_for_any(stop, timeout_s=POLL_S)
             if self.applications.updaters:
@@ -334,25 +337,25 @@ class Components:
             if fingerprint == last_fingerprint and not has_new_value:
                 continue
             last_fingerprint = fingerprint
-            self._report_ended(records, ended)
+            self._report_ended(records, on_finished)
             changed()
 
     def _report_ended(
-        self, records: Mapping[str, ComponentRecord], ended: Callable[[str, Update], None]
+        self, records: Mapping[str, ComponentRecord], on_finished: Callable[[str, Update], None]
     ) -> None:
-        """Calls `ended` for each update that finished since the last call, even before an agent restart."""
-        reported: dict[str, int] = {}
+        """Calls `on_finished` for each update that finished since the last call, even before an agent restart."""
+        reported_start_times: dict[str, int] = {}
         with contextlib.suppress(OSError, ValueError):  # Nothing has been reported yet.
-            reported = json.loads(self._reported_file.read_bytes())
-        newest = dict(reported)
+            reported_start_times = json.loads(self._reported_file.read_bytes())
+        latest_start_times = dict(reported_start_times)
         for name, record in records.items():
-            for update in reversed(_updates_since(record.history, reported.get(name))):
-                ended(name, update)
-                newest[name] = update.start_us
-        if newest != reported:
+            for update in reversed(_updates_since(record.history, reported_start_times.get(name))):
+                on_finished(name, update)
+                latest_start_times[name] = update.start_us
+        if latest_start_times != reported_start_times:
             # At worst, the updates are reported again on the next change.
             with contextlib.suppress(OSError):
-                write_durably(self._reported_file, json.dumps(newest).encode())
+                write_durably(self._reported_file, json.dumps(latest_start_times).encode())
 
     def _records(self) -> dict[str, ComponentRecord]:
         return {name: self._record(name) for name in self.names}
@@ -414,7 +417,7 @@ class Components:
         return False
 
 
-class SteadyValues:
+class StableValueWatcher:
     """Detects changes in normally stable values, and ignores values that change constantly."""
 
     def __init__(self, values: Mapping[tuple[str, str], str]) -> None:
@@ -422,13 +425,13 @@ class SteadyValues:
         self._previous = {name: (value, -math.inf) for name, value in values.items()}
 
     def have_changed(self, values: Mapping[tuple[str, str], str], now_s: float) -> bool:
-        """Returns whether a value has changed since the last call after being stable for at least `STEADY_S`."""
+        """Returns whether a value has changed since the last call after being stable for at least `MIN_STABLE_S`."""
         previous, self._previous = self._previous, {}
         has_changed = False
         for name, value in values.items():
             previous_value, changed_s = previous.get(name, (value, -math.inf))
             if value != previous_value:
-                has_changed = has_changed or now_s - changed_s >= STEADY_S
+                has_changed = has_changed or now_s - changed_s >= MIN_STABLE_S
                 changed_s = now_s
             self._previous[name] = value, changed_s
         return has_changed

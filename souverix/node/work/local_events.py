@@ -27,10 +27,10 @@ INFO = observation_pb2.EVENT_SEVERITY_INFO
 WARNING = observation_pb2.EVENT_SEVERITY_WARNING
 ERROR = observation_pb2.EVENT_SEVERITY_ERROR
 
-EVENT_COST_S = 60.0
+EVENT_INTERVAL_S = 60.0
 """The sustained rate limit is one event per minute and program, because controllers retain events permanently."""
 
-MAX_DEBT_S = 3600.0
+BURST_WINDOW_S = 3600.0
 """Allows a burst of one hour's worth of events, because a single failure often causes many."""
 
 MAX_PROGRAMS = 64
@@ -38,10 +38,10 @@ MAX_PROGRAMS = 64
 its name.
 """
 
-OTHERS = "others"
+OTHER_PROGRAMS_KEY = "others"
 """The key under which rejected events are counted for programs beyond `MAX_PROGRAMS`."""
 
-MAX_WAITING = 1024
+MAX_QUEUED_EVENTS = 1024
 """Maximum number of events in the backlog. A program may use half of the capacity left by others, so none starves."""
 
 LONG_OUTAGE_S = 300.0
@@ -140,7 +140,7 @@ class LocalEvents:
             is_counted = (
                 event.program in self._rejected_counts or len(self._rejected_counts) < MAX_PROGRAMS
             )
-            self._rejected_counts[event.program if is_counted else OTHERS] += 1
+            self._rejected_counts[event.program if is_counted else OTHER_PROGRAMS_KEY] += 1
             raise EventRejected(problem)
         now = timestamp(self._clock.wall_us())
         event.event_time.CopyFrom(now)
@@ -154,19 +154,19 @@ class LocalEvents:
         is_new = rate_key not in self._paid_at_s and not rate_key.startswith(f"{AGENT} ")
         if is_new and len(self._paid_at_s) >= MAX_PROGRAMS:
             return f"too many different programs sent events recently (limit {MAX_PROGRAMS})"
-        paid_at_s = self._paid_at_s.get(rate_key, now_s) + EVENT_COST_S
-        if paid_at_s > now_s + MAX_DEBT_S:
+        refill_time_s = self._paid_at_s.get(rate_key, now_s) + EVENT_INTERVAL_S
+        if refill_time_s > now_s + BURST_WINDOW_S:
             return (
                 f"too many events from {rate_key}: the limit is a burst of "
-                f"{MAX_DEBT_S / EVENT_COST_S:.0f}, then one every {EVENT_COST_S:.0f} seconds"
+                f"{BURST_WINDOW_S / EVENT_INTERVAL_S:.0f}, then one every {EVENT_INTERVAL_S:.0f} seconds"
             )
-        self._paid_at_s[rate_key] = paid_at_s
+        self._paid_at_s[rate_key] = refill_time_s
         return ""
 
     def _backlog_full_reason(self, program: str) -> str:
         """Returns why the backlog cannot accept another event from `program`, or an empty string if it can."""
         queued_counts = self._backlog.count_pending_events()
-        if queued_counts[program] < MAX_WAITING - queued_counts.total():
+        if queued_counts[program] < MAX_QUEUED_EVENTS - queued_counts.total():
             return ""
         return (
             f"the backlog is full: {queued_counts[program]} events from {program} are waiting to be sent to a "

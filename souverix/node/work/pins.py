@@ -21,7 +21,9 @@ class OfferedSuccessions:
         self._file = state_dir / OFFERED_FILE
 
     def digest(self) -> bytes:
-        """Returns the digest of the stored successions. A corrupt file counts as empty, so they are sent again."""
+        """Returns the digest of the stored signer key rotations. A corrupt file is treated as empty, to trigger a
+        resend.
+        """
         successions = PinSuccessions()
         with contextlib.suppress(OSError, ValueError):
             documents = parse_successions(self._file.read_bytes())
@@ -29,7 +31,7 @@ class OfferedSuccessions:
         return message_digest(successions)
 
     def store(self, successions: PinSuccessions) -> None:
-        """Durably replaces the stored successions. Raises DiskUnwritable."""
+        """Durably replaces the stored signer key rotation documents. Raises DiskUnwritable."""
         documents = (document.decode(errors="replace") for document in successions.documents)
         try:
             write_durably(self._file, encode_successions(documents), private=True)

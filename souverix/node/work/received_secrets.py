@@ -28,7 +28,7 @@ from souverix.trust.secret_values import SecretPath, compute_secret_id, iter_sec
 if TYPE_CHECKING:
     from souverix.node.storage.tpm_secrets import TpmSecrets
 
-CHECK_S = 5.0
+CHECK_INTERVAL_S = 5.0
 """Interval for detecting key changes and for retrying a failed TPM."""
 
 MAX_TPM_WAIT_S = 600.0
@@ -66,7 +66,7 @@ class ReceivedSecrets:
     async def run(self, stop: asyncio.Event, report: Callable[[], None]) -> None:
         """Calls `restore` periodically until `stop` is set, and `report` whenever a document was restored."""
         while self._credentials is not None and not stop.is_set():
-            await wait_for_any(stop, timeout_s=CHECK_S)
+            await wait_for_any(stop, timeout_s=CHECK_INTERVAL_S)
             if await first_done(stop.wait(), self.restore()) and not stop.is_set():
                 report()
         self._stopped.set()
@@ -105,7 +105,7 @@ class ReceivedSecrets:
         while (
             SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < deadline_s
         ):
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             await self.receive(request)
 
     async def receive(self, request: ResolvedConfig) -> None:
@@ -113,14 +113,14 @@ class ReceivedSecrets:
         received_secrets: dict[str, tuple[SecretPath, str]] = {}
         self._missing, self._errors = {}, {}
         declared = declared_secrets(request)
-        for names, text in declared:
+        for field_path, text in declared:
             secret_id = compute_secret_id(text)
             node_ciphertext = request.secrets.get(secret_id) if parse_key_name(text) else text
             if node_ciphertext and secret_id not in request.withheld_secrets:
-                received_secrets[secret_id] = names, node_ciphertext
+                received_secrets[secret_id] = field_path, node_ciphertext
             else:
                 self._missing[text] = request.withheld_secrets.get(secret_id) or (
-                    f"the controller did not send secret {'.'.join(names)}: this node exceeds the "
+                    f"the controller did not send secret {'.'.join(field_path)}: this node exceeds the "
                     f"limit of {MAX_SECRETS} secrets or {MAX_SECRET_BYTES // 1024} KiB in total"
                 )
         if received_secrets and (tpm := self._tpm()):
@@ -131,9 +131,9 @@ class ReceivedSecrets:
             except TpmError as error:  # The TPM's request queue is full.
                 raise StateUnavailable(str(error)) from error
             self._missing |= {
-                t: str(errors[compute_secret_id(t)])
-                for _, t in declared
-                if compute_secret_id(t) in errors
+                ciphertext: str(errors[compute_secret_id(ciphertext)])
+                for _, ciphertext in declared
+                if compute_secret_id(ciphertext) in errors
             }
             self._errors = errors
         try:

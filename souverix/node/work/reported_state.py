@@ -80,11 +80,11 @@ def compute_fingerprint(state: node_pb2.ActualState) -> str:
     })  # fmt: skip
 
 
-def needs_report(fingerprint: str, reported: str, max_age_s: float) -> bool:
-    """Returns whether a state should be reported. `reported` is the last reported fingerprint, or empty if none."""
-    if not reported:
+def needs_report(fingerprint: str, last_fingerprint: str, max_age_s: float) -> bool:
+    """Returns whether the state changed significantly since `last_fingerprint`, or the last report is too old."""
+    if not last_fingerprint:
         return True
-    current, previous = json.loads(fingerprint), json.loads(reported)
+    current, previous = json.loads(fingerprint), json.loads(last_fingerprint)
     return (
         current["digest"] != previous["digest"]
         # Use the absolute value, because the clock may have moved backwards.

@@ -171,6 +171,7 @@ class Reporter:
         return {*self.unmanaged_versions, *self.configuration.names} - {*self.components.names}
 
     def _describe_unmanaged(self, state: node_pb2.ActualState) -> None:
+        """Adds the components that have no updater, and their stored configurations, to a state report."""
         state.stores_documents = not self.components.is_used
         for name in sorted(self.unmanaged_names()):
             version = self.unmanaged_versions.get(name, "")

@@ -70,7 +70,7 @@ def test_a_wrong_pin_is_tried_once(hsm: SoftHsm) -> None:
 def test_hung_pkcs11_module_is_restarted(hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch) -> None:
     key = import_key(new_tls_key(), hsm.uri("a"))
     with halted_module(os.getpid()), monkeypatch.context() as impatient:
-        impatient.setattr(process, "HUNG_S", 0.01)
+        impatient.setattr(process, "WORKER_TIMEOUT_S", 0.01)
         with pytest.raises(KeyUnavailable, match="timed out waiting for the PKCS#11 token"):
             key.check()
         impatient.undo()

@@ -10,7 +10,7 @@ import pytest
 from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update, write_record
-from souverix.node.work.components import STEADY_S, Components, SteadyValues
+from souverix.node.work.components import MIN_STABLE_S, Components, StableValueWatcher
 from souverix.v1 import node_pb2
 
 OK, DEGRADED = node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_DEGRADED
@@ -131,13 +131,13 @@ async def test_an_attestation_waits_for_the_first_inspection(
 
 def test_volatile_values_are_not_reported_on_every_change() -> None:
     end, calls = ("gateway", "certificate_end"), ("gateway", "calls")
-    values = SteadyValues({end: "2027-03-01", calls: "0"})
+    values = StableValueWatcher({end: "2027-03-01", calls: "0"})
     assert values.have_changed({end: "2027-03-01", calls: "1"}, 30), "it may be the only change"
     for count in range(2, 50):
         assert not values.have_changed({end: "2027-03-01", calls: str(count)}, 30.0 * count)
     assert values.have_changed({end: "2028-03-01", calls: "50"}, 1500)
-    assert not values.have_changed({end: "2028-03-01", calls: "50"}, 1500 + STEADY_S)
-    assert values.have_changed({end: "2028-03-01", calls: "51"}, 1500 + STEADY_S)
+    assert not values.have_changed({end: "2028-03-01", calls: "50"}, 1500 + MIN_STABLE_S)
+    assert values.have_changed({end: "2028-03-01", calls: "51"}, 1500 + MIN_STABLE_S)
 
 
 @pytest.mark.usefixtures("_updated")

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 RunScript = Callable[[Path, Path, dict[str, str]], CallResult]
 
 #: Placeholder for a generation whose decryption key is lost. It is stale, so the templates are rendered again.
-_LOST = {"id": "lost"}
+_LOST_GENERATION = {"id": "lost"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,15 +83,18 @@ class ConfigFiles:
     """One component's rendered files. Raises OSError, or ValueError if the journal in `work` is corrupt."""
 
     def __init__(
-        self, settings: ComponentSettings, work: Path, secret: SecretDirectory | None = None
+        self,
+        settings: ComponentSettings,
+        work_dir: Path,
+        secret_directory: SecretDirectory | None = None,
     ) -> None:
-        self._settings, self._work, self._file = settings, work, work / "journal.json"
-        self._secret_directory = secret
+        self._settings, self._work, self._file = settings, work_dir, work_dir / "journal.json"
+        self._secret_directory = secret_directory
         self._directory = Directory(
-            Path(settings.config_directory), secret.rendered if secret else None
+            Path(settings.config_directory), secret_directory.rendered if secret_directory else None
         )
         self._has_plaintext_secrets = False
-        work.mkdir(mode=0o700, parents=True, exist_ok=True)
+        work_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._journal = _Journal(directory=settings.config_directory)
         if self._file.exists():
             try:
@@ -101,10 +104,10 @@ class ConfigFiles:
                 )
             except (ValueError, TypeError, KeyError):  # The error message could contain a secret.
                 raise ValueError(f"{self._file} is corrupt; delete it") from None
-            if secret is not None and self._has_plaintext_secrets:
+            if secret_directory is not None and self._has_plaintext_secrets:
                 with overwrite_if_unlinked(self._file):
                     self._store(stored_journal)
-                shutil.rmtree(work / "candidate", ignore_errors=True)
+                shutil.rmtree(work_dir / "candidate", ignore_errors=True)
             # If `config_directory` has changed, leave the old directory untouched.
             if stored_journal.directory == settings.config_directory:
                 self._journal = stored_journal
@@ -221,6 +224,7 @@ class ConfigFiles:
         return self._journal.current.is_private
 
     def _expected_files(self, generation: _Generation) -> dict[str, File | None]:
+        """Returns the expected file at each managed path: the rendered file, the original file, or None."""
         files, journal = generation.files, self._journal
         if self._secret_directory is not None and generation.is_private:
             files = {path: SecretFile(**asdict(file)) for path, file in files.items()}
@@ -245,6 +249,7 @@ class ConfigFiles:
     def _render_generation(
         self, sources: TemplateSources, desired: Target, *, is_pinned: bool, is_private: bool
     ) -> _Generation:
+        """Renders all templates into a new generation (a snapshot of the configuration files)."""
         templates = sources.templates(is_pinned=is_pinned)
         labels = self._journal.current.labels if desired.labels is None else desired.labels
         self.label_names = (ALL_LABELS,)  # If rendering fails, a change to any label could fix it.
@@ -265,31 +270,38 @@ class ConfigFiles:
         )
 
     def _validate(
-        self, sources: TemplateSources, generation: _Generation, run: RunScript
+        self, sources: TemplateSources, generation: _Generation, run_script: RunScript
     ) -> CallResult:
-        """Validates the new files in a scratch copy. Without a validation command, only checks ownership can be set."""
+        """Runs the release's validation command on a temporary copy of the new files.
+
+        If there is no validation command, only checks that the files can be written with the requested owners.
+        """
         scratch = self._secret_directory.scratch if self._secret_directory else self._work
-        copy, script = scratch / "candidate", self._work / "validate"
-        shutil.rmtree(copy, ignore_errors=True)
+        candidate_directory, script = scratch / "candidate", self._work / "validate"
+        shutil.rmtree(candidate_directory, ignore_errors=True)
         try:
             if sources.manifest.validate:
-                self._directory.copy_to(copy)
-            Directory(copy).write(self._expected_files(generation))
+                self._directory.copy_to(candidate_directory)
+            Directory(candidate_directory).write(self._expected_files(generation))
             if not sources.manifest.validate:
                 return CallResult(0, "")
             script.write_text(sources.manifest.validate, "utf-8")
-            result = run(script, copy, _script_variables(sources, copy))
+            result = run_script(
+                script, candidate_directory, _script_variables(sources, candidate_directory)
+            )
         finally:
-            shutil.rmtree(copy, ignore_errors=True)
-        return replace(result, output=result.output.replace(f"{copy}/", ""))
+            shutil.rmtree(candidate_directory, ignore_errors=True)
+        return replace(result, output=result.output.replace(f"{candidate_directory}/", ""))
 
     def _read_original(self, path: str) -> File | None:
+        """Returns the file as it was before a template first replaced it, or None if it did not exist."""
         if path in self._journal.written:
             return self._journal.originals.get(path)
         file = self._directory.read(path)
         return None if isinstance(file, SecretFile) else file
 
     def _activate(self, new_generation: _Generation) -> None:
+        """Writes a snapshot of the configuration files to disk, journaling it first for crash recovery."""
         old_journal = self._journal
         originals = {
             path: file for path in new_generation.files if (file := self._read_original(path))
@@ -330,6 +342,7 @@ class ConfigFiles:
         return self._secret_directory.secrets.encrypt_local(generation)
 
     def _decrypt_generation(self, generation: Any) -> Any:
+        """Decrypts a snapshot of configuration files from the journal. Returns a placeholder if its key is lost."""
         if not isinstance(generation, str):
             self._has_plaintext_secrets |= generation["is_private"]
             return generation
@@ -337,12 +350,12 @@ class ConfigFiles:
             return (
                 self._secret_directory.secrets.decrypt_local(generation)
                 if self._secret_directory
-                else _LOST
+                else _LOST_GENERATION
             )
         except SecretNotDelivered:
             raise
         except SecretUnreadable:
-            return _LOST
+            return _LOST_GENERATION
 
 
 def _map_generations(journal: Any, transform: Callable[[Any], Any]) -> Any:

@@ -72,19 +72,21 @@ class SecretDirectory:
         if len(statuses) == MAX_COPIED_ENTRIES or size_bytes > MAX_COPIED_BYTES:
             raise OSError(errno.EFBIG, "Secret directory is too large", str(self.path))
         paths = (
-            str(p.relative_to(self.path)) for p in statuses if stat.S_ISREG(statuses[p].st_mode)
+            str(entry_path.relative_to(self.path))
+            for entry_path in statuses
+            if stat.S_ISREG(statuses[entry_path].st_mode)
         )
         files = {path: file for path in paths if (file := Directory(self.path).read(path))}
         if files != self._saved:
-            copy = {
+            encrypted_copy = {
                 "name": self._name,
                 "files": {path: asdict(replace(file, content="")) for path, file in files.items()},
                 "contents": self.secrets.encrypt_local(
-                    {path: f.content for path, f in files.items()}
+                    {path: secret_file.content for path, secret_file in files.items()}
                 ),
             }
             self._copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_durably(self._copy, json.dumps(copy).encode(), private=True)
+            write_durably(self._copy, json.dumps(encrypted_copy).encode(), private=True)
             self._saved = files
 
     def move_to_tmpfs(self, directory: Directory, path: str, *, needs_restart: bool) -> None:
@@ -105,15 +107,15 @@ class SecretDirectory:
         return self._restarts.stat().st_size if self._restarts.exists() else 0
 
     def request_restart(self, tries: int = MAX_RESTARTS) -> None:
-        """Sets `restarts_left`."""
+        """Records that the component must be restarted, with at most `tries` attempts. Zero clears the request."""
         write_durably(self._restarts, bytes(tries), private=True)
 
     def _load_saved_files(self) -> dict[str, File]:
         files: dict[str, File] = {}
         try:
-            copy = json.loads(self._copy.read_bytes())
-            files = {path: File(**metadata) for path, metadata in copy["files"].items()}
-            contents = self.secrets.decrypt_local(copy["contents"])
+            encrypted_copy = json.loads(self._copy.read_bytes())
+            files = {path: File(**metadata) for path, metadata in encrypted_copy["files"].items()}
+            contents = self.secrets.decrypt_local(encrypted_copy["contents"])
             files = {path: replace(file, content=contents[path]) for path, file in files.items()}
         except FileNotFoundError:
             return {}

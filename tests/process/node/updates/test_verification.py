@@ -19,11 +19,11 @@ from souverix.node.updates.pin_files import OFFERED_FILE, encode_successions
 from souverix.node.updates.records import (
     RESTART_PREFIX,
     ComponentRecord,
-    Grade,
     Release,
     Target,
     Update,
     Verification,
+    VerificationGrade,
     read_record,
     write_record,
 )
@@ -171,7 +171,7 @@ def test_rejected_release_is_not_staged_until_it_is_signed(node: Node) -> None:
         UpdateState.SUCCEEDED,
     ]
     assert (node.report.grade, node.report.signer, node.report.counter) == (
-        Grade.STATEMENT,
+        VerificationGrade.STATEMENT,
         "owner",
         2,
     )
@@ -192,9 +192,9 @@ def test_a_command_and_a_repair_are_verified_too(node: Node) -> None:
     assert node.run(replace(node.release("evil"), command="1")) == "2"
     (node.path / "state").write_text(f"version=2 digest={sha256_digest(b'changed')}")
     node.run(replace(node.release("2"), release=None))
-    assert (node.read("calls"), node.report.grade) == ("", Grade.NONE)
+    assert (node.read("calls"), node.report.grade) == ("", VerificationGrade.NONE)
     node.run(node.release("2", 2))
-    assert node.report.grade is Grade.STATEMENT
+    assert node.report.grade is VerificationGrade.STATEMENT
 
 
 def test_a_swapped_payload_is_not_staged(node: Node) -> None:
@@ -269,15 +269,15 @@ def test_update_staged_before_signers_were_pinned_is_not_verified(node: Node) ->
     node.pins_file.unlink()
     node.run_until(node.release("3"), UpdateState.APPLYING)
     node.pin(PINS)
-    assert (node.run(), node.report.grade) == ("3", Grade.NONE)
+    assert (node.run(), node.report.grade) == ("3", VerificationGrade.NONE)
 
 
 def test_verified_status_is_lost_when_the_key_is_withdrawn(node: Node) -> None:
     node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
-    assert (node.run(), node.report.grade) == ("2", Grade.NONE)
+    assert (node.run(), node.report.grade) == ("2", VerificationGrade.NONE)
     node.run(node.release("2", 2, NEXT))
     assert (node.report.grade, node.report.signer, node.read("calls")) == (
-        Grade.STATEMENT,
+        VerificationGrade.STATEMENT,
         "next",
         "",
     )
@@ -286,7 +286,7 @@ def test_verified_status_is_lost_when_the_key_is_withdrawn(node: Node) -> None:
 def test_rolled_back_release_does_not_advance_the_counter(node: Node) -> None:
     assert node.run(node.release("bad", 9)) == "2"
     assert node.record.history[0].state is UpdateState.ROLLED_BACK
-    assert (node.report.grade, node.report.highest_counter) == (Grade.STATEMENT, 2)
+    assert (node.report.grade, node.report.highest_counter) == (VerificationGrade.STATEMENT, 2)
     assert node.run(node.release("3", 3)) == "3"
 
 
@@ -349,7 +349,7 @@ def test_unpinned_node_installs_any_release_and_later_pins_verify_the_running_on
     assert (node.report, node.read("calls")) == (Verification(), "stage 5 \napply 5 \ncommit 5 \n")
     node.pin(PINS)
     node.run()
-    assert (node.report.grade, node.report.highest_counter) == (Grade.STATEMENT, 5)
+    assert (node.report.grade, node.report.highest_counter) == (VerificationGrade.STATEMENT, 5)
 
 
 def test_verifier_failure_blocks_installation(

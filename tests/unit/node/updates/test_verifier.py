@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from souverix.node.updates.records import Grade, Target
+from souverix.node.updates.records import Target, VerificationGrade
 from souverix.node.updates.verifier_protocol import ReleaseProof
 from souverix.payloads.platforms import oci_architecture, platform_list
 from souverix.trust.documents import sha256_digest
@@ -29,8 +29,12 @@ from tests.unit.node.updates.verifier_steps import (
 def test_statement_outranks_signature_and_invalid_documents_are_ignored() -> None:
     signature, statement = BUILD.signature(DIGEST), BUILD.statement(DIGEST, "2.0", 7)
     bad = (b"", b"\xff", b"[]", b'{"messageSignature": {"signature": "?"}}')
-    assert grade_of(ask(target(*bad, signature))) == (Grade.SIGNATURE, "build", 0)
-    assert grade_of(ask(target(*bad, signature, statement))) == (Grade.STATEMENT, "build", 7)
+    assert grade_of(ask(target(*bad, signature))) == (VerificationGrade.SIGNATURE, "build", 0)
+    assert grade_of(ask(target(*bad, signature, statement))) == (
+        VerificationGrade.STATEMENT,
+        "build",
+        7,
+    )
     assert "no release statement" in ask(target(signature), DEMANDING).refusal
 
 
@@ -68,14 +72,20 @@ def test_below_the_highest_counter_only_a_recent_or_permitted_release_is_accepte
     old = target(BUILD.statement(DIGEST, "2.0", 3), BUILD.signature(DIGEST))
     assert ask(old, DEMANDING, highest_counter=3).proof is not None
     assert "counter 3 is below 7" in ask(old, DEMANDING, highest_counter=7).refusal
-    assert grade_of(ask(old, highest_counter=7))[0] is Grade.SIGNATURE, "nobody demands more"
+    assert grade_of(ask(old, highest_counter=7))[0] is VerificationGrade.SIGNATURE, (
+        "nobody demands more"
+    )
     ran = (ReleaseProof.from_target(old),)
     assert ask(old, DEMANDING, highest_counter=7, recent=ran).proof is not None
     assert ask(target(), DEMANDING, highest_counter=7, recent=ran).proof is None
     namesake = (replace(ran[0], payload=OTHER, digest=OTHER),)
     assert ask(old, DEMANDING, highest_counter=7, recent=namesake).proof is None
     permitted = target(BUILD.statement(DIGEST, "2.0", 3, rollback_from=7))
-    assert grade_of(ask(permitted, DEMANDING, highest_counter=7)) == (Grade.STATEMENT, "build", 3)
+    assert grade_of(ask(permitted, DEMANDING, highest_counter=7)) == (
+        VerificationGrade.STATEMENT,
+        "build",
+        3,
+    )
     assert ask(permitted, DEMANDING, highest_counter=8).proof is None, "the permission has ended"
 
 

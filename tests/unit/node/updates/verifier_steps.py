@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from typing import Any
 
-from souverix.node.updates.records import Grade, Release, Target
+from souverix.node.updates.records import Release, Target, VerificationGrade
 from souverix.node.updates.verifier import handle_request
 from souverix.node.updates.verifier_protocol import VerifierRequest, VerifierResponse
 from souverix.trust.documents import sha256_digest
@@ -29,6 +29,6 @@ def ask(
     return handle_request(VerifierRequest(component=component, pins=text, target=desired, **ledger))
 
 
-def grade_of(found: VerifierResponse) -> tuple[Grade, str, int]:
+def grade_of(found: VerifierResponse) -> tuple[VerificationGrade, str, int]:
     assert found.proof is not None, found
     return found.proof.grade, found.proof.signer, found.proof.counter
