@@ -47,18 +47,18 @@ _PATTERNS = {"DOMAIN": "domains/*", "NODE": "nodes/*"}
 
 
 def add_by_metavar(parameter: click.Parameter) -> None:
-    """Adds completion to a parameter whose metavar is DOMAIN or NODE, also as in [DOMAIN|NODE]."""
+    """Enables shell completion for a parameter whose metavar contains DOMAIN or NODE, such as [DOMAIN|NODE]."""
     words = (parameter.metavar or "").strip("[].").split("|")
     complete = name_completer(*(_PATTERNS[word] for word in words if word in _PATTERNS))
 
-    def items(ctx: click.Context, incomplete: str) -> list[Any]:
+    def complete_items(ctx: click.Context, incomplete: str) -> list[Any]:
         # Imported lazily: needed only for completion.
         from click.shell_completion import CompletionItem
 
         return list(map(CompletionItem, complete(ctx, parameter, incomplete)))
 
     if _PATTERNS.keys() & words:
-        parameter.shell_complete = items  # type: ignore[method-assign]
+        parameter.shell_complete = complete_items  # type: ignore[method-assign]
 
 
 def name_completer(*patterns: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:

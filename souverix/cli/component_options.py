@@ -124,8 +124,8 @@ class ComponentEdits:
     ) -> None:
         """Applies the edits to the components in `spec`, and removes components that end up empty.
 
-        `find_components` returns the candidates for option values that omit the component name, and is called only if
-        there is such a value. Raises `BadInput`.
+        If an option omits the component name, `find_components` is called to list the candidate names. Raises
+        `BadInput`.
         """
         edits = self._edits
         if "" in edits:
@@ -209,6 +209,7 @@ def _group_by_component(
 
 
 def _require_single_component(candidates: Collection[str]) -> str:
+    """Returns the only candidate component name. Raises `BadInput` unless there is exactly one."""
     if len(candidates) == 1:
         return next(iter(candidates))
     reason = (

@@ -45,13 +45,14 @@ class Subtree:
         reply = session.connection.call(request)
         if reply.HasField("as_of_time"):
             return reply.total.node_count
-        # A downstream controller has not sent any events yet. If it is connected, it has none to send.
-        domains = domain_pb2.ListDomainsRequest(domain=self.domain, include_subtree=True)
-        is_known = all(
+        # At least one downstream controller has never sent an event. The count is still accurate if that controller is
+        # connected, because it then has no nodes to report.
+        domains_request = domain_pb2.ListDomainsRequest(domain=self.domain, include_subtree=True)
+        is_count_known = all(
             domain.HasField("as_of_time") or domain.controller_mode == CONNECTIVITY_MODE_LIVE
-            for domain in session.connection.fetch_all(domains).domains
+            for domain in session.connection.fetch_all(domains_request).domains
         )
-        return reply.total.node_count if is_known else None
+        return reply.total.node_count if is_count_known else None
 
     def names(self, session: Session) -> set[str]:
         """Returns the resource names of the matching nodes known to the controller. Raises `ApiError`."""
@@ -66,7 +67,7 @@ class Subtree:
 
 
 def any_of(filters: Iterable[str]) -> str:
-    """Joins node filters with OR. An empty filter matches all nodes, and so makes the result empty."""
+    """Joins node filters with OR. If any filter is empty (matches all nodes), returns an empty filter."""
     distinct = sorted(set(filters))
     return "" if "" in distinct else " OR ".join(f"({expression})" for expression in distinct)
 

@@ -29,7 +29,7 @@ Encrypt = Callable[[str, tuple[str, ...]], str]
 
 
 def reject_secret(text: str, field_path: tuple[str, ...]) -> str:
-    """The `Encrypt` function for documents without a single target node or domain. Always raises BadInput."""
+    """Always raises BadInput. Used as the `Encrypt` function when there is no single node or domain to encrypt for."""
     raise BadInput(
         f"cannot encrypt secret {'.'.join(field_path)}: this command has no single target node or domain",
         "use `souverixctl set desired-state NODE` or `souverixctl set policy DOMAIN/ID`, with --secret NAME:KEY=FILE",
@@ -86,7 +86,7 @@ def edit_configuration(
     values += [(key, encrypt(text, tuple(key.split(".")))) for key, text in secrets]
     for key, value in values:
         parent_struct = struct
-        *parents, last = key.split(".")
+        *parents, field_name = key.split(".")
         for parent in parents:
             if (
                 parent in parent_struct
@@ -94,7 +94,7 @@ def edit_configuration(
             ):
                 raise BadInput(f"cannot set {key}: {parent} is not a mapping")
             parent_struct = parent_struct.get_or_create_struct(parent)
-        parse_into({last: value}, parent_struct, f"the value of {key}", merge=True)
+        parse_into({field_name: value}, parent_struct, f"the value of {key}", merge=True)
 
 
 def _unset(document: Struct, field_path: Sequence[str]) -> None:

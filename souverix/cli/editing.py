@@ -30,7 +30,7 @@ def add_edit(kind: Resource) -> None:
 
         _, before = kind.fetch(session, name)
         declared = kind.declared_fields(before)
-        document = {part: declared.get(part, {}) for part in kind.json_parts}
+        document = {section: declared.get(section, {}) for section in kind.json_parts}
         with tempfile.NamedTemporaryFile(
             "w", encoding="utf-8", prefix="souverixctl-edit-", suffix=".yaml", delete=False
         ) as file:
@@ -72,9 +72,9 @@ def _apply_file(
     parse_into(kind.declared_fields(before), original, before.name)
     parse_into(document, after, path)
     paths = [
-        f"{part}.{field}"
-        for part in kind.writable
-        for field in _changed_fields(getattr(original, part), getattr(after, part))
+        f"{section}.{field}"
+        for section in kind.writable
+        for field in _changed_fields(getattr(original, section), getattr(after, section))
     ]
     if not paths:
         session.output.note("nothing was changed")
@@ -146,9 +146,11 @@ def write_labels(
 
     def write() -> Any:
         _, current = kind.fetch(session, name)
-        changed = kind.message(name=name, etag=option_values.get("etag") or current.etag)
+        updated = kind.message(name=name, etag=option_values.get("etag") or current.etag)
         labels = {**current.spec.labels, **changes}
-        changed.spec.labels.update({k: v for k, v in labels.items() if v is not None})
-        return kind.update(session, changed, ["spec.labels"], option_values)
+        updated.spec.labels.update(
+            {key: value for key, value in labels.items() if value is not None}
+        )
+        return kind.update(session, updated, ["spec.labels"], option_values)
 
     return write() if option_values.get("etag") else retry_on_etag_mismatch(write)

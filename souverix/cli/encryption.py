@@ -41,15 +41,15 @@ _NO_TLS = "not verified because TLS is disabled"
 def domain_encryptor(session: Session, domain: str, holder: str | None) -> Encrypt:
     """Returns a function that encrypts values for a domain. The key is fetched on first use.
 
-    `holder` is an ancestor domain whose controller may hold the key, for domains without their own controller.
+    If the domain has no controller of its own, `key_holder` names the ancestor domain whose controller holds the key.
     """
 
     @cache
     def get_key() -> tuple[X25519PublicKey, str]:
-        published = _wait_for_domain_key(session, domain)
-        verification = _verify_domain_key(session, published, domain, holder)
-        session.output.note(f"encrypting secrets with key {published.name}, {verification}")
-        return X25519PublicKey.from_public_bytes(published.key.public_key), published.name
+        published_key = _wait_for_domain_key(session, domain)
+        verification = _verify_domain_key(session, published_key, domain, holder)
+        session.output.note(f"encrypting secrets with key {published_key.name}, {verification}")
+        return X25519PublicKey.from_public_bytes(published_key.key.public_key), published_key.name
 
     def encrypt(text: str, names: tuple[str, ...]) -> str:
         public_key, name = get_key()
@@ -73,19 +73,19 @@ def _wait_for_domain_key(session: Session, domain: str) -> secret_pb2.SecretKey:
 
 
 def _verify_domain_key(
-    session: Session, key: secret_pb2.SecretKey, domain: str, holder: str | None
+    session: Session, key: secret_pb2.SecretKey, domain: str, key_holder: str | None
 ) -> str:
     """Verifies a domain's encryption key and returns a description of the result for display.
 
-    Raises BadInput unless the key is signed by the controller of `domain` or `holder`.
+    Raises BadInput unless the key is signed by the controller of `domain` or of its ancestor `key_holder`.
     """
     public_key = X25519PublicKey.from_public_bytes(key.key.public_key)
     problem = f"unexpected key name {key.name}: expected domain {domain} and key ID {encryption_key_id(public_key)}"
     if parse_key_domain(key.name) == domain and key.name.endswith(encryption_key_id(public_key)):
         if (roots := _read_trusted_roots(session)) is None:
             return _NO_TLS
-        # Do not ask the connected controller which domain holds the key, because it could claim the key itself.
-        for signer_domain in filter(None, (domain, holder)):
+        # The expected signer comes from the user, because a malicious controller could name itself as the key holder.
+        for signer_domain in filter(None, (domain, key_holder)):
             try:
                 chain = check_domain_key(
                     key, signer_domain, _fetch_domain_path(session, domain), roots
@@ -137,7 +137,7 @@ def _fetch_node_key(session: Session, name: str) -> PublicKey:
     if (roots := _read_trusted_roots(session)) is not None:
         try:
             owner = _verify_node_key(node, published_key, roots)
-            _check_domain(session, owner, node_resource.domain)
+            _check_issuing_domain(session, owner, node_resource.domain)
         except CertificateRejected as error:
             raise BadInput(
                 f"failed to verify the encryption key for node {node}: {error}",
@@ -176,7 +176,7 @@ def _fetch_domain_path(session: Session, domain: str) -> Sequence[str]:
     ).domain.path
 
 
-def _check_domain(session: Session, owner: Identity, domain: str) -> None:
+def _check_issuing_domain(session: Session, owner: Identity, domain: str) -> None:
     """Raises CertificateRejected unless a certificate was issued in the node's domain or one of its ancestors.
 
     Without this check, an unrelated domain's CA could issue a certificate for a node with the same name.

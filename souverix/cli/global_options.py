@@ -36,6 +36,7 @@ def get_global_settings(context: click.Context) -> ChainMap[str, Any]:
 
 
 def _store_option(context: click.Context, option: click.Parameter, value: Any) -> None:
+    """Records a global option's value, keeping command-line values separate from environment values."""
     if option.name and value not in (None, False):
         source = context.get_parameter_source(option.name)
         key = option.name.removeprefix("own_")

@@ -24,7 +24,9 @@ class Group(DeferringGroup):
         return super().resolve_command(ctx, args)
 
     def reject_unknown_command(self, ctx: click.Context, word: str, suggestion: str) -> None:
-        """Raises `click.UsageError` with a suggestion for an unknown command. Without one, click reports the error."""
+        """Raises `click.UsageError` for an unknown command if there is a suggestion. Otherwise click's default error
+        applies.
+        """
         if suggestion:
             ctx.fail(f"No such command {word!r}. {suggestion}")
 
@@ -36,6 +38,9 @@ class Group(DeferringGroup):
         self, formatter: click.HelpFormatter, heading: str, names: Iterable[str], width: int = 0
     ) -> None:
         """Lists commands with their full summaries, which click would truncate. Names are padded to `width`."""
-        rows = [(n.ljust(width), self.commands[n].get_short_help_str(sys.maxsize)) for n in names]
+        rows = [
+            (name.ljust(width), self.commands[name].get_short_help_str(sys.maxsize))
+            for name in names
+        ]
         with formatter.section(heading):
             formatter.write_dl(rows)

@@ -20,7 +20,7 @@ from souverix.cli.global_options import LIST_FORMATS, Format, format_option
 from souverix.cli.options import selector_option, short_name
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Key, key_columns
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.results import Columns, format_row, present_rows
 from souverix.cli.selectors import Selector
 from souverix.cli.session import Session
@@ -129,30 +129,33 @@ def send_list(
         BadInput: If an option cannot be combined with -w.
         ApiError: If an RPC fails.
     """
-    fill(request, option_values)
+    apply_options(request, option_values)
     if option_values.get("watch"):
         send_watch(
             session, _to_watch_request(request, only_name), option_values, columns, only_name
         )
     selector: Selector | None = option_values.get("selector")
-    keep = (lambda item: selector.matches(item.spec.labels)) if selector else None
-    reply: Any = fetch_list(session, request, option_values.get("limit", 0), keep)
+    predicate = (lambda item: selector.matches(item.spec.labels)) if selector else None
+    reply: Any = fetch_list(session, request, option_values.get("limit", 0), predicate)
     present_rows(session, reply, columns, list_items(reply), empty_note)
     typed_reply: Reply = reply
     return typed_reply
 
 
 def fetch_list(
-    session: Session, request: Unary[Reply], limit: int, keep: Callable[[Any], bool] | None = None
+    session: Session,
+    request: Unary[Reply],
+    limit: int,
+    predicate: Callable[[Any], bool] | None = None,
 ) -> Reply:
-    """Fetches the first `limit` items (0 for all) that satisfy the predicate `keep`. Raises `ApiError`."""
+    """Fetches the first `limit` items (0 for all) that satisfy `predicate`. Raises `ApiError`."""
     if not hasattr(request, "page_size"):
         reply = session.connection.call(request)
     else:
-        reply = session.connection.fetch_all(request, 0 if keep else limit)
-    if keep:
+        reply = session.connection.fetch_all(request, 0 if predicate else limit)
+    if predicate:
         items = list_items(reply)
-        matches = list(filter(keep, items))
+        matches = list(filter(predicate, items))
         if 0 < limit < len(matches):
             session.output.note(
                 f"showing only the first {limit} results; set `limit` to 0 to show all"
@@ -179,7 +182,7 @@ def send_watch(
 
     `option_values`, `columns` and `only_name` have the same meaning as in `send_list`.
     """
-    fill(request, option_values)
+    apply_options(request, option_values)
     replies = session.connection.watch(request)
     if only_name or option_values.get("selector"):
         replies = _filter_replies(replies, only_name, option_values.get("selector"))
@@ -213,32 +216,35 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
         for reply in replies:
             output.stream_message(reply)
         return
-    keys = key_columns(tuple(columns))
-    headings = [Key(name) if index in keys else name for index, name in enumerate(columns)]
-    write = output.open_table([Key("EVENT"), *headings])
+    key_indexes = key_columns(tuple(columns))
+    headings = [Key(name) if index in key_indexes else name for index, name in enumerate(columns)]
+    write_rows = output.open_table([Key("EVENT"), *headings])
     event = "existing"
     rows: list[Sequence[Cell]] = []
     try:
         for reply in replies:
-            step = reply.WhichOneof("step")
-            if step == "changed" and output.prints_names and hasattr(reply.changed, "name"):
+            reply_kind = reply.WhichOneof("step")
+            if reply_kind == "changed" and output.prints_names and hasattr(reply.changed, "name"):
                 output.name(reply.changed.name)
-            elif step == "changed":
+            elif reply_kind == "changed":
                 rows.append([event, *format_row(columns, reply.changed)])
-            elif step == "deleted" and output.prints_names:
+            elif reply_kind == "deleted" and output.prints_names:
                 output.name(reply.deleted)
-            elif step == "deleted":
+            elif reply_kind == "deleted":
                 name = short_name(reply.deleted)
                 rows.append(
                     [
                         "removed",
-                        *(name if index == keys[-1] else "" for index in range(len(columns))),
+                        *(
+                            name if index == key_indexes[-1] else ""
+                            for index in range(len(columns))
+                        ),
                     ]
                 )
             if reply.bookmark or event != "existing" or len(rows) >= MAX_BATCH_ROWS:
-                write(rows)
+                write_rows(rows)
                 rows.clear()
-            if step == "deleted" and getattr(reply, "cause", 0):
+            if reply_kind == "deleted" and getattr(reply, "cause", 0):
                 cause = enum_field_name(reply, "cause").lower().replace("_", " ")
                 destination = f" to {reply.moved_to_domain}" if reply.moved_to_domain else ""
                 output.note(f"{reply.deleted}: {cause}{destination}")
@@ -246,7 +252,7 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
                 output.note("end of current state; watching for changes")
                 event = "changed"
     finally:
-        write(rows)
+        write_rows(rows)
 
 
 def _to_watch_request(request: Any, only_name: str) -> Any:

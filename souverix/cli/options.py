@@ -118,7 +118,10 @@ def as_condition(format_condition: Callable[[Any], str]) -> dict[str, Any]:
 def _append_conditions(
     context: click.Context, option: click.Parameter, text: str | None
 ) -> str | None:
-    """Appends the conditions to --filter. No parentheses are needed, because AND has the lowest precedence."""
+    """Appends the conditions from other options, such as --tag, to the --filter expression.
+
+    No parentheses are needed, because AND has the lowest precedence in the filter syntax.
+    """
     conditions = context.meta.get(_CONDITIONS)
     return " AND ".join(filter(None, [text, *conditions])) if conditions else text
 
@@ -224,8 +227,11 @@ def is_given(parameter: str) -> bool:
     )
 
 
-def reject_other_options(subject: str, *allowed: str) -> None:
-    """Raises `BadInput` if any parameter outside `allowed` was set. The error reports a conflict with `subject`."""
+def reject_other_options(conflicts_with: str, *allowed: str) -> None:
+    """Raises `BadInput` if the user set a parameter that is not in `allowed`.
+
+    `conflicts_with` names the option or argument that excludes the other parameters, for the error message.
+    """
     context = click.get_current_context()
     for parameter in context.command.params:
         if (
@@ -234,7 +240,7 @@ def reject_other_options(subject: str, *allowed: str) -> None:
             and is_given(str(parameter.name))
         ):
             raise BadInput(
-                f"{subject} and {parameter.opts[-1]} cannot be combined",
+                f"{conflicts_with} and {parameter.opts[-1]} cannot be combined",
                 "remove one of the conflicting arguments",
             )
 
@@ -255,17 +261,26 @@ def parse_resource_ids(pattern: str, text: str, shown_by: str = "") -> list[str]
     For the pattern `domains/*/policies/*`, both `domains/d1/policies/p1` and the short form `d1/p1` are accepted.
     `shown_by` is the list command to suggest in errors, and defaults to `get` with the collection name.
     """
-    words, parts = text.split("/"), pattern.split("/")
-    is_short = len(words) == parts.count("*")
-    ids = words if is_short else words[1::2]
-    is_complete = words[::2] == parts[: len(words)][::2]
+    segments, pattern_segments = text.split("/"), pattern.split("/")
+    is_short_name = len(segments) == pattern_segments.count("*")
+    ids = segments if is_short_name else segments[1::2]
+    is_full_name = segments[::2] == pattern_segments[: len(segments)][::2]
     # A domain can be named "nodes", in which case its policies must be specified by their full names.
-    other_kind = _KINDS.get(words[0]) if len(words) == 2 and (is_short or not is_complete) else None
-    if other_kind or len(ids) != parts.count("*") or not all(ids) or not (is_short or is_complete):
-        collection = parts[-2]
+    other_kind = (
+        _KINDS.get(segments[0])
+        if len(segments) == 2 and (is_short_name or not is_full_name)
+        else None
+    )
+    if (
+        other_kind
+        or len(ids) != pattern_segments.count("*")
+        or not all(ids)
+        or not (is_short_name or is_full_name)
+    ):
+        collection = pattern_segments[-2]
         raise BadInput(
             f"{text!r} is {f'the name of {other_kind}' if other_kind else f'not a valid name for {collection}'}",
-            f"use {'DOMAIN/ID' if len(parts) > 2 else 'the ID'}, as shown by "
+            f"use {'DOMAIN/ID' if len(pattern_segments) > 2 else 'the ID'}, as shown by "
             f"`{shown_by or f'get {collection}'}`",
         )
     return ids

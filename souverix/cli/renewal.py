@@ -1,6 +1,6 @@
-"""Renews the user certificate in a context's TLS directory, and follows CA and root rotations.
+"""Renews the user certificate in a context's TLS directory, and applies CA and root rotations.
 
-A stamp file next to the certificate records when the next check is due, so most invocations do not need to parse the
+A schedule file next to the certificate records when the next check is due, so most invocations do not need to parse the
 certificate. The file also serves as a lock against concurrent renewals.
 """
 
@@ -24,27 +24,27 @@ if TYPE_CHECKING:
     from souverix.trust.files import Credentials
 
 #: Contains the time of the next check, in seconds since the epoch.
-STAMP_FILE = ".next-renewal"
+SCHEDULE_FILE = ".next-renewal"
 
 #: Maximum interval between checks. A failing renewal delays at most one command per interval.
 CHECK_INTERVAL_S = 3600.0
 
 #: Timeout for fetching the trust bundle. Kept short because the check delays an unrelated command.
-FOLLOW_TIMEOUT_S = 5.0
+TRUST_BUNDLE_TIMEOUT_S = 5.0
 
 
-def renew_if_due(context: Context, note: Callable[[str], None]) -> None:
+def renew_if_due(context: Context, warn: Callable[[str], None]) -> None:
     """Renews the certificate once a third of its lifetime has passed.
 
-    Failures are never fatal, and are reported through `note` only in the last third of the lifetime.
+    Failures are never fatal. They are reported through `warn` only during the last third of the certificate's lifetime.
     """
     if not context.tls:
         return
     directory = Path(context.tls)
     with suppress(OSError, ValueError):
-        if 0 < float((directory / STAMP_FILE).read_text()) - time.time() <= CHECK_INTERVAL_S:
+        if 0 < float((directory / SCHEDULE_FILE).read_text()) - time.time() <= CHECK_INTERVAL_S:
             return
-    _check_certificate(context, directory, note)
+    _check_certificate(context, directory, warn)
 
 
 def renew(context: Context) -> Credentials:
@@ -56,14 +56,14 @@ def renew(context: Context) -> Credentials:
             "only certificates in a TLS directory can be renewed",
             "specify the directory with `tls`",
         )
-    with _lock_stamp_file(Path(context.tls), wait=True):
+    with _lock_schedule_file(Path(context.tls), wait=True):
         return _renew(context, TrustFiles.in_directory(Path(context.tls)).read())
 
 
-def follow_rotations(context: Context, note: Callable[[str], None]) -> bool:
-    """Installs new root and CA certificates, and renews the user certificate if its issuing CA was replaced.
+def apply_ca_rotations(context: Context, warn: Callable[[str], None]) -> bool:
+    """Installs new root and CA certificates, and renews the user certificate if its issuing CA has been rotated out.
 
-    Returns whether any file changed. Failures are reported through `note` instead of being raised.
+    Returns whether any file changed. Failures are reported through `warn` instead of being raised.
     """
     from souverix.trust.errors import TrustError
     from souverix.trust.files import TrustFiles
@@ -72,23 +72,25 @@ def follow_rotations(context: Context, note: Callable[[str], None]) -> bool:
         return False
     files = TrustFiles.in_directory(Path(context.tls))
     try:
-        with _lock_stamp_file(Path(context.tls), wait=True):
+        with _lock_schedule_file(Path(context.tls), wait=True):
             credentials = files.read()
             try:
                 _sync_trust_bundle(context, credentials)
             except ClientError as error:
-                note(
+                warn(
                     "failed to apply the CA rotation to the certificate of "
                     f"{credentials.identity.principal}: {error}"
                 )
             return files.read() != credentials
     except (ClientError, TrustError) as error:
-        note(f"failed to apply the CA rotation to the certificate in {context.tls}: {error}")
+        warn(f"failed to apply the CA rotation to the certificate in {context.tls}: {error}")
         return False
 
 
 def _sync_trust_bundle(context: Context, credentials: Credentials) -> None:
-    """Installs the controller's trust bundle, then reports the installed state. Raises `ClientError`, `TrustError`."""
+    """Installs the controller's trust bundle, then tells the controller which certificates are now installed. Raises
+    `ClientError` or `TrustError`.
+    """
     from souverix.trust.files import TrustFiles
     from souverix.trust.succession import (
         apply_trust_bundle,
@@ -114,7 +116,8 @@ def _sync_trust_bundle(context: Context, credentials: Credentials) -> None:
         credentials = new_credentials
 
 
-def _check_certificate(context: Context, directory: Path, note: Callable[[str], None]) -> None:
+def _check_certificate(context: Context, directory: Path, warn: Callable[[str], None]) -> None:
+    """Applies CA rotations, renews the user certificate if renewal is due, and schedules the next check."""
     # Imported lazily: these modules take longer to load than many commands take to run.
     from souverix.trust.ca import RENEWABLE_AT, renewal_time
     from souverix.trust.errors import TrustError
@@ -130,24 +133,24 @@ def _check_certificate(context: Context, directory: Path, note: Callable[[str], 
         return  # The connection attempt will report the problem.
     expiry = f"{credentials.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
     if now >= credentials.leaf.not_valid_after_utc:
-        note(
+        warn(
             f"your certificate expired at {expiry}; ask a fleet-admin for a join token (souverixctl "
             f"create token --user {credentials.identity.name}) and pass it to `souverixctl auth join`"
         )
         return
     try:
-        with _lock_stamp_file(directory, wait=False) as stamp:
+        with _lock_schedule_file(directory, wait=False) as schedule_file:
             credentials = files.read()  # Another process may have just renewed it.
             leaf = credentials.leaf
             due_in_s = (renewal_time(credentials.leaf, RENEWABLE_AT) - now).total_seconds()
             retry_in_s = (credentials.leaf.not_valid_after_utc - now).total_seconds() / 8
-            stamp.truncate(0)
-            stamp.write(
+            schedule_file.truncate(0)
+            schedule_file.write(
                 str(time.time() + min(due_in_s if due_in_s > 0 else retry_in_s, CHECK_INTERVAL_S))
             )
             with suppress(ClientError):  # The command itself will report connection problems.
                 _sync_trust_bundle(
-                    replace(context, retry_for_s=0, timeout_s=FOLLOW_TIMEOUT_S), credentials
+                    replace(context, retry_for_s=0, timeout_s=TRUST_BUNDLE_TIMEOUT_S), credentials
                 )
             if due_in_s <= 0 and (credentials := files.read()).leaf == leaf:
                 _renew(context, credentials)
@@ -155,26 +158,26 @@ def _check_certificate(context: Context, directory: Path, note: Callable[[str], 
         return  # Another process is renewing. The current certificate remains valid.
     except (ClientError, TrustError, OSError) as error:
         if now >= renewal_time(credentials.leaf):
-            note(f"your certificate expires at {expiry}, and renewal failed: {error}")
+            warn(f"your certificate expires at {expiry}, and renewal failed: {error}")
 
 
 @contextmanager
-def _lock_stamp_file(directory: Path, *, wait: bool) -> Iterator[TextIO]:
-    """Locks and yields the stamp file.
+def _lock_schedule_file(directory: Path, *, wait: bool) -> Iterator[TextIO]:
+    """Locks and yields the file that stores the time of the next renewal check.
 
     Raises `BadInput`, or `BlockingIOError` if `wait` is false and another process holds the lock.
     """
-    advice = "run `souverixctl auth renew` as the certificate's owner, with write access to its directory"
+    hint = "run `souverixctl auth renew` as the certificate's owner, with write access to its directory"
     try:
         # If root renewed the certificate, its owner could no longer read the new file.
         if (directory / "identity.pem").stat().st_uid != os.geteuid():
-            raise BadInput(f"the certificate in {directory} belongs to another user", advice)
-        stamp = (directory / STAMP_FILE).open("a")
+            raise BadInput(f"the certificate in {directory} belongs to another user", hint)
+        schedule_file = (directory / SCHEDULE_FILE).open("a")
     except OSError as error:
-        raise BadInput(f"cannot write to {directory}: {error.strerror}", advice) from error
-    with stamp:
-        fcntl.flock(stamp, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-        yield stamp
+        raise BadInput(f"cannot write to {directory}: {error.strerror}", hint) from error
+    with schedule_file:
+        fcntl.flock(schedule_file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+        yield schedule_file
 
 
 def _renew(context: Context, credentials: Credentials) -> Credentials:

@@ -29,8 +29,8 @@ ATTEMPT_INTERVAL_S = 0.2
 
 
 def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
-    """Fills a request like `fill`, sends it, and returns the reply. Raises BadInput and ApiError."""
-    fill(request, option_values)
+    """Copies option values into a request, sends the request, and returns the reply. Raises BadInput or ApiError."""
+    apply_options(request, option_values)
     return session.connection.call(request)
 
 
@@ -46,18 +46,20 @@ def retry_on_etag_mismatch(write: Callable[[], Reply]) -> Reply:
     return write()
 
 
-def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
+def apply_options(message: Any, option_values: Mapping[str, Any]) -> list[str]:
     """Copies option values into the matching message fields and returns their paths. Raises BadInput.
 
     Enums are specified by name and map entries as KEY=VALUE. Unset options, whose value is None or (), are skipped.
     """
     paths = []
     for name, value in option_values.items():
-        *parents, last = name.split("__")
+        *parents, field_name = name.split("__")
         container = message
         for parent in parents:
             container = getattr(container, parent, None)
-        field = container.DESCRIPTOR.fields_by_name.get(last) if container is not None else None
+        field = (
+            container.DESCRIPTOR.fields_by_name.get(field_name) if container is not None else None
+        )
         if field is None or value is None or value == ():
             continue
         if field.enum_type is not None:
@@ -65,24 +67,24 @@ def fill(message: Any, option_values: Mapping[str, Any]) -> list[str]:
             value = [_parse_enum(field.enum_type, word) for word in words]
             value = value if field.is_repeated else value[0]
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
-            container.ClearField(last)
-            getattr(container, last).update(split_assignment(entry) for entry in value)
+            container.ClearField(field_name)
+            getattr(container, field_name).update(split_assignment(entry) for entry in value)
         elif field.is_repeated:
-            container.ClearField(last)
-            getattr(container, last).extend(value)
+            container.ClearField(field_name)
+            getattr(container, field_name).extend(value)
         elif field.message_type is not None:
-            getattr(container, last).CopyFrom(value)
+            getattr(container, field_name).CopyFrom(value)
         else:
-            setattr(container, last, value)
-        paths.append(".".join((*parents, last)))
+            setattr(container, field_name, value)
+        paths.append(".".join((*parents, field_name)))
     return paths
 
 
 def find_option_field(spec: Any, parameter: click.Parameter) -> tuple[str, Any] | None:
     """Returns the path and descriptor of the spec field that corresponds to an option, or None if there is none."""
-    *parents, last = path = str(parameter.name).split("__")
+    *parents, field_name = path = str(parameter.name).split("__")
     parent = reduce(lambda message, name: getattr(message, name, None), parents, spec)
-    if parent is not None and (field := parent.DESCRIPTOR.fields_by_name.get(last)):
+    if parent is not None and (field := parent.DESCRIPTOR.fields_by_name.get(field_name)):
         return ".".join(path), field
     return None
 
@@ -111,11 +113,11 @@ def unset(spec: Any, paths: Sequence[str], set_paths: Sequence[str]) -> Sequence
     for path in paths:
         if path in set_paths:
             raise BadInput(f"cannot both set and unset {path}", "remove one of the two options")
-        *parents, last = path.split(".")
-        reduce(getattr, parents, spec).ClearField(last)
+        *parents, field_name = path.split(".")
+        reduce(getattr, parents, spec).ClearField(field_name)
     return paths
 
 
 def _parse_enum(enum: Any, word: str) -> int:
     name = word.upper().replace("-", "_")
-    return next(int(n) for n in enum.values_by_number if enum_name(enum, n) == name)
+    return next(int(number) for number in enum.values_by_number if enum_name(enum, number) == name)

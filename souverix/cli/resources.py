@@ -29,7 +29,7 @@ from souverix.cli.documents import Encrypt, read_resource, reject_secret
 from souverix.cli.kinds import KINDS, RESOURCES
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
-    fill,
+    apply_options,
     retry_on_etag_mismatch,
     send,
     unset,
@@ -42,7 +42,7 @@ from souverix.formatting import normalize_numbers
 from souverix.settings.options import Decorator, combined
 
 #: A server-computed field inside otherwise writable messages.
-COMPUTED = "config_hash"
+COMPUTED_FIELD = "config_hash"
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ class Resource:
     def get_request(self, name: str, **fields: Any) -> Any:
         """Builds the Get request for a full resource name."""
         request = self.request("Get", name=name, **fields)
-        fill(request, self.reading)
+        apply_options(request, self.reading)
         return request
 
     @property
@@ -132,14 +132,16 @@ class Resource:
     @property
     def json_parts(self) -> list[str]:
         """The JSON names of the writable fields."""
-        return [self.message.DESCRIPTOR.fields_by_name[part].json_name for part in self.writable]
+        return [self.message.DESCRIPTOR.fields_by_name[name].json_name for name in self.writable]
 
-    def declared_fields(self, resource: Any, also: Sequence[str] = ()) -> dict[str, Any]:
-        """Returns a JSON document with a resource's writable fields and the extra fields in `also`."""
+    def declared_fields(self, resource: Any, extra_fields: Sequence[str] = ()) -> dict[str, Any]:
+        """Returns a JSON document with a resource's writable fields and any `extra_fields`."""
         declared = self.message()
-        FieldMask(paths=[*also, *self.writable]).MergeMessage(resource, declared)
+        FieldMask(paths=[*extra_fields, *self.writable]).MergeMessage(resource, declared)
         return {
-            part: value for part, value in normalize_numbers(as_document(declared)).items() if value
+            field_name: value
+            for field_name, value in normalize_numbers(as_document(declared)).items()
+            if value
         }
 
     def build_create_request(self, resource: Any) -> Any:
@@ -149,9 +151,9 @@ class Resource:
         setattr(request, f"{self.field}_id", id)
         if domain := "".join(parent_ids) or getattr(resource, "domain", ""):
             request.domain = domain
-        for part in self.writable:
-            if part == "spec" or resource.HasField(part):
-                getattr(request, part).CopyFrom(getattr(resource, part))
+        for field_name in self.writable:
+            if field_name == "spec" or resource.HasField(field_name):
+                getattr(request, field_name).CopyFrom(getattr(resource, field_name))
         return request
 
     def extract_resource(self, reply: Message) -> Any:
@@ -177,7 +179,7 @@ class Resource:
         mask = FieldMask(paths=paths)
         request = self.request("Update", update_mask=mask, **{self.field: changed})
 
-        def fetch_versions() -> tuple[Any, Any]:
+        def fetch_before_and_after() -> tuple[Any, Any]:
             _, before = self.fetch(session, changed.name)
             after = self.message(name=before.name, spec=before.spec)
             mask.MergeMessage(
@@ -188,7 +190,9 @@ class Resource:
         impact = self.node_impact
         # The bare path "spec" replaces all spec fields.
         if impact and any([*path.split("."), ""][1] in ("", *impact.fields) for path in mask.paths):
-            self.confirm_write(session, request, changed.name, fetch_versions, option_values)
+            self.confirm_write(
+                session, request, changed.name, fetch_before_and_after, option_values
+            )
         return send(session, request, option_values)
 
     def affected_nodes(self, before: Any, after: Any) -> Subtree | None:
@@ -201,7 +205,7 @@ class Resource:
         if impact is None or method not in impact.methods:
             return None
         if method == "Update" and all(
-            getattr(before.spec, f) == getattr(after.spec, f) for f in impact.fields
+            getattr(before.spec, name) == getattr(after.spec, name) for name in impact.fields
         ):
             return None
         filters = (
@@ -220,20 +224,23 @@ class Resource:
         session: Session,
         request: Any,
         name: str,
-        versions: Callable[[], tuple[Any, Any]],
+        fetch_before_and_after: Callable[[], tuple[Any, Any]],
         option_values: Mapping[str, Any],
     ) -> None:
-        """Previews a write and asks for confirmation. `versions` fetches the resource before and after the write."""
+        """Previews a write and asks for confirmation if many nodes are affected.
+
+        `fetch_before_and_after` returns the current resource and the proposed resource.
+        """
         if self.preview:
             with suppress(ApiError):  # The actual write will report the error.
-                self.preview(session, *versions(), option_values["validate_only"])
+                self.preview(session, *fetch_before_and_after(), option_values["validate_only"])
 
         def count_nodes() -> int | None:
             try:
                 count = Subtree(_resource_domain(name)).count(session)
                 if count is not None and count <= MAX_NODES_WITHOUT_PROMPT:
                     return count
-                affected_nodes = self.affected_nodes(*versions())
+                affected_nodes = self.affected_nodes(*fetch_before_and_after())
                 return affected_nodes.count(session) if affected_nodes else 0
             except ApiError:
                 return None
@@ -250,7 +257,7 @@ class Resource:
     def present_write(
         self, session: Session, reply: Any, name: str, done: str, option_values: Mapping[str, Any]
     ) -> None:
-        """Prints the outcome of a write. `done` is what happened to the resource, such as "created"."""
+        """Prints the result of a write to the resource `name`. `outcome` is a past-tense verb, such as "created"."""
         present_write(session, reply, f"{self.noun} {options.short_name(name)} {done}")
         for _, value in reply.ListFields():
             if isinstance(value, self.message) and (warning := self.warning(value, option_values)):
@@ -258,8 +265,8 @@ class Resource:
 
     # Each of the following methods registers one command under a verb.
 
-    def add_get(self, about: str = "", example: str = "--domain region-a") -> None:
-        """Adds `get KIND [NAME]`. `about` is added to its help."""
+    def add_get(self, extra_help: str = "", example: str = "--domain region-a") -> None:
+        """Registers the `get KIND [NAME]` command. `extra_help` is appended to its help text."""
         has_get = self.request_type("Get") is not None
 
         def run(session: Session, name: str = "", **option_values: Any) -> None:
@@ -281,7 +288,7 @@ class Resource:
         self.add_command(
             verbs.get,
             run,
-            f"List {self.plural}{', or show one' if has_get else ''}. {about}".strip(),
+            f"List {self.plural}{', or show one' if has_get else ''}. {extra_help}".strip(),
             example,
             *([self.optional_argument] if has_get else []),
             options.scope_options,
@@ -291,21 +298,23 @@ class Resource:
 
     @staticmethod
     def is_single_watch(option_values: Mapping[str, Any], *allowed: str) -> bool:
-        """Returns whether `get` with a resource name was given -w.
+        """Returns whether the user asked to watch a single named resource, as in `get node NAME -w`.
 
-        Raises `BadInput` if a list option outside `allowed` is set.
+        Raises `BadInput` if a list-only option is set, unless the option is in `allowed`.
         """
         listing.reject_selector(option_values)
         options.reject_other_options("a name", "name", "watch", *allowed)
         return bool(option_values.get("watch"))
 
-    def add_describe(self, about: str = "") -> None:
-        """Adds `describe KIND NAME`, which shows all fields. `about` is added to its help."""
+    def add_describe(self, extra_help: str = "") -> None:
+        """Registers the `describe KIND NAME` command, which shows all fields. `extra_help` is appended to its help
+        text.
+        """
 
         def run(session: Session, name: str) -> None:
             present_details(session, *self.fetch(session, name))
 
-        help = f"Show all fields of {self.with_article}. {about}".strip()
+        help = f"Show all fields of {self.with_article}. {extra_help}".strip()
         self.add_command(verbs.describe, run, help, self.example, self.argument)
 
     def add_create(self, example: str) -> None:
@@ -352,7 +361,7 @@ class Resource:
             )
             encrypt = _select_encryptor(session, name, option_values)
         resource = self.message(name=name, spec=from_file.spec)
-        fill(resource.spec, option_values)
+        apply_options(resource.spec, option_values)
         if edits := ComponentEdits(option_values, encrypt):
             self._edit_components(session, resource, edits)
         return resource
@@ -371,13 +380,13 @@ class Resource:
 
         edits.apply_to(spec, find_components)
 
-    def add_set(self, example: str, about: str = "") -> None:
-        """Adds `set KIND NAME`. `about` is added to its help."""
+    def add_set(self, example: str, extra_help: str = "") -> None:
+        """Registers the `set KIND NAME` command. `extra_help` is appended to its help text."""
 
         def run(
             session: Session, name: str, file: str | None, etag: str | None, **option_values: Any
         ) -> None:
-            changed = self.message(name=name)
+            updated = self.message(name=name)
             replaced_fields: list[str] = []
             encrypt = _select_encryptor(session, name, option_values)
             if file:
@@ -389,20 +398,20 @@ class Resource:
                     )
                 replaced_fields = [field for field in self.writable if from_file.HasField(field)]
                 for field in replaced_fields:
-                    getattr(changed, field).CopyFrom(getattr(from_file, field))
+                    getattr(updated, field).CopyFrom(getattr(from_file, field))
                 etag = etag or from_file.etag
-            changed.etag = etag or ""
+            updated.etag = etag or ""
             edits = ComponentEdits(option_values, encrypt)
 
             def write() -> Any:
                 if edits and not file:
                     _, current = self.fetch(session, name)
-                    changed.spec.CopyFrom(current.spec)
-                    changed.etag = etag or current.etag
-                set_paths = fill(changed.spec, option_values)
-                set_paths += unset(changed.spec, option_values["unset"], set_paths)
+                    updated.spec.CopyFrom(current.spec)
+                    updated.etag = etag or current.etag
+                set_paths = apply_options(updated.spec, option_values)
+                set_paths += unset(updated.spec, option_values["unset"], set_paths)
                 if edits:
-                    self._edit_components(session, changed, edits)
+                    self._edit_components(session, updated, edits)
                     set_paths.append("components")
                 if not set_paths and not file:
                     raise BadInput(
@@ -410,7 +419,7 @@ class Resource:
                     )
                 return self.update(
                     session,
-                    changed,
+                    updated,
                     replaced_fields or [f"spec.{path}" for path in set_paths],
                     option_values,
                 )
@@ -425,7 +434,7 @@ class Resource:
             f"Update {self.with_article}. Options change individual fields. A file replaces the "
             f"entire {' or '.join(self.writable).replace('_', ' ')} that it contains.\n\nAn etag in "
             "the file is used unless --etag is given. If the etag no longer matches, the command "
-            f"fails with exit code 4.{about}",
+            f"fails with exit code 4.{extra_help}",
             f"{self.example} {example}",
             self.argument,
             self._file,
@@ -497,13 +506,14 @@ class Resource:
         *parameters: Decorator,
         name: str = "",
     ) -> None:
-        """Adds a command to a group. Without a `name`, it is named after the kind."""
+        """Adds a command to a group. `name` defaults to the name of the resource kind."""
         name = name or self._forms[-1 if group is verbs.get and self.columns else 0]
         help = f"{help}\n\n\b\nsouverixctl {group.name} {name} {example}"
         group.command(name, help=help)(combined(*parameters)(run))
 
     @property
     def _forms(self) -> list[str]:
+        """The singular and plural command-line names of this kind."""
         return KINDS[self.word or self.noun.replace(" ", "-")]
 
     @property
@@ -521,7 +531,11 @@ class Resource:
     def _find_resource_field(self, message: Message) -> str:
         """Returns the name of the field that holds resources of this kind."""
         fields = message.DESCRIPTOR.fields
-        return next(f.name for f in fields if f.message_type == self.message.DESCRIPTOR)
+        return next(
+            candidate.name
+            for candidate in fields
+            if candidate.message_type == self.message.DESCRIPTOR
+        )
 
 
 def _resource_domain(name: str) -> str:
@@ -530,7 +544,10 @@ def _resource_domain(name: str) -> str:
 
 
 def _select_encryptor(session: Session, name: str, option_values: Mapping[str, Any]) -> Encrypt:
-    """Returns the `Encrypt` function for a resource's domain, or one that rejects secrets if they are unsupported."""
+    """Returns the `Encrypt` function for a resource's domain.
+
+    If the command does not support secrets, the returned function rejects them.
+    """
     if not name or "key_holder" not in option_values:
         return reject_secret
     from souverix.cli.encryption import (

@@ -203,8 +203,8 @@ def present_write(session: Session, reply: Message, done: str, etag: str | None 
     Args:
         session: The CLI session.
         reply: The reply to the write.
-        done: A summary, such as "policy a1/p1 changed".
-        etag: The etag to print, if the command's `--etag` expects a value other than the resource's etag.
+        summary: The message to print, such as "policy a1/p1 changed".
+        etag: The etag to print instead of the resource's own etag.
     """
     receipt: WriteReceipt = getattr(reply, "receipt", WriteReceipt())
     etags = [value.etag for _, value in reply.ListFields() if hasattr(value, "etag")]
@@ -244,7 +244,7 @@ def warn_about_writes(session: Session, receipts: Iterable[WriteReceipt]) -> Non
         session.output.warn(note)
 
 
-def note_freshness(session: Session, reply: Any) -> None:
+def print_data_age(session: Session, reply: Any) -> None:
     """Prints the age of the data in a reply, and the number of nodes whose latest changes are not yet included."""
     if not session.output.is_table:
         return

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
-from souverix.cli.renewal import follow_rotations
+from souverix.cli.renewal import apply_ca_rotations
 from souverix.client import ApiError, Client, Context
 from souverix.client.client import Unary
 from souverix.trust.ca import new_root, verify_csr
@@ -41,7 +41,7 @@ class Operator:
 
     def follow(self) -> None:
         """Takes new roots and authorities, and renews the certificate if needed."""
-        follow_rotations(self._context(self.domain), lambda note: None)
+        apply_ca_rotations(self._context(self.domain), lambda note: None)
 
     def status(self, domain: str) -> rotation_pb2.Rotation:
         """Returns the status of a domain's rotation."""

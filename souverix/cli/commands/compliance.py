@@ -13,7 +13,7 @@ from souverix.cli.commands import projections
 from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor
-from souverix.cli.results import Columns, note_freshness, show_table
+from souverix.cli.results import Columns, print_data_age, show_table
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
@@ -131,4 +131,4 @@ def get_compliance(
         "no nodes have violations or unknown compliance" if domains.domains else "no matching nodes"
     )
     show_table(session, NODE_COLUMNS, reply.nodes, note)
-    note_freshness(session, domains)
+    print_data_age(session, domains)

@@ -21,7 +21,7 @@ from souverix.cli.commands.supply.artifacts import POLICIES as SUPPLY_POLICIES
 from souverix.cli.commands.trust.access import BINDINGS
 from souverix.cli.commands.trust.attestation import POLICIES as ATTESTATION_POLICIES
 from souverix.cli.documents import parse_into, prefix_errors, read_documents
-from souverix.cli.resources import COMPUTED, Resource
+from souverix.cli.resources import COMPUTED_FIELD, Resource
 from souverix.client.errors import BadInput, ClientError
 
 #: The resource kinds that files can declare, keyed by top-level document key, in dependency order. Role bindings come
@@ -213,7 +213,7 @@ def _iter_field_paths(content: Mapping[str, Any], message: Any) -> Iterator[str]
         has_fields = message_type is not None and message_type.file.package != "google.protobuf"
         if value and has_fields and not field.is_repeated:
             yield from (f"{field.name}.{path}" for path in _iter_field_paths(value, message_type))
-        elif field.name != COMPUTED:
+        elif field.name != COMPUTED_FIELD:
             yield field.name
 
 

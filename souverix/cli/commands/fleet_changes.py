@@ -23,7 +23,7 @@ from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import OWNER_LABEL, POLICIES
 from souverix.cli.confirmation import Subtree, any_of
 from souverix.cli.listing import list_items
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import StatusCode
@@ -60,17 +60,21 @@ class ResourceChange:
 
     @property
     def values(self) -> dict[str, dict[str, Any]]:
-        """Maps each changed field path to its "before" and "after" values. A side is omitted if the field is unset."""
+        """Maps each changed field path to its "before" and "after" values. Unset values are omitted."""
         by_path: dict[str, dict[str, Any]] = {}
         for side, resource in (("before", self.before), ("after", self.after)):
             if resource is not None:
                 for path, value in _leaf_values(declared_fields(self.kind, resource)):
                     by_path.setdefault(path, {})[side] = value
-        return {p: v for p, v in by_path.items() if len(v) == 1 or _are_different(*v.values())}
+        return {
+            field_path: sides
+            for field_path, sides in by_path.items()
+            if len(sides) == 1 or _are_different(*sides.values())
+        }
 
     @property
     def closes_conflict(self) -> bool:
-        """Whether the change rewrites a value that has an open conflict."""
+        """Whether the change overwrites a conflicted value, which implicitly resolves the conflict."""
         if self.before is None:
             return False
         conflicted = set(getattr(self.before, "conflicted_aspects", ()))
@@ -93,11 +97,11 @@ class ResourceChange:
             return self.kind.request("Update", policy=policy, update_mask={"paths": ["spec"]})
         request = self.kind.request("Update")
         # Send each changed top-level spec field in full. The etag guarantees that no other edit is overwritten.
-        names = {".".join(path.split(".")[:2]) for path in self.values}
-        request.update_mask.FromJsonString(",".join(sorted(names)))
-        changed = getattr(request, self.kind.field)
-        request.update_mask.MergeMessage(self.after, changed)
-        changed.name, changed.etag = self.before.name, self.before.etag
+        update_paths = {".".join(path.split(".")[:2]) for path in self.values}
+        request.update_mask.FromJsonString(",".join(sorted(update_paths)))
+        updated = getattr(request, self.kind.field)
+        request.update_mask.MergeMessage(self.after, updated)
+        updated.name, updated.etag = self.before.name, self.before.etag
         return request
 
 
@@ -107,6 +111,7 @@ def _are_different(before: Any, after: Any) -> bool:
 
 
 def _leaf_values(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yields the dotted path and value of each leaf in a nested document."""
     if isinstance(value, dict) and value:
         for name, child in value.items():
             yield from _leaf_values(child, f"{path}.{name}" if path else name)
@@ -183,8 +188,8 @@ def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) ->
     }
     filters = defaultdict(list)
     for change in unblocked_changes:
-        if changed := change.kind.affected_nodes(change.before, change.after):
-            filters[changed.domain].append(changed.filter)
+        if affected := change.kind.affected_nodes(change.before, change.after):
+            filters[affected.domain].append(affected.filter)
     created_names = {change.after.name for change in unblocked_changes if change.before is None}
     subtrees = [
         Subtree(domain, any_of(node_filters))
@@ -195,10 +200,10 @@ def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) ->
         counts = {subtree: subtree.count(session) for subtree in subtrees}
         if None in counts.values():
             return None
-        populated = [subtree for subtree in subtrees if counts[subtree]]
-        if len(populated) == 1 and not node_names:
-            return counts[populated[0]]
-        return len(node_names.union(*(subtree.names(session) for subtree in populated)))
+        non_empty_subtrees = [subtree for subtree in subtrees if counts[subtree]]
+        if len(non_empty_subtrees) == 1 and not node_names:
+            return counts[non_empty_subtrees[0]]
+        return len(node_names.union(*(subtree.names(session) for subtree in non_empty_subtrees)))
     except ApiError:
         return None
 
@@ -244,5 +249,5 @@ def list_resources(session: Session, kind: Resource, **fields: Any) -> Sequence[
     mask = FieldMask(paths=["name", "id", "domain", "etag", *kind.writable])
     if "conflicted_aspects" in kind.message.DESCRIPTOR.fields_by_name:
         mask.paths.append("conflicted_aspects")
-    fill(request, {"read_mask": mask, **fields})
+    apply_options(request, {"read_mask": mask, **fields})
     return list_items(session.connection.fetch_all(request))

@@ -203,10 +203,10 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
             domain_directories.add(directory / resource_domain)
     session.output.note(f"{format_count(len(written_files), 'file')} written to {directory}")
     extra_files = [
-        f
+        yaml_file
         for resource_domain in sorted(domain_directories)
-        for f in resource_domain.rglob("*.yaml")
-        if f not in written_files
+        for yaml_file in resource_domain.rglob("*.yaml")
+        if yaml_file not in written_files
     ]
     if extra_files:
         session.output.warn(
@@ -269,18 +269,20 @@ def _preview_change(
     if blockers := find_prune_blockers(session, change, changes):
         fields["waitingFor"] = blockers
         lines.append(_format_deferred_prune(blockers))
-    earlier = changes[: changes.index(change)]
+    earlier_changes = changes[: changes.index(change)]
     try:
-        preview = preview_policy_change(session, change, earlier, blockers, thorough=thorough)
+        preview = preview_policy_change(
+            session, change, earlier_changes, blockers, thorough=thorough
+        )
     except ApiError as error:  # For example, the domain does not exist yet.
         fields["previewError"] = error.message
         return fields, [*lines, f"plan: unknown ({error.message})"]
     fields["preview"] = as_document(preview)
     lines += format_plan(preview)
     if ignored := [other.subject for other in changes if other.kind in _PLAN_INPUTS]:
-        more = f" and {len(ignored) - 1} more" if ignored[1:] else ""
+        more_suffix = f" and {len(ignored) - 1} more" if ignored[1:] else ""
         fields["previewIgnores"] = ignored
-        lines.append(f"note: the plan ignores the changes to {ignored[0]}{more}")
+        lines.append(f"note: the plan ignores the changes to {ignored[0]}{more_suffix}")
     return fields, lines
 
 

@@ -27,7 +27,8 @@ def preview_policy_change(
     *,
     thorough: bool,
 ) -> policy_pb2.PreviewPolicyResponse:
-    """Previews a policy change, assuming that the `earlier` changes and the `blockers` have finished rolling out.
+    """Previews a policy change, assuming that the `earlier` changes and the policies named in `blockers` have finished
+    rolling out.
 
     Raises BadInput if the policy is invalid, and ApiError if the controller cannot compute a plan.
     """
@@ -63,19 +64,19 @@ def preview_policy_change(
 def find_prune_blockers(
     session: Session, change: ResourceChange, pending: Collection[ResourceChange]
 ) -> list[str]:
-    """Returns the policies that must complete before `change` may delete a policy. Raises ApiError.
+    """Returns the policies that must finish rolling out before `change` can delete its policy. Raises ApiError.
 
-    `pending` are the changes of the same `apply` that have not taken effect, including those that failed.
+    `pending` lists the changes in the current `apply` run that have not taken effect yet, including failed changes.
     """
     if change.kind is not POLICIES or change.after is not None:
         return []
     domain, components = change.before.domain, _fetch_active_components(session, change.before)
     prefix = f"domains/{domain}/policies/"
     edits = [other for other in pending if other.name.startswith(prefix)]
-    # A policy with only constraints must stay until its possible replacements have been applied.
+    # A constraints-only policy is deleted last, because any pending policy in its domain could be its replacement.
     if not components:
         return sorted(edit.name for edit in edits if edit.after is not None)
-    # This includes deleted policies, whose values stay on nodes until the deletion is complete.
+    # Deleted policies are included, because their values remain on nodes until the deletion has rolled out.
     request = rollout_pb2.ListRolloutsRequest(domain=domain)
     unfinished: dict[str, set[str]] = {
         rollout.name: _fetch_historical_components(session, rollout.name)
@@ -87,7 +88,8 @@ def find_prune_blockers(
             before = edit.before.spec.components if edit.before else ()
             unfinished.setdefault(edit.name, set()).update(before, edit.after.spec.components)
         elif precedence_key(edit.before) < precedence_key(change.before):
-            # Delete the lower-precedence policy first. Otherwise this deletion would make its values effective.
+            # Delete the lower-precedence policy first. Otherwise its values would take effect when this policy is
+            # deleted.
             unfinished.setdefault(edit.name, set()).update(edit.before.spec.components)
         else:
             unfinished.pop(edit.name, None)
@@ -125,7 +127,10 @@ def _fetch_active_components(session: Session, policy: policy_pb2.Policy) -> set
 
 
 def _fetch_historical_components(session: Session, policy: str) -> set[str]:
-    """Returns the components of all retained revisions, any of which nodes may run until the rollout completes."""
+    """Returns the component names from all retained revisions of a policy.
+
+    Nodes may run any of these revisions until the rollout completes.
+    """
     request = policy_pb2.ListPolicyRevisionsRequest(name=policy)
     revisions = session.connection.fetch_all(request).revisions
     return {name for revision in revisions for name in revision.spec.components}

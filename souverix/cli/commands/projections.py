@@ -53,8 +53,8 @@ def node_options(field: str = "node_filter") -> Decorator:
 def window_options(no_history_hint: str = "") -> Decorator:
     """Returns the --since, --until and --as-of options.
 
-    --since is added to the `node_options` filter, and the other two set `as_of_time`. If `no_history_hint` is set,
-    --until and --as-of are rejected with that string as the hint.
+    --since adds a condition to the node filter, while --until and --as-of both set `as_of_time`. Commands that do not
+    support historical queries pass `no_history_hint`, which is shown when rejecting --until or --as-of.
     """
 
     def store_until(context: click.Context, _: click.Parameter, until: Timestamp | None) -> None:

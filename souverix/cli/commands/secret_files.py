@@ -49,16 +49,16 @@ def encrypt_secrets(session: Session, path: Path, key_holder: str | None) -> Non
         raise BadInput(f"{path} does not exist", "use the same path that you pass to `apply`")
 
     @cache
-    def encryption_for(collection: str, name: str) -> Encrypt:
+    def get_encryptor(collection: str, name: str) -> Encrypt:
         if collection == "nodes":
             return node_encryptor(session, f"nodes/{name}")
         return domain_encryptor(session, name, key_holder)
 
-    count = sum(_encrypt_file(file, encryption_for) for file in find_resource_files(path))
+    count = sum(_encrypt_file(file, get_encryptor) for file in find_resource_files(path))
     session.output.note(f"{format_count(count, 'secret')} encrypted", "")
 
 
-def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> int:
+def _encrypt_file(file: Path, get_encryptor: Callable[[str, str], Encrypt]) -> int:
     """Atomically encrypts a file's secrets and returns their count. Raises ClientError, FilesUnusable or OSError."""
     _, text = read_text(str(file))
     if "!secret" not in text or file.suffix == ".json":
@@ -68,20 +68,20 @@ def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> 
     replacements: dict[tuple[int, int], str] = {}
     for (location, document), tree in zip(documents, trees, strict=True):
         with prefix_errors(location):
-            for names, node in _find_secrets(tree, ()):
+            for field_path, node in _find_secrets(tree, ()):
                 start = node.start_mark.index
                 span = start, start + len(text[start : node.end_mark.index].rstrip())
                 if span in replacements:
                     raise BadInput(
-                        f"{'.'.join(names)} is a YAML alias of another secret, but an encrypted "
+                        f"{'.'.join(field_path)} is a YAML alias of another secret, but an encrypted "
                         "secret is bound to a single field",
                         "replace the alias with its own !secret value",
                     )
                 collection, name, *_ = parse_declaration(document, location).resource.name.split(
                     "/"
                 )
-                replacements[span] = encryption_for(collection, name)(
-                    node.value, path_within_configuration(names)
+                replacements[span] = get_encryptor(collection, name)(
+                    node.value, path_within_configuration(field_path)
                 )
     for (start, end), value in sorted(replacements.items(), reverse=True):
         text = f'{text[:start]}"{value}"{text[end:]}'
@@ -92,14 +92,17 @@ def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> 
     return len(replacements)
 
 
-def _find_secrets(node: yaml.Node, names: SecretPath) -> Iterator[tuple[SecretPath, yaml.Node]]:
+def _find_secrets(
+    node: yaml.Node, field_path: SecretPath
+) -> Iterator[tuple[SecretPath, yaml.Node]]:
+    """Yields the field path and YAML node of every value tagged !secret."""
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             yield from _find_secrets(
-                value, names if key.tag.endswith(":merge") else (*names, key.value)
+                value, field_path if key.tag.endswith(":merge") else (*field_path, key.value)
             )
     elif isinstance(node, yaml.SequenceNode):
         for value in node.value:
-            yield from _find_secrets(value, names)
+            yield from _find_secrets(value, field_path)
     elif node.tag == "!secret":
-        yield names, node
+        yield field_path, node

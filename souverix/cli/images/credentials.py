@@ -42,18 +42,20 @@ class RegistryCredentials(NamedTuple):
 def find_credentials(
     host: str, repository: str, auth_file: Path | None
 ) -> RegistryCredentials | None:
-    """Returns a repository's credentials from the first auth file that has any. Raises BadInput and FilesUnusable."""
+    """Returns a repository's credentials from the first auth file that contains them. Raises BadInput or
+    FilesUnusable.
+    """
     for path in [auth_file] if auth_file else filter(os.path.isfile, _auth_files()):
         try:
-            login = _lookup_credentials(
+            credentials = _lookup_credentials(
                 json.loads(read_bounded(path, MAX_AUTH_FILE_BYTES)), host, repository
             )
         except (ValueError, TypeError, AttributeError) as error:
             raise BadInput(
                 f"{path} is not a valid registry auth file", f"log in again: podman login {host}"
             ) from error
-        if login:
-            return login
+        if credentials:
+            return credentials
     return None
 
 

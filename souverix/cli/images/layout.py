@@ -70,11 +70,13 @@ class Layout(Source):
         return _read_chunks(path)
 
     def attached(self, digest: str) -> Iterator[bytes]:
-        """See `Source.attached`."""
+        """Yields the signature, attestation and SBOM manifests attached to a digest."""
         tags = [fallback_tag(digest) + suffix for suffix in COSIGN_SUFFIXES]
         for entry in self._entries:
-            is_saved = digest == self.digest and entry.annotations.get("kind") in _COSIGN_KINDS
-            if is_saved or _entry_tag(entry) in tags:
+            is_cosign_entry = (
+                digest == self.digest and entry.annotations.get("kind") in _COSIGN_KINDS
+            )
+            if is_cosign_entry or _entry_tag(entry) in tags:
                 yield self.manifest(entry.digest)
         yield from (
             self._read(path) for path, subject in self._referrers.items() if subject == digest
@@ -93,6 +95,7 @@ class Layout(Source):
         return subjects
 
     def _is_image(self, entry: oci.Descriptor) -> bool:
+        """Returns whether an index entry is a top-level image rather than an attachment or a per-platform manifest."""
         return not (
             entry.annotations.get("kind") in _COSIGN_KINDS
             or _entry_tag(entry).startswith("sha256-")

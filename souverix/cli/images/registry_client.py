@@ -127,6 +127,7 @@ class RegistryClient:
         return find_credentials(self._host, self._repository, self._auth_file)
 
     def _get(self, path: str, headers: Mapping[str, str]) -> httpx.Response:
+        """Sends a GET request, falling back to plain HTTP if a registry on localhost does not support TLS."""
         try:
             return self._send(self._url.join(path), headers, self._url, self._authorization)
         except httpx.ConnectError as error:
@@ -197,7 +198,7 @@ class RegistryClient:
         return self._authorization != previous_authorization
 
     def _fetch_token(self, challenge: Mapping[str, str]) -> str:
-        realm, login = httpx.URL(challenge.get("realm", "")), self._login
+        realm, credentials = httpx.URL(challenge.get("realm", "")), self._login
         if not realm.host:
             raise BadInput(
                 f"{self._host} requires a token, but its challenge does not specify a token server"
@@ -206,10 +207,10 @@ class RegistryClient:
             "service": challenge.get("service", ""),
             "scope": f"repository:{self._repository}:pull",
         }
-        if login and login.is_token:
+        if credentials and credentials.is_token:
             grant = {
                 "grant_type": "refresh_token",
-                "refresh_token": login.secret,
+                "refresh_token": credentials.secret,
                 "client_id": "souverixctl",
             }
             response = self._send(realm, {}, realm, "", parameters | grant)
@@ -218,7 +219,7 @@ class RegistryClient:
                 realm.copy_merge_params(parameters),
                 {},
                 realm,
-                login.basic_auth_header if login else "",
+                credentials.basic_auth_header if credentials else "",
             )
         with closing(response):
             if not response.is_success:

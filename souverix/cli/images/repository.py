@@ -115,7 +115,8 @@ class Repository(Source):
     def _fetch_referrer_pages(self, digest: str) -> Iterator[bytes]:
         """Yields the pages returned by the referrers API.
 
-        Yields nothing if the registry does not support the API, which may show as any client error or as an HTML page.
+        Yields nothing if the registry does not support this API. Such registries respond with a 4xx status or an HTML
+        page.
         """
         path = f"referrers/{digest}"
         for _ in range(MAX_PAGES):

@@ -87,9 +87,9 @@ class ImageReader:
         }
 
     def images(self, architectures: Sequence[str]) -> list[oci.Image]:
-        """Returns the images for the given architectures, or all non-variant images if none are given.
+        """Returns the images for the given architectures. By default, returns all images except architecture variants.
 
-        Raises InvalidImage for an architecture variant, such as arm/v6, because nodes never select variants.
+        Raises InvalidImage if a variant, such as arm/v6, is requested, because nodes do not support variants.
         """
         requested_images = [
             oci.resolve_image(self.digest, architecture, self.document)
@@ -119,8 +119,8 @@ class ImageReader:
         """Returns the manifests attached to a digest."""
         return map(self._charge_size_limit, self._source.attached(digest))
 
-    def save(self, blob: oci.Descriptor, path: Path, advance: Callable[[int], object]) -> None:
-        """Writes a blob to `path`, calling `advance` with the size of each chunk in bytes.
+    def save(self, blob: oci.Descriptor, path: Path, on_progress: Callable[[int], object]) -> None:
+        """Writes a blob to `path`, calling `on_progress` with the size of each chunk in bytes.
 
         Raises BadInput, InvalidImage and OSError.
         """
@@ -140,7 +140,7 @@ class ImageReader:
                         f"blob {blob.digest} exceeds its declared size of {blob.size_bytes} bytes"
                     )
                 hasher.update(chunk)
-                advance(file.write(chunk))
+                on_progress(file.write(chunk))
         _check_digest(blob.digest, f"sha256:{hasher.hexdigest()}")
         if (size_bytes := path.stat().st_size) != blob.size_bytes:
             raise oci.InvalidImage(
@@ -148,6 +148,7 @@ class ImageReader:
             )
 
     def _charge_size_limit(self, data: bytes) -> bytes:
+        """Counts `data` against the total metadata size limit and returns it unchanged. Raises InvalidImage."""
         self._remaining_bytes -= len(data)
         if self._remaining_bytes < 0:
             raise oci.InvalidImage(f"the image's metadata exceeds {MAX_DOCUMENTS_BYTES} bytes")

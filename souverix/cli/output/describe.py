@@ -60,7 +60,10 @@ def format_scalar(field: FieldDescriptor, value: Any) -> str | None:
 
 
 def format_scalars(field: FieldDescriptor, values: Any) -> str | None:
-    """Formats a repeated field on one line, or returns None for nested messages. Term paths appear as "1.3.2"."""
+    """Formats a repeated field on one line, or returns None for nested messages.
+
+    Authority term numbers are joined with dots, as in "1.3.2".
+    """
     texts = [format_scalar(field, value) for value in values]
     separator = "." if field.name in {"term", "term_path", "since"} else ", "
     return None if None in texts else separator.join(map(str, texts))

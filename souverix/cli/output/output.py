@@ -45,10 +45,12 @@ Cell = str | Text
 
 
 def escape_unprintable(text: str) -> str:
-    """Escapes every character that is not printable, such as `\\x1b`."""
+    """Replaces unprintable characters with escape sequences, such as `\\x1b`."""
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+    return "".join(
+        char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
+    )
 
 
 def styled(text: str, style: str = "") -> Text:
@@ -131,9 +133,11 @@ class Output:
         """
         visible_columns = [index for index, name in enumerate(headings) if self.shows_column(name)]
         headings = [headings[index] for index in visible_columns]
-        is_fitted = self.format is Format.TABLE and self.stdout.is_terminal
+        fit_to_terminal = self.format is Format.TABLE and self.stdout.is_terminal
         header = [self._render(styled(heading, "bold")) for heading in headings]
-        table = Table(headings, header, shutil.get_terminal_size().columns if is_fitted else None)
+        table = Table(
+            headings, header, shutil.get_terminal_size().columns if fit_to_terminal else None
+        )
         file = self.stdout.file
 
         def write(rows: Sequence[Sequence[Cell]]) -> None:

@@ -94,7 +94,10 @@ class Table:
                 yield from self._format_overflow(self._headings[index], row[index])
 
     def _fit(self) -> TableLayout:
-        """Allocates width to key columns first, then to ordinary, minor and empty columns, from left to right."""
+        """Allocates the available width to columns in priority order: key, regular, `Minor`, then empty columns.
+
+        Columns with the same priority are placed from left to right.
+        """
         if self._max_width is None:
             return TableLayout(dict(enumerate(self._widths)), [], [])
         keys = key_columns(self._headings)

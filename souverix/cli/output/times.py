@@ -31,7 +31,9 @@ def parse_duration(text: str) -> Duration:
 
 
 def time_ago(text: str) -> Timestamp:
-    """Parses a timestamp or a duration before now. The time zone defaults to UTC. Raises BadInput."""
+    """Parses a timestamp, or a relative duration such as "2h" (two hours ago). The time zone defaults to UTC. Raises
+    BadInput.
+    """
     try:
         time = datetime.fromisoformat(text)
     except ValueError:
@@ -74,7 +76,7 @@ def parse_time(text: str) -> Timestamp:
 
 
 def time_in(text: str) -> Timestamp:
-    """Parses a duration and returns the time that far in the future. Raises BadInput."""
+    """Parses a duration and returns the current time plus that duration. Raises BadInput."""
     duration = parse_duration(text).ToTimedelta()
     if not duration:
         raise BadInput("the duration must be greater than zero", "use a value such as 2h")

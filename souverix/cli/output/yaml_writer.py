@@ -46,46 +46,49 @@ def _is_block(value: Any) -> bool:
     return type(value) in (dict, list) and bool(value)
 
 
-def _write_block(block: Any, lead: str, indent: str, lines: list[str]) -> None:
+def _write_block(block: Any, prefix: str, indent: str, lines: list[str]) -> None:
     """Appends a mapping or list to `lines`.
 
-    `lead` replaces `indent` on the first line, and includes the dashes of any list items that start there.
+    The first line starts with `prefix`, which includes the dashes of enclosing list items. Later lines start with
+    `indent`.
     """
     nested_indent = indent + _INDENT
     if type(block) is list:
         for item in block:
             if _is_block(item):
-                _write_block(item, f"{lead}- ", nested_indent, lines)
+                _write_block(item, f"{prefix}- ", nested_indent, lines)
             else:
-                lines.append(_format_simple_line(f"{lead}- ", item) or _dump_indented([item], lead))
-            lead = indent
+                lines.append(
+                    _format_simple_line(f"{prefix}- ", item) or _dump_indented([item], prefix)
+                )
+            prefix = indent
         return
     for key, item in block.items():
         name = (
             _format_simple_string(key) if type(key) is str and len(key) <= _MAX_KEY_LENGTH else ""
         )
         if name and _is_block(item):
-            lines.append(f"{lead}{name}:")
+            lines.append(f"{prefix}{name}:")
             child_indent = indent if type(item) is list else nested_indent
             _write_block(item, child_indent, child_indent, lines)
         else:
-            line = name and _format_simple_line(f"{lead}{name}: ", item)
-            lines.append(line or _dump_indented({key: item}, lead))
-        lead = indent
+            line = name and _format_simple_line(f"{prefix}{name}: ", item)
+            lines.append(line or _dump_indented({key: item}, prefix))
+        prefix = indent
 
 
-def _format_simple_line(start: str, value: Any) -> str:
-    """Returns `start` followed by a simple value, or an empty string if the value needs PyYAML."""
+def _format_simple_line(prefix: str, value: Any) -> str:
+    """Returns `prefix` followed by a simple value, or an empty string if the value must be formatted by PyYAML."""
     kind = type(value)
     if kind is str:
         text = _format_simple_string(value)
-        if " " in text and len(start) + len(text) > _WIDTH:
+        if " " in text and len(prefix) + len(text) > _WIDTH:
             return ""
     elif kind in (int, bool, dict, list):
         text = str(value).lower()
     else:
         text = repr(value) if kind is float and _SIMPLE_FLOAT.fullmatch(repr(value)) else ""
-    return text and start + text
+    return text and prefix + text
 
 
 @lru_cache(maxsize=4096)
@@ -97,8 +100,8 @@ def _format_simple_string(text: str) -> str:
     return f"'{text}'" if any(pattern.match(text) for _, pattern in other_types) else text
 
 
-def _dump_indented(entry: Any, lead: str) -> str:
-    """Formats a single-entry block with PyYAML, nesting it in lists to reproduce the indentation of `lead`."""
-    for _ in range(len(lead) // len(_INDENT)):
+def _dump_indented(entry: Any, prefix: str) -> str:
+    """Formats a single-entry block with PyYAML, nesting it in lists to reproduce the indentation of `prefix`."""
+    for _ in range(len(prefix) // len(_INDENT)):
         entry = [entry]
-    return lead + dump_with_pyyaml(entry)[len(lead) :]
+    return prefix + dump_with_pyyaml(entry)[len(prefix) :]

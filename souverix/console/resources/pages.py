@@ -17,7 +17,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.cli.kinds import KINDS, all_resources
 from souverix.cli.output.describe import format_scalar
 from souverix.cli.output.table import Wide
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.resources import Resource
 from souverix.cli.results import cell
 from souverix.client import ApiError, AsyncClient, StatusCode
@@ -157,7 +157,7 @@ async def _fetch_listing(
     Where possible, conflicted resources come first, followed by the domain's own resources, newest first.
     """
     request = kind.request("List", domain=domain, include_subtree=True, **filters)
-    fill(request, kind.reading)
+    apply_options(request, kind.reading)
     columns = {
         _format_heading(name): partial(_cell_value, source) for name, source in kind.columns.items()
     }

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from controller.scheduling.steady_clock import utc_now
-from souverix.cli.renewal import STAMP_FILE, renew, renew_if_due
+from souverix.cli.renewal import SCHEDULE_FILE, renew, renew_if_due
 from souverix.client import ApiError, Client, Context
 from souverix.trust.ca import issue_time, new_csr
 from souverix.trust.certificates import fingerprint
@@ -137,7 +137,7 @@ async def test_renewal_requires_the_certificates_key(zone: Enrolling) -> None:
 async def test_unwritable_directory_is_reported_before_expiry(zone: Enrolling) -> None:
     early, late = Person(zone, 0.4), Person(zone, 0.7)
     for person in (early, late):
-        (person.directory / STAMP_FILE).mkdir()  # Modes do not stop root.
+        (person.directory / SCHEDULE_FILE).mkdir()  # Modes do not stop root.
         await person.runs()
     assert not early.notes
     assert "cannot write to" in late.notes[0]

@@ -20,7 +20,7 @@ from souverix.cli.options import FILE
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Key, Minor, Wide
 from souverix.cli.output.times import format_time, parse_day, time_ago
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.results import Columns, field_columns, present, show_table, status_cell
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
@@ -303,7 +303,7 @@ def verify(
     if root_key:
         raise BadInput("--root-key requires --file")
     request = audit_pb2.VerifyAuditRequest()
-    fill(request, option_values)
+    apply_options(request, option_values)
     verdicts: list[audit_pb2.StreamVerdict] = []
     summary: audit_pb2.VerifySummary | None = None
     with session.output.progress() as progress:

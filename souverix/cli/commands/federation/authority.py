@@ -15,7 +15,7 @@ from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.confirmation import dry_run
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import duration_seconds, parse_duration
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.results import Columns, present_rows, present_write, show_table
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput, WaitedTooLong
@@ -215,7 +215,7 @@ def retire(session: Session, domain: str, **option_values: Any) -> None:
     souverixctl federation retire edge-zone-a1 --reason "site closed"
     """
     request = domain_pb2.RetireDomainRequest(name=options.full_name("domains/*", domain))
-    fill(request, option_values)
+    apply_options(request, option_values)
     warn_about_exposed_secrets(session, options.short_name(request.name))
     if not (option_values["yes"] or option_values["validate_only"]):
         dry_run(session, request)

@@ -18,7 +18,7 @@ from souverix.cli.options import FILE, metadata_reason_option
 from souverix.cli.output.output import Cell
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.times import format_time, parse_duration
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.results import enum_cell, present
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import ApiError, BadInput, ClientError
@@ -128,7 +128,7 @@ def export(session: Session, directory: Path, **option_values: Any) -> None:
     souverixctl bundle export --to edge-zone-b1 --without-payload all
     """
     request = controller_pb2.ExportBundleRequest()
-    fill(request, option_values)
+    apply_options(request, option_values)
     directory.mkdir(parents=True, exist_ok=True)
     summary, paths = fetch_export(session, request, directory)
     present(session, summary, lambda: _show_export(session, summary, request.audience, paths))

@@ -13,15 +13,15 @@ from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import (
     Columns,
     flags_cell,
     format_due_time,
     labels,
-    note_freshness,
     present_rows,
+    print_data_age,
 )
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait, check_fields
@@ -319,7 +319,7 @@ def get_domains(session: Session, name: str, **option_values: Any) -> None:
             session, request, option_values, RETIRED_COLUMNS, "no retired domains", name
         )
         return
-    note_freshness(
+    print_data_age(
         session,
         listing.send_list(session, request, option_values, DOMAINS.columns, "no domains", name),
     )
@@ -339,7 +339,7 @@ def create_domain(session: Session, id: str, file: str | None, **option_values: 
     """
     from_file = read_resource(file, "domain", domain_pb2.Domain) if file else domain_pb2.Domain()
     request = domain_pb2.CreateDomainRequest(domain_id=id or from_file.id, spec=from_file.spec)
-    fill(request.spec, option_values)
+    apply_options(request.spec, option_values)
     if not request.domain_id or not request.spec.parent:
         raise BadInput(
             f"the new domain requires {'a parent' if request.domain_id else 'an ID'}",

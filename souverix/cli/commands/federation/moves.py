@@ -11,7 +11,7 @@ from souverix.cli import confirmation, listing, options, verbs
 from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.global_options import Format
 from souverix.cli.output.times import duration_seconds
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.results import Columns, present, present_rows, present_write
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput, WaitedTooLong
@@ -96,20 +96,20 @@ def move(session: Session, **option_values: Any) -> None:
         raise BadInput("--cancel and --close are mutually exclusive")
     if option_values["cancel"]:
         cancel_request = move_pb2.CancelMoveRequest()
-        fill(cancel_request, option_values)
+        apply_options(cancel_request, option_values)
         present_write(
             session, session.connection.call(cancel_request), f"move of {domain} cancelled"
         )
         return
     if option_values["close"]:
         close_request = move_pb2.CloseMoveRequest()
-        fill(close_request, option_values)
+        apply_options(close_request, option_values)
         present_write(session, session.connection.call(close_request), f"move of {domain} closed")
         return
     if not (option_values["parent"] and option_values["successor"]):
         raise BadInput("--new-parent and --as are required to start a move")
     request = move_pb2.StartMoveRequest()
-    fill(request, option_values)
+    apply_options(request, option_values)
     preview = confirmation.dry_run(session, request)
     for effect in (
         preview.effects if session.output.is_table or not option_values["validate_only"] else ()

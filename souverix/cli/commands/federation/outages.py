@@ -11,7 +11,7 @@ from souverix.cli.commands.federation import conflicts
 from souverix.cli.commands.federation.audit import format_audit_changes
 from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import format_time, time_ago
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.results import Columns, present, show_table
 from souverix.cli.session import Session
 from souverix.formatting import format_duration
@@ -85,7 +85,7 @@ def describe_outage(session: Session, **option_values: Any) -> None:
     souverixctl describe outage edge-zone-a1 --started-before 3d
     """
     request = outage_pb2.ExplainOutageRequest()
-    fill(request, option_values)
+    apply_options(request, option_values)
     report = listing.fetch_list(session, request, option_values["limit"])
     report.gaps[:] = list(dict.fromkeys(report.gaps))  # Deduplicate across pages.
     present(session, report, lambda: _show_report(session, report))

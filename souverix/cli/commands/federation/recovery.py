@@ -11,7 +11,7 @@ from souverix.cli import options
 from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.confirmation import dry_run
 from souverix.cli.output.times import format_time
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.results import Columns, field_columns, present_write, show_table
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput
@@ -57,7 +57,7 @@ def confirm_membership(session: Session, **option_values: Any) -> None:
     souverixctl federation confirm-membership --exclude zone-2-control --void-writes --reason "stolen on Monday"
     """
     request = controller_pb2.ConfirmMembershipRequest()
-    fill(request, option_values)
+    apply_options(request, option_values)
     if not (request.reason or request.validate_only):
         raise BadInput(
             "a reason is required to confirm membership", "add --reason, or preview with --dry-run"

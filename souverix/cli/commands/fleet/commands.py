@@ -29,7 +29,7 @@ from souverix.cli.output.times import (
     format_time_with_age,
     parse_duration,
 )
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
     Columns,
@@ -219,10 +219,10 @@ def _issue_command(
     request = command_pb2.IssueCommandRequest(
         action=action, semantics=f"DELIVERY_SEMANTICS_{semantics}"
     )
-    fill(
+    apply_options(
         request.targets, {**option_values, "nodes": [node.removeprefix("nodes/") for node in nodes]}
     )
-    fill(request, option_values)
+    apply_options(request, option_values)
     has_few_targets = 0 < len(nodes) <= MAX_NODES_WITHOUT_PROMPT
     # Read-only actions have no --yes option. For other actions, count the targets with a dry run before prompting.
     if not (has_few_targets or option_values.get("yes", True) or option_values["validate_only"]):

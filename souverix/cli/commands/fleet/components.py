@@ -21,8 +21,8 @@ from souverix.cli.results import (
     age,
     enum_cell,
     field_columns,
-    note_freshness,
     present,
+    print_data_age,
     show_table,
 )
 from souverix.cli.session import Session
@@ -131,7 +131,7 @@ def get_affected_nodes(session: Session, **option_values: Any) -> None:
             session.output.note(
                 "a bare name can match any package type; use a package URL to also identify unaffected nodes"
             )
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 def _list_vulnerable_nodes(session: Session, option_values: Mapping[str, Any]) -> None:
@@ -148,7 +148,7 @@ def _list_vulnerable_nodes(session: Session, option_values: Mapping[str, Any]) -
     if session.output.is_table:
         _print_counts(session, reply.counts, option_values)
         print_findings(session, reply)
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 def _print_counts(

@@ -26,9 +26,9 @@ from souverix.cli.results import (
     Columns,
     enum_cell,
     field_columns,
-    note_freshness,
     present,
     present_write,
+    print_data_age,
     show_table,
     status_cell,
 )
@@ -186,7 +186,7 @@ def _show_domains(
     worst_first = sorted(nodes_reply.nodes, key=lambda node: (-node.drift.score, node.id))
     note = "no drifting nodes" if domains.domains else "no matching nodes"
     show_table(session, NODE_COLUMNS, worst_first, note)
-    note_freshness(session, domains)
+    print_data_age(session, domains)
 
 
 def _show_node(session: Session, id: str, watch: bool, selection: Mapping[str, Any]) -> None:

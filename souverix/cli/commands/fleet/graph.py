@@ -26,13 +26,13 @@ from souverix.cli.commands.fleet.graph_drawing import (
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Key
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.results import (
     Columns,
     format_row,
-    note_freshness,
     present,
     present_rows,
+    print_data_age,
     show_table,
     status_cell,
 )
@@ -166,7 +166,7 @@ def get_graph(
     request = graph_pb2.GetGraphRequest()
 
     def call(root: str) -> graph_pb2.GetGraphResponse:
-        fill(request, {**option_values, "root": root})
+        apply_options(request, {**option_values, "root": root})
         return session.connection.fetch_all(request, limit)
 
     reply: Any
@@ -194,7 +194,7 @@ def get_graph(
             "with --type, --kind or --depth"
         )
     if not dot:
-        note_freshness(session, reply)
+        print_data_age(session, reply)
 
 
 def _watch_vertex(session: Session, vertex: str, option_values: dict[str, Any]) -> None:
@@ -203,7 +203,7 @@ def _watch_vertex(session: Session, vertex: str, option_values: dict[str, Any]) 
         return session.connection.call(request)
 
     request = graph_pb2.WatchGraphRequest(root=query_vertex(vertex, fetch_root).vertices[0].name)
-    fill(request, option_values)
+    apply_options(request, option_values)
     watch_graph(session, request)
 
 
@@ -232,14 +232,14 @@ def get_impact(session: Session, vertex: str, limit: int, **option_values: Any) 
     request = graph_pb2.GetImpactRequest()
 
     def call(name: str) -> graph_pb2.GetImpactResponse:
-        fill(request, {**option_values, "vertex": name})
+        apply_options(request, {**option_values, "vertex": name})
         return session.connection.fetch_all(request, limit)
 
     reply = query_vertex(vertex, call)
     present_rows(session, reply, IMPACT_COLUMNS, reply.impacts, "nothing depends on this vertex")
     if reply.truncated:
         session.output.warn("the result is truncated at 10,000 vertices")
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 @verbs.get.command("paths")
@@ -305,7 +305,7 @@ def watch_graph(session: Session, request: graph_pb2.WatchGraphRequest) -> None:
             session.output.line(line)
         if view.is_first_bookmark:
             session.output.show(draw_tree(view.snapshot()))
-            note_freshness(session, reply.bookmark)
+            print_data_age(session, reply.bookmark)
         if reply.bookmark.truncated and not view.warned:
             view.warned = True
             session.output.warn(

@@ -14,15 +14,15 @@ from souverix.cli.commands import projections
 from souverix.cli.global_options import Format
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time, time_ago
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.results import (
     Columns,
     age,
     exact_time,
     format_row,
-    note_freshness,
     present,
     present_rows,
+    print_data_age,
     show_table,
     status_cell,
 )
@@ -156,7 +156,7 @@ def _show_history(
 ) -> None:
     """Prints a node's history, oldest first, with one table per aspect (category of node state). Raises ApiError."""
     request = node_pb2.ListNodeEventsRequest(name=name, aspects=aspects)
-    fill(request, {"min_severity": severity})
+    apply_options(request, {"min_severity": severity})
     reply = session.connection.fetch_all(request, limit)
 
     def show() -> None:
@@ -174,7 +174,7 @@ def _show_history(
             session.output.table(("SINCE", *columns, "BY"), rows, empty_note)
 
     present(session, reply, show)
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 #: Maps each value of `get history --type` to its aspect.
@@ -243,10 +243,10 @@ def get_observations(session: Session, **option_values: Any) -> None:
     souverixctl get observations a1-gw-1 --type inventory --limit 5 -o yaml
     """
     request = node_pb2.ListNodeEventsRequest()
-    fill(request, option_values)
+    apply_options(request, option_values)
     reply = session.connection.fetch_all(request, option_values["limit"])
     present_rows(session, reply, event_columns(reply.events), reply.events, "no observations")
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 TIMELINE_COLUMNS: Columns = {
@@ -293,7 +293,7 @@ def get_events(session: Session, name: str, **option_values: Any) -> None:
     empty_note = f"no events since {format_time(option_values['start_time'])}"
     reply = listing.send_list(session, request, option_values, TIMELINE_COLUMNS, empty_note)
     _print_gap_notes(session, reply)
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 def show_recent_changes(

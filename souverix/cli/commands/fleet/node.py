@@ -38,9 +38,9 @@ from souverix.cli.results import (
     enum_cell,
     flags_cell,
     labels,
-    note_freshness,
     present,
     present_details,
+    print_data_age,
     show_table,
     status_cell,
 )
@@ -495,4 +495,4 @@ def _explain_field(session: Session, request: node_pb2.ExplainNodeRequest) -> No
         show_table(session, columns, reply.chain, "no event has affected this field")
 
     present(session, reply, show)
-    note_freshness(session, reply)
+    print_data_age(session, reply)

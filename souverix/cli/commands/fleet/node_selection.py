@@ -8,7 +8,7 @@ from typing import Any
 
 from souverix.cli import options
 from souverix.cli.confirmation import confirm, yes_option
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.session import Session
 from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formatting import format_count
@@ -20,8 +20,9 @@ selection_options = combined(options.target_options, yes_option)
 
 
 def is_bulk_selection(name: str, option_values: Mapping[str, Any]) -> bool:
-    """Returns whether the nodes are selected by options rather than by name. Raises `BadInput` if by both or
-    neither.
+    """Returns whether nodes are selected by domain or filter rather than by name.
+
+    Raises `BadInput` unless exactly one of a node name and a selector is given.
     """
     is_selection = bool(option_values["domain"] or option_values["filter"])
     if bool(name) == is_selection:
@@ -46,7 +47,7 @@ def change_selected_nodes(
     Raises `ClientError` if any node could not be changed. Errors from the confirmation prompt propagate.
     """
     request = node_pb2.ListNodesRequest(page_size=1000)
-    fill(request, option_values)
+    apply_options(request, option_values)
     request.for_change = "phase" in request.filter
     nodes = session.connection.fetch_all(request).nodes
     output = session.output

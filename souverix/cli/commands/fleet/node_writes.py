@@ -17,7 +17,7 @@ from souverix.cli.component_options import (
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import node_encryptor
 from souverix.cli.requests import (
-    fill,
+    apply_options,
     retry_on_etag_mismatch,
     send,
 )
@@ -49,7 +49,7 @@ def create_node(session: Session, file: str | None, **option_values: Any) -> Non
     )
     if from_file.HasField("desired_state"):
         request.desired_state.CopyFrom(from_file.desired_state)
-    fill(request.spec, option_values)
+    apply_options(request.spec, option_values)
     reply = send(session, request, option_values)
     present_write(session, reply, f"node {reply.node.id} created in {reply.node.domain}")
 
@@ -102,16 +102,17 @@ def set_desired_state(
 
     def write() -> node_pb2.UpdateNodeResponse:
         request = node_pb2.UpdateNodeRequest()
-        changed = request.node
-        changed.name, changed.etag = name, etag or ""
-        set_paths = fill(changed.desired_state, option_values)
+        updated_node = request.node
+        updated_node.name, updated_node.etag = name, etag or ""
+        set_paths = apply_options(updated_node.desired_state, option_values)
         if edits:
             if not replace:
                 _, current = NODES.fetch(session, name, read_mask=_DESIRED_STATE_MASK)
-                changed.desired_state.components.MergeFrom(current.desired_state.components)
-                changed.etag = etag or current.etag
+                updated_node.desired_state.components.MergeFrom(current.desired_state.components)
+                updated_node.etag = etag or current.etag
             edits.apply_to(
-                changed.desired_state, lambda: node_component_names(NODES.fetch(session, name)[1])
+                updated_node.desired_state,
+                lambda: node_component_names(NODES.fetch(session, name)[1]),
             )
             set_paths.append("components")
         if not set_paths and not replace:

@@ -35,8 +35,8 @@ from souverix.cli.results import (
     flags_cell,
     format_due_time,
     labels,
-    note_freshness,
     present_rows,
+    print_data_age,
 )
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
@@ -67,16 +67,19 @@ def format_connectivity_mode(node: node_pb2.Node) -> Cell:
     connectivity = node.connectivity
     if not connectivity.HasField("unreachable_since_time"):
         return enum_cell(connectivity.link, "mode")
-    since = age(connectivity, "unreachable_since_time")
+    unreachable_for = age(connectivity, "unreachable_since_time")
     if connectivity.HasField("next_sync_time"):
-        return enum_cell(connectivity.last_known, "mode").append(f" as of {since} ago")
+        return enum_cell(connectivity.last_known, "mode").append(f" as of {unreachable_for} ago")
     return styled(
-        f"unknown {since} (was {enum_field_name(connectivity.last_known, 'mode')})", "magenta"
+        f"unknown {unreachable_for} (was {enum_field_name(connectivity.last_known, 'mode')})",
+        "magenta",
     )
 
 
 def format_last_seen(node: node_pb2.Node) -> str:
-    """Formats the time since the last contact. For a connected node, only its own controller knows that time."""
+    """Formats the time since the node was last seen. Shows "connected" for a connected node whose exact time is
+    unavailable, and "?" if the node's controller is unreachable.
+    """
     connectivity = node.connectivity
     if connectivity.HasField("last_seen_time"):
         return age(connectivity, "last_seen_time")
@@ -99,7 +102,9 @@ def format_trust_score(node: node_pb2.Node) -> str:
 
 
 def format_drift_score(node: node_pb2.Node) -> str:
-    """Returns the drift score, or "?" if it is unknown. Differences that are awaiting a rollout do not add to it."""
+    """Formats the drift score, or "?" if the score is unknown. The score excludes differences that are awaiting a
+    rollout.
+    """
     if node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING and not node.drift.score:
         return "0 (out of date)"
     is_unknown = node.drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
@@ -203,9 +208,9 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
         listing.send_list, session, request, option_values, NODES.columns, "no nodes", name
     )
     if not option_values["watch"]:
-        is_basic = session.output.format in (Format.TABLE, Format.NAME)
-        request.view = node_pb2.NODE_VIEW_BASIC if is_basic else node_pb2.NODE_VIEW_FULL
-    note_freshness(session, _fetch_without_stale_policies(session, request, show))
+        uses_basic_view = session.output.format in (Format.TABLE, Format.NAME)
+        request.view = node_pb2.NODE_VIEW_BASIC if uses_basic_view else node_pb2.NODE_VIEW_FULL
+    print_data_age(session, _fetch_without_stale_policies(session, request, show))
 
 
 #: The maximum number of groups that --count-by can request.
@@ -231,7 +236,7 @@ def _show_node_counts(session: Session, option_values: Mapping[str, Any]) -> Non
         rows.append(node_pb2.NodeGroup(value="(others)", counts=reply.other))
     rows.append(node_pb2.NodeGroup(value="(all)", counts=reply.total))
     present_rows(session, reply, COUNT_COLUMNS, rows)
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 def _fetch_without_stale_policies(
@@ -281,8 +286,11 @@ def _label_nodes(session: Session, arguments: Sequence[str], **option_values: An
         NODES.present_write(session, write(name, option_values), name, "labeled", option_values)
 
 
-def _check_filters(client: Client, name: str, filters: Sequence[str]) -> str:
-    """Implements `waiting.Check` for nodes, with conditions evaluated as server-side filters. Raises `ApiError`."""
+def _check_wait_conditions(client: Client, name: str, filters: Sequence[str]) -> str:
+    """Checks the `wait` conditions for a node, using server-side filters.
+
+    Returns the reason to keep waiting, or an empty string if the node matches. Raises `ApiError`.
+    """
     try:
         node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT_MASK)).node
     except ApiError as error:
@@ -305,6 +313,6 @@ def _check_filters(client: Client, name: str, filters: Sequence[str]) -> str:
 add_wait(
     NODES,
     "mode=LIVE",
-    _check_filters,
+    _check_wait_conditions,
     "A filter in `get nodes` syntax, such as mode=LIVE or 'version >= 2.1'",
 )

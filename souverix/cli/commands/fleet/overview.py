@@ -19,8 +19,8 @@ from souverix.cli.output.table import Minor
 from souverix.cli.results import (
     Columns,
     format_due_time,
-    note_freshness,
     present_rows,
+    print_data_age,
     show_table,
     status_cell,
 )
@@ -48,8 +48,8 @@ def _format_counts(counts: Iterable[Any], field: str) -> Text:
 
 def _format_versions(domain: domain_pb2.Domain) -> str:
     versions = [f"{count.value} {count.node_count}" for count in domain.summary.versions.values]
-    more = ["..."] if len(versions) > MAX_VERSIONS_SHOWN else []
-    return ", ".join([*versions[:MAX_VERSIONS_SHOWN], *more])
+    ellipsis = ["..."] if len(versions) > MAX_VERSIONS_SHOWN else []
+    return ", ".join([*versions[:MAX_VERSIONS_SHOWN], *ellipsis])
 
 
 COLUMNS: Columns = {
@@ -104,7 +104,7 @@ def get_overview(
         return
     reply = fetch_domains(session, domain, limit, **selection)
     present_rows(session, reply, COLUMNS, [*map(with_cluster_members, reply.domains)], "no domains")
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 def _watch_overview(session: Session, domain: str, node_filter: str | None) -> None:

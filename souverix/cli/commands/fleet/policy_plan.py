@@ -29,7 +29,8 @@ def preview_write(
     if policy is None:
         return
     shows_warnings = is_dry_run or policy.spec.HasField("strategy")
-    # Nodes ignore a mistyped component that has no updater, so only the plan reveals the typo.
+    # Also preview if a component has a version but no updater. Nodes silently ignore such a component if its name is
+    # mistyped, so only the preview reveals the typo.
     components = after.spec.components.values() if after else ()
     if shows_warnings or any(
         component.target_version and not component.updater for component in components
@@ -45,7 +46,7 @@ def preview_write(
 def preview_job(
     session: Session, _before: job_pb2.Job | None, job: job_pb2.Job, is_dry_run: bool
 ) -> None:
-    """Previews `job`. Prints the full plan if `is_dry_run`, and only blockers and warnings otherwise. Raises
+    """Previews a job. Prints the full plan for a dry run; otherwise prints only blockers and warnings. Raises
     ApiError.
     """
     preview = session.connection.call(job_pb2.PreviewJobRequest(name=job.name, spec=job.spec))

@@ -9,7 +9,7 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.output.table import Minor
-from souverix.cli.requests import fill
+from souverix.cli.requests import apply_options
 from souverix.cli.results import Columns, field_columns, format_row, present_rows
 from souverix.cli.session import Session
 from souverix.formatting import format_count, format_duration
@@ -68,16 +68,16 @@ def get_reconnects(session: Session, watch: bool, limit: int, **option_values: A
     souverixctl get reconnects --domain edge-zone-a1 --running
     """
     request = node_pb2.ListReconnectsRequest()
-    fill(request, option_values)
+    apply_options(request, option_values)
 
     def fetch(limit: int) -> node_pb2.ListReconnectsResponse:
         # The API always includes subdomains, so --no-subtree is applied on the client.
         excludes_subtree = request.domain and not option_values["include_subtree"]
-        keep = (lambda replay: replay.domain == request.domain) if excludes_subtree else None
-        return listing.fetch_list(session, request, limit, keep)
+        predicate = (lambda replay: replay.domain == request.domain) if excludes_subtree else None
+        return listing.fetch_list(session, request, limit, predicate)
 
     last_progress: dict[str, tuple[int, int, int]] = {}
-    write = session.output.open_table(tuple(COLUMNS))
+    write_rows = session.output.open_table(tuple(COLUMNS))
     while watch:
         rows = []
         for reconnect in fetch(0).reconnects:
@@ -87,7 +87,7 @@ def get_reconnects(session: Session, watch: bool, limit: int, **option_values: A
             elif last_progress.get(reconnect.node) != progress:
                 session.output.stream_message(reconnect)
             last_progress[reconnect.node] = progress
-        write(rows)
+        write_rows(rows)
         time.sleep(POLL_INTERVAL_S)
     reply = fetch(limit)
     present_rows(session, reply, COLUMNS, reply.reconnects, "no nodes are replaying a backlog")

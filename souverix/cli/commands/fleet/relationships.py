@@ -9,7 +9,7 @@ import click
 from souverix.cli import options, verbs
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import flags_cell, labels, present_write, scoped_id
 from souverix.cli.session import Session
@@ -104,7 +104,7 @@ def create_relationship(session: Session, start: str, end: str, **option_values:
     souverixctl create relationship a1-gw-1 domains/ibcf-cluster --type member
     """
     request = graph_pb2.CreateRelationshipRequest()
-    fill(request.spec, option_values)
+    apply_options(request.spec, option_values)
     for field, text in (("from", start), ("to", end)):
         collection = "domain" if text.startswith("domains/") else "node"
         setattr(request.spec, f"{field}_{collection}", text.removeprefix(f"{collection}s/"))

@@ -99,7 +99,9 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
 def show_rollout_details(
     session: Session, report: rollout_pb2.ExplainRolloutResponse, limit: int
 ) -> None:
-    """Prints the safety advice, the `limit` domains with the most budget slots, and the nodes not yet updated."""
+    """Prints the rollout's safety assessment, the `limit` domains with the largest disruption budgets, and the nodes
+    that have not been updated yet.
+    """
     output = session.output
     if report.advice:
         output.line()
@@ -111,10 +113,10 @@ def show_rollout_details(
         output.line()
         show_table(session, NODE_COLUMNS, report.nodes)
     omitted = {"domain": len(report.domains) - limit, "node": report.node_count - len(report.nodes)}
-    if more := [
+    if omitted_parts := [
         format_count(number, f"more {noun}") for noun, number in omitted.items() if number > 0
     ]:
-        output.note(f"{' and '.join(more)} not shown; raise --limit")
+        output.note(f"{' and '.join(omitted_parts)} not shown; raise --limit")
     for note in (*report.warnings, *disconnected_domain_warnings(report.domains)):
         output.warn(note)
 
@@ -128,8 +130,9 @@ def format_rollout_progress(rollout: rollout_pb2.Rollout) -> str:
 def _show_domains(
     session: Session, domains: Sequence[rollout_pb2.RolloutDomain], limit: int
 ) -> None:
-    busiest = sorted(domains, key=lambda domain: domain.returned - domain.granted)
-    visible_domains = {domain.domain for domain in busiest[:limit]}
+    """Prints an indented tree of the `limit` domains that hold the largest part of the disruption budget."""
+    largest_first = sorted(domains, key=lambda domain: domain.returned - domain.granted)
+    visible_domains = {domain.domain for domain in largest_first[:limit]}
     rows, depths = [], dict[str, int]()
     for budget in domains:
         depth = depths[budget.domain] = depths.get(budget.parent, -1) + 1
@@ -146,7 +149,7 @@ def _format_wave_name(strategy: rollout_pb2.RolloutStrategy, index: int) -> str:
 
 def _draw_progress_bar(counts: rollout_pb2.RolloutWaveCounts) -> str:
     """Draws a progress bar for a wave, such as "█████░░░░░ 50%"."""
-    updated, nodes = count_updated_nodes(counts), count_wave_nodes(counts)
-    filled = BAR_WIDTH * updated // nodes if nodes else 0
-    share = f" {100 * updated // nodes}%" if nodes else ""
-    return f"{'█' * filled}{'░' * (BAR_WIDTH - filled)}{share}"
+    updated, total = count_updated_nodes(counts), count_wave_nodes(counts)
+    filled = BAR_WIDTH * updated // total if total else 0
+    percent_suffix = f" {100 * updated // total}%" if total else ""
+    return f"{'█' * filled}{'░' * (BAR_WIDTH - filled)}{percent_suffix}"

@@ -19,7 +19,7 @@ from souverix.cli.commands.fleet.rollout_views import (
 from souverix.cli.confirmation import yes_option
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor, Wide
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, present_details, present_rows, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
@@ -139,8 +139,8 @@ def _watch_rollout(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb
     request = rollout_pb2.WatchRolloutsRequest(domain=rollout.share_domain or rollout.domain)
     for reply in session.connection.watch(request):
         latest = reply.changed
-        # Refetch, because the watch omits a subdomain's share of an upstream rollout, and drops completed rollouts of
-        # unstaged or deleted policies.
+        # Fetch the rollout again, because the watch does not report rollouts inherited from an upstream domain. The
+        # watch also drops a completed rollout if its policy was deleted or has no rollout strategy.
         if reply.bookmark or reply.deleted == name:
             _, latest = ROLLOUTS.fetch(session, name)
         if latest.name == name and latest != rollout:
@@ -170,9 +170,10 @@ def history(session: Session, name: str, revision: str | None) -> None:
     present_details(session, matching_revision, matching_revision)
 
 
-def _add_action(
+def _add_control_command(
     verb: str, outcome: str, help_text: str, reason: Decorator = options.reason_option
 ) -> None:
+    """Registers a `rollout` subcommand, such as `pause`. `outcome` is the past-tense verb for its success message."""
     action = f"ROLLOUT_ACTION_{verb.upper()}"
     example = f"souverixctl rollout {verb} global/sip --reason 'ticket 4711'"
 
@@ -210,35 +211,36 @@ def _add_action(
 
 
 def _warn_about_partitions(session: Session, name: str) -> None:
+    """Warns about disconnected domains, which may not receive a pause or abort in time."""
     with suppress(ApiError):  # The write has succeeded, so the command must not fail.
         report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=1))
         for note in disconnected_domain_warnings(report.domains):
             session.output.warn(note)
 
 
-_add_action(
+_add_control_command(
     "approve",
     "approved",
     "Approve the latest revision. The approver must not have edited the policy since its last "
     "approval. Pass the policy's --etag to also fail if the strategy has changed since you reviewed "
     "it.",
 )
-_add_action(
+_add_control_command(
     "pause", "paused", "Pause a rollout. Updates in progress continue, but no new updates start."
 )
-_add_action("resume", "resumed", "Resume a paused rollout, accepting the failures so far.")
-_add_action(
+_add_control_command("resume", "resumed", "Resume a paused rollout, accepting the failures so far.")
+_add_control_command(
     "retry",
     "retried",
     "Restart from the canary wave and retry the failed nodes. For a policy, this creates a new revision.",
 )
-_add_action(
+_add_control_command(
     "abort",
     "aborted",
     "Stop a rollout, and roll its nodes back to the stable revision. The policy is unchanged, and is shown as degraded"
     " until you edit, undo or retry it. Aborting a stable revision only pauses it.",
 )
-_add_action(
+_add_control_command(
     "override",
     "marked as an emergency",
     "Let the latest revision ignore maintenance windows, constraints and freezes. Overriding a "
@@ -270,7 +272,7 @@ def undo(session: Session, name: str, **option_values: Any) -> None:
     souverixctl rollout undo global/sip --to-revision 7-3fa9c1d2 --skip-waves
     """
     request = rollout_pb2.ControlRolloutRequest(name=name, action=rollout_pb2.ROLLOUT_ACTION_UNDO)
-    fill(request, option_values)
+    apply_options(request, option_values)
     revisions = session.connection.fetch_all(
         policy_pb2.ListPolicyRevisionsRequest(name=name)
     ).revisions

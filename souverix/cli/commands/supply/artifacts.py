@@ -25,7 +25,7 @@ from souverix.cli.commands.supply.payloads import (
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Minor, Wide
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
     cell,
@@ -71,7 +71,9 @@ def _format_satisfied_requirements(artifact: artifact_pb2.Artifact) -> str:
 
 def _format_signers(artifact: artifact_pb2.Artifact) -> str:
     findings = artifact.verdict.findings
-    return ", ".join(dict.fromkeys(f.signer for f in findings if f.valid and f.signer))
+    return ", ".join(
+        dict.fromkeys(finding.signer for finding in findings if finding.valid and finding.signer)
+    )
 
 
 def _format_flags(artifact: artifact_pb2.Artifact) -> str:
@@ -283,7 +285,7 @@ def create_artifact(
     _, domain, _, id = name.split("/")
     request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id)
     spec = request.spec
-    fill(spec, option_values)
+    apply_options(spec, option_values)
     for document in documents:
         spec.envelopes.append(prepare_envelope(session, document, domain, spec.envelopes))
     if signature:
@@ -360,7 +362,7 @@ def attach_envelope(session: Session, document: bytes, **option_values: Any) -> 
     request = artifact_pb2.AttachEnvelopeRequest(
         envelope=prepare_envelope(session, document, option_values["name"].split("/")[1])
     )
-    fill(request.envelope, option_values)
+    apply_options(request.envelope, option_values)
     reply = send(session, request, option_values)
     present_verdict(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
 
@@ -458,14 +460,17 @@ def prepare_envelope(
     session: Session,
     document: bytes,
     domain: str,
-    others: Iterable[artifact_pb2.SignedEnvelope] = (),
+    existing_envelopes: Iterable[artifact_pb2.SignedEnvelope] = (),
 ) -> artifact_pb2.SignedEnvelope:
     """Wraps `document` in a `SignedEnvelope`. Raises ApiError.
 
-    The document is stored inline if it fits within the size limit together with the artifact's other envelopes,
-    `others`. Otherwise it is uploaded to `domain` as a blob.
+    The document is stored inline if the combined size of the document and `existing_envelopes` is within the limit.
+    Otherwise the document is uploaded to `domain` as a blob.
     """
-    if len(document) + sum(envelope.ByteSize() for envelope in others) <= MAX_ENVELOPE_BYTES:
+    if (
+        len(document) + sum(envelope.ByteSize() for envelope in existing_envelopes)
+        <= MAX_ENVELOPE_BYTES
+    ):
         return artifact_pb2.SignedEnvelope(document=document)
     return artifact_pb2.SignedEnvelope(blob=_upload_envelope(session, document, domain))
 
@@ -478,10 +483,10 @@ def _upload_envelope(session: Session, document: bytes, domain: str) -> observat
 
 
 def _iter_upload_requests(
-    request: Callable[..., _Request], document: bytes, domain: str
+    request_type: Callable[..., _Request], document: bytes, domain: str
 ) -> Iterator[_Request]:
     for offset in range(0, len(document), CHUNK_BYTES):
-        yield request(data=document[offset : offset + CHUNK_BYTES], domain=domain)
+        yield request_type(data=document[offset : offset + CHUNK_BYTES], domain=domain)
 
 
 def present_verdict(session: Session, reply: Any, outcome: str) -> None:
@@ -544,7 +549,7 @@ requirements: [REQUIREMENT_PROVENANCE]""",
 
 
 def compute_expected_measurements(
-    files: Sequence[str], agent: Path | None, registers: Sequence[str]
+    files: Sequence[str], agent_dir: Path | None, registers: Sequence[str]
 ) -> attestation_pb2.ExpectedMeasurements:
     """Computes measurements from the --expect-file, --expect-agent and --expect-register values. Raises BadInput."""
     expected = attestation_pb2.ExpectedMeasurements()
@@ -559,14 +564,16 @@ def compute_expected_measurements(
         if digest == UNREADABLE:
             raise BadInput(f"{file} cannot be read, or is too large to be measured by agents")
         expected.files.add(name=path, digest=f"sha256:{digest.hex()}")
-    if agent is not None:
-        program = measure_agent_code(agent)
-        if not (agent / "souverix" / "node").is_dir():
+    if agent_dir is not None:
+        agent_measurement = measure_agent_code(agent_dir)
+        if not (agent_dir / "souverix" / "node").is_dir():
             raise BadInput(
-                f"{agent} does not contain the agent's Python packages",
+                f"{agent_dir} does not contain the agent's Python packages",
                 "specify the directory that contains `souverix`, such as site-packages",
             )
-        expected.registers.add(register=program.name, value=f"sha256:{program.value.hex()}")
+        expected.registers.add(
+            register=agent_measurement.name, value=f"sha256:{agent_measurement.value.hex()}"
+        )
     for text in registers:
         register, equals, value = text.partition("=")
         if not equals:

@@ -173,6 +173,7 @@ class _ImageImporter:
         present_verdict(self._session, reply, f"artifact {self._name} {outcome}")
 
     def _send(self, spec: artifact_pb2.ArtifactSpec, **options: Any) -> Any:
+        """Creates the artifact, or updates the artifact from a previous import."""
         request: Any = artifact_pb2.CreateArtifactRequest(artifact_id=self._id, spec=spec)
         if (existing := self._existing) is not None:
             request = artifact_pb2.UpdateArtifactRequest(
@@ -207,40 +208,48 @@ class _ImageImporter:
         return artifact
 
     def _add_evidence(self) -> None:
+        """Adds the image's signatures, attestations and SBOMs to the artifact spec."""
         spec, warn = self._spec, self._session.output.warn
         targets: dict[str, artifact_pb2.ArtifactSpec | release_pb2.PlatformContent]
         targets = {content.digest: content for content in spec.platforms} | {spec.digest: spec}
         evidence_by_digest = {
             digest: collect_evidence(self._reader, digest, warn) for digest in targets
         }
-        # Add signatures first, so that they fit inline in the event log, which is where nodes get them from.
-        for signed in sorted(
+        # Add signatures first so that they are stored inline, because nodes receive signatures through the event log.
+        for signed_document in sorted(
             evidence_by_digest[spec.digest].signatures,
             key=lambda signature: len(signature.document),
         ):
-            self._add_envelope(signed)
+            self._add_envelope(signed_document)
         if not evidence_by_digest[spec.digest].signatures:
             warn(_format_unsigned_warning(evidence_by_digest))
         for digest, target in targets.items():
-            for signed in evidence_by_digest[digest].attestations:
-                self._add_envelope(signed)
+            for signed_document in evidence_by_digest[digest].attestations:
+                self._add_envelope(signed_document)
             self._add_sbom(target, evidence_by_digest[digest].sboms)
 
-    def _add_envelope(self, signed: SignedDocument) -> None:
+    def _add_envelope(self, signed_document: SignedDocument) -> None:
+        """Adds a signed document to the artifact spec, unless the document is already attached."""
         envelopes = self._spec.envelopes
-        if any(existing.document == signed.document for existing in envelopes):
+        if any(existing.document == signed_document.document for existing in envelopes):
             return
-        envelope = prepare_envelope(self._session, signed.document, self._domain, envelopes)
-        envelope.certificates.extend(signed.certificates)
+        envelope = prepare_envelope(
+            self._session, signed_document.document, self._domain, envelopes
+        )
+        envelope.certificates.extend(signed_document.certificates)
         if all(
-            existing.blob.digest != oci.compute_digest(signed.document) for existing in envelopes
+            existing.blob.digest != oci.compute_digest(signed_document.document)
+            for existing in envelopes
         ):
             envelopes.append(envelope)
 
     def _add_sbom(
         self, target: artifact_pb2.ArtifactSpec | release_pb2.PlatformContent, sboms: Sequence[Sbom]
     ) -> None:
-        """Attaches at most one SBOM, because attestations for two would conflict. An SBOM attached earlier is kept."""
+        """Attaches the first acceptable SBOM, unless `target` already has an SBOM.
+
+        Only one SBOM is allowed, because attestations for different SBOMs would conflict.
+        """
         for sbom in sboms:
             if target.sbom.digest not in ("", oci.compute_digest(sbom.document)):
                 self._session.output.note(
@@ -286,14 +295,16 @@ class _ImageImporter:
         request = artifact_pb2.GetSupplyPolicyRequest(name=f"domains/{self._domain}/supply-policy")
         return bool(self._session.connection.call(request).policy.effective.signers)
 
-    def _is_trusted(self, signed: SignedDocument) -> bool:
+    def _is_trusted(self, signed_document: SignedDocument) -> bool:
         """Returns whether the controller trusts the envelope's signer, using a dry run with only this envelope."""
-        trial = artifact_pb2.ArtifactSpec()
-        trial.CopyFrom(self._spec)
-        del trial.envelopes[:]
-        trial.envelopes.append(prepare_envelope(self._session, signed.document, self._domain))
-        trial.envelopes[0].certificates.extend(signed.certificates)
-        findings = self._send(trial, validate_only=True).artifact.verdict.findings
+        trial_spec = artifact_pb2.ArtifactSpec()
+        trial_spec.CopyFrom(self._spec)
+        del trial_spec.envelopes[:]
+        trial_spec.envelopes.append(
+            prepare_envelope(self._session, signed_document.document, self._domain)
+        )
+        trial_spec.envelopes[0].certificates.extend(signed_document.certificates)
+        findings = self._send(trial_spec, validate_only=True).artifact.verdict.findings
         return any(finding.signer for finding in findings if finding.evidence == "envelopes[0]")
 
     def _upload_payloads(self) -> None:

@@ -131,7 +131,7 @@ def _fetch_stored_bytes(session: Session, digest: str) -> int:
     except ApiError as error:
         if error.code is not StatusCode.PERMISSION_DENIED:
             raise
-        # Let the upload itself fail, because its error reports the role that uploading requires.
+        # Ignore the denied lookup. The upload will fail with a clearer error that names the required role.
         return 0
 
 
@@ -142,11 +142,11 @@ def _upload_with_retries(
     size_bytes = Path(file.name).stat().st_size
     task = progress.add_task(digest[:19], total=size_bytes)
     upload = _PacedUpload(session, digest, file)
-    stalls, last_stored_bytes, last_progress_s = 0, -1, time.monotonic()
+    stalled_attempts, last_stored_bytes, last_progress_s = 0, -1, time.monotonic()
     while True:
         stored_bytes = _fetch_stored_bytes(session, digest)
         if stored_bytes != last_stored_bytes:
-            stalls, last_stored_bytes, last_progress_s = 0, stored_bytes, time.monotonic()
+            stalled_attempts, last_stored_bytes, last_progress_s = 0, stored_bytes, time.monotonic()
 
         def iter_requests(offset: int = stored_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
             yield payload_pb2.UploadPayloadRequest(
@@ -159,12 +159,14 @@ def _upload_with_retries(
         try:
             reply = session.connection.call(iter_requests)
         except ApiError as error:
-            stalls += 1
+            stalled_attempts += 1
             is_retryable = error.is_retryable_elsewhere or error.reason in _RESUMABLE_REASONS
             is_in_retry_window = (
                 stored_bytes > 0 and time.monotonic() < last_progress_s + RETRY_WINDOW_S
             )
-            if not is_retryable or (stalls > MAX_STALLED_ATTEMPTS and not is_in_retry_window):
+            if not is_retryable or (
+                stalled_attempts > MAX_STALLED_ATTEMPTS and not is_in_retry_window
+            ):
                 raise
         else:
             for replica, reason in sorted(reply.pending_replicas.items()):
@@ -184,7 +186,11 @@ class _PacedUpload:
         self._round_bytes = 0
 
     def iter_chunks(self, offset: int) -> Iterator[tuple[int, bytes]]:
-        """Yields (end offset, data) for each chunk, starting at `offset`. Stops early if the link fails."""
+        """Yields (end offset, data) for each chunk, starting at `offset`. Stops early if the link fails.
+
+        Chunks are sent in rounds of about `ROUND_S` seconds. After each round, the upload waits for the controller to
+        catch up and updates its rate estimate.
+        """
         handshake_s = self._session.connection.handshake_s
         size_bytes = chunk_bytes(handshake_s, CHUNK_BYTES)
         # Keep the first round small, because the controller may reject the offset.
@@ -210,8 +216,8 @@ class _PacedUpload:
 def _stream_payload(session: Session, request: payload_pb2.DownloadPayloadRequest) -> Iterator[Any]:
     """Yields the chunks of a payload. Raises `ApiError`.
 
-    After a slow link has dropped, the download is paced. Otherwise the controller sends full-size TLS records, and
-    every disconnect wastes a partial record, which is up to four seconds at 32 kbit/s.
+    On a slow link, the client paces the download with flow control. Without pacing, the controller sends full-size TLS
+    records, and each disconnect discards a partial record (up to four seconds of transfer at 32 kbit/s).
     """
     client = session.connection
     if client.handshake_s < SLOW_HANDSHAKE_S:
@@ -222,10 +228,10 @@ def _stream_payload(session: Session, request: payload_pb2.DownloadPayloadReques
     queues: list[SimpleQueue[Any]] = []
 
     def iter_grants() -> Iterator[payload_pb2.DownloadPayloadPacedRequest]:
-        first = window.grant()
-        first.digest, first.offset = request.digest, request.offset
+        first_request = window.grant()
+        first_request.digest, first_request.offset = request.digest, request.offset
         queues.append(SimpleQueue())
-        return chain([first], iter(queues[-1].get, None))
+        return chain([first_request], iter(queues[-1].get, None))
 
     try:
         for chunk in client.stream(iter_grants):

@@ -12,7 +12,7 @@ from souverix.cli.results import (
     age,
     field_columns,
     format_due_time,
-    note_freshness,
+    print_data_age,
     show_table,
 )
 from souverix.cli.session import Session
@@ -48,8 +48,8 @@ def _format_node_counts(vulnerability: vulnerability_pb2.Vulnerability) -> str:
 
 
 def _format_reason(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
-    end = format_due_time(finding.suppression, "expire_time")
-    return explain_finding(finding) + (end and f", expires {end}")
+    expiry = format_due_time(finding.suppression, "expire_time")
+    return explain_finding(finding) + (expiry and f", expires {expiry}")
 
 
 VULNERABILITY_COLUMNS: Columns = {
@@ -128,7 +128,7 @@ def get_vulnerabilities(
                 "use --suppressed to list the suppressed vulnerabilities and the reasons"
             )
         _print_feeds(session, reply.coverage)
-    note_freshness(session, reply)
+    print_data_age(session, reply)
 
 
 def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNodesResponse) -> None:
@@ -143,8 +143,10 @@ def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNode
         )
         if vulnerability.findings:
             show_table(session, FINDING_COLUMNS, vulnerability.findings)
-        if (more := vulnerability.finding_count - len(vulnerability.findings)) > 0:
-            session.output.note(f"and {more} more; use --domain or --filter to narrow the results")
+        if (omitted_count := vulnerability.finding_count - len(vulnerability.findings)) > 0:
+            session.output.note(
+                f"and {omitted_count} more; use --domain or --filter to narrow the results"
+            )
     if not reply.vulnerabilities:
         session.output.line(
             "this vulnerability ID is not in any feed on this controller, so exposure is unknown"

@@ -12,8 +12,8 @@ from souverix.cli import completion, options, verbs
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import format_time
-from souverix.cli.renewal import follow_rotations, renew
-from souverix.cli.requests import fill, send
+from souverix.cli.renewal import apply_ca_rotations, renew
+from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, labels, present, scoped_id, show_table
 from souverix.cli.session import Session, Verbs
@@ -122,7 +122,7 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
     binding = access_pb2.RoleBinding(
         name=options.full_name(BINDINGS.names, name, BINDINGS.listed_by)
     )
-    fill(binding.spec, option_values)
+    apply_options(binding.spec, option_values)
     reply = send(session, BINDINGS.build_create_request(binding), option_values)
     BINDINGS.present_write(session, reply, binding.name, "created", option_values)
 
@@ -181,7 +181,7 @@ def renew_certificate(session: Session) -> None:
     \b
     souverixctl auth renew
     """
-    if follow_rotations(session.context, session.output.note):
+    if apply_ca_rotations(session.context, session.output.note):
         session.output.line("your credentials were updated for a CA rotation")
         return
     credentials = renew(session.context)

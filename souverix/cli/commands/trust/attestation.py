@@ -12,7 +12,7 @@ from typing import Any
 from souverix.cli import options, verbs
 from souverix.cli.editing import add_edit
 from souverix.cli.output.times import duration_seconds, parse_duration
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
     Columns,
@@ -213,7 +213,7 @@ def set_policy(
     request = attestation_pb2.UpdateAttestationPolicyRequest()
     request.policy.name, request.policy.etag = name, option_values["etag"] or ""
     request.update_mask.paths.append("spec")
-    fill(request.policy.spec, option_values)
+    apply_options(request.policy.spec, option_values)
     rules: dict[str, list[str]] = {}
     for text in allowed:
         register, equals, digest = text.partition("=")

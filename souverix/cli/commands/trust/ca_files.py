@@ -33,7 +33,7 @@ CHAIN_FILE = "chain.pem"
 MAX_PASSPHRASE_BYTES = 1024
 
 #: The maximum number of certificates read from one file: a full chain followed by all trusted roots.
-MAX_SHOWN_CERTIFICATES = MAX_ROOTS + 12
+MAX_CERTIFICATES_PER_FILE = MAX_ROOTS + 12
 
 
 class _FileExists(ClientError):
@@ -88,9 +88,10 @@ def read_csr_public_key(path: str) -> EllipticCurvePublicKey:
 
 
 def load_certificates(path: str) -> tuple[x509.Certificate, ...]:
-    """Reads the certificates in a PEM or DER file, or in a directory's identity, chain, CA or roots file.
+    """Reads the certificates from a PEM or DER file.
 
-    For a directory, the first of those files that exists is used. Raises `FilesUnusable` if there is none.
+    If `path` is a directory, reads the first file found among the identity, chain, CA and roots files. Raises
+    `FilesUnusable` if none of these files exists.
     """
     file = Path(path)
     if file.is_dir():
@@ -100,4 +101,4 @@ def load_certificates(path: str) -> tuple[x509.Certificate, ...]:
             raise FilesUnusable(f"{path} contains no {', '.join(names[:-1])} or {names[-1]}")
     data = read_bounded(file, MAX_PEM_BYTES)
     is_der = data.startswith(b"\x30")
-    return (parse_der(data),) if is_der else parse_pem(data, MAX_SHOWN_CERTIFICATES)
+    return (parse_der(data),) if is_der else parse_pem(data, MAX_CERTIFICATES_PER_FILE)

@@ -32,7 +32,7 @@ MAX_BATCH_ENTRIES = 200
 MAX_FILE_BYTES = 64 * 1024 * 1024
 
 #: The maximum number of errors to print. Larger numbers of errors usually share a single cause.
-MAX_PROBLEMS = 50
+MAX_ERRORS_SHOWN = 50
 
 ENDORSEMENT_KEYS = Resource(
     message=endorsement_pb2.EndorsementKey,
@@ -106,7 +106,7 @@ def import_keys(
     for batch, reply in zip(batches, replies, strict=True):
         key_list.problems |= {batch[index].number: text for index, text in reply.problems.items()}
     if key_list.problems:
-        for number, text in sorted(key_list.problems.items())[:MAX_PROBLEMS]:
+        for number, text in sorted(key_list.problems.items())[:MAX_ERRORS_SHOWN]:
             session.output.warn(f"line {number}: {text}")
         raise BadInput(
             f"{file} has {format_count(len(key_list.problems), 'invalid line')}; nothing was imported",
@@ -168,16 +168,18 @@ def _split_into_batches(lines: list[EndorsementKeyRow]) -> Iterator[list[Endorse
 def _send_batches(
     session: Session, batches: list[list[EndorsementKeyRow]], option_values: Mapping[str, Any]
 ) -> list[endorsement_pb2.ImportEndorsementKeysResponse]:
-    """Sends one request per batch. On failure, prints the line where it stopped and raises `ApiError`."""
+    """Sends one import request per batch. On failure, prints the CSV line number of the failed batch and raises
+    `ApiError`.
+    """
     replies, is_dry_run = [], option_values["validate_only"]
     with session.output.progress() as progress:
         for batch in progress.track(batches, description="checking" if is_dry_run else "writing"):
-            number, domain, _ = batch[0]
+            line_number, domain, _ = batch[0]
             request = endorsement_pb2.ImportEndorsementKeysRequest(
                 domain=domain, entries=[line.entry for line in batch]
             )
             request_id = hashlib.sha256(
-                f"{option_values['request_id']}/{number}".encode()
+                f"{option_values['request_id']}/{line_number}".encode()
             ).hexdigest()[:32]
             try:
                 replies.append(send(session, request, {**option_values, "request_id": request_id}))
@@ -187,7 +189,7 @@ def _send_batches(
                     if is_dry_run
                     else "run the command again to import the rest"
                 )
-                session.output.warn(f"stopped at line {number}, for domain {domain}; {advice}")
+                session.output.warn(f"stopped at line {line_number}, for domain {domain}; {advice}")
                 raise
     return replies
 

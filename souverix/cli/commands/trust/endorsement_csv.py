@@ -54,19 +54,23 @@ class EndorsementKeyFile:
         rows = csv.reader(
             io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True
         )
-        number = 1
+        line_number = 1
         try:
             columns = self._read_header(next(rows, []))
-            number = rows.line_num + 1
+            line_number = rows.line_num + 1
             for row in rows:
                 cells = [cell.strip() for cell in row]
                 if any(cells) and len(cells) != len(columns):
-                    self.problems[number] = f"expected {len(columns)} columns, got {len(cells)}"
+                    self.problems[line_number] = (
+                        f"expected {len(columns)} columns, got {len(cells)}"
+                    )
                 elif any(cells):
-                    self._add_row(number, dict(zip(columns, cells, strict=True)))
-                number = rows.line_num + 1
+                    self._add_row(line_number, dict(zip(columns, cells, strict=True)))
+                line_number = rows.line_num + 1
         except csv.Error as error:
-            self.problems[number] = f"invalid CSV ({error}); check for a missing quotation mark"
+            self.problems[line_number] = (
+                f"invalid CSV ({error}); check for a missing quotation mark"
+            )
 
     def _read_header(self, row: list[str]) -> list[str]:
         columns = [_normalize_column_name(cell) for cell in row]
@@ -92,20 +96,22 @@ class EndorsementKeyFile:
                 )
         return columns
 
-    def _add_row(self, number: int, cells: Mapping[str, str]) -> None:
+    def _add_row(self, line_number: int, cells: Mapping[str, str]) -> None:
         try:
             entry = self._parse_entry(cells)
         except ValueError as error:
-            self.problems[number] = str(error)
+            self.problems[line_number] = str(error)
             return
         for value, description in (
             (entry.fingerprint, "the key"),
             (entry.node, f"node {entry.node}"),
         ):
-            if (first_line := self._first_lines.setdefault(value, number)) != number:
-                self.problems[number] = f"{description} already appears on line {first_line}"
+            if (first_line := self._first_lines.setdefault(value, line_number)) != line_number:
+                self.problems[line_number] = f"{description} already appears on line {first_line}"
                 return
-        self.lines.append(EndorsementKeyRow(number, cells.get("domain") or self._domain, entry))
+        self.lines.append(
+            EndorsementKeyRow(line_number, cells.get("domain") or self._domain, entry)
+        )
 
     def _parse_entry(self, cells: Mapping[str, str]) -> EndorsementKeySpec:
         keys = {
@@ -116,9 +122,9 @@ class EndorsementKeyFile:
         if not cells[self._node_column]:
             raise ValueError("missing node name")
         labels = {
-            n.removeprefix(_LABEL_PREFIX): v
-            for n, v in cells.items()
-            if v and n.startswith(_LABEL_PREFIX)
+            column.removeprefix(_LABEL_PREFIX): cell
+            for column, cell in cells.items()
+            if cell and column.startswith(_LABEL_PREFIX)
         }
         if any("\N{REPLACEMENT CHARACTER}" in name + value for name, value in labels.items()):
             raise ValueError("a label is not valid UTF-8")

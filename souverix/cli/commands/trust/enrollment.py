@@ -16,7 +16,7 @@ from souverix.cli.commands.trust.ca_files import require_files_absent
 from souverix.cli.options import to_kebab_case
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import time_in
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import present_write, scoped_id
 from souverix.cli.session import Session, Verbs
@@ -104,9 +104,10 @@ ENROLLMENTS = Resource(
 
 
 def _format_holder(spec: enrollment_pb2.JoinTokenSpec) -> str:
+    """Describes who may use a join token, such as "node edge-7" or "any relay"."""
     kind = to_kebab_case(enum_field_name(spec, "kind"))
     if spec.kind == enrollment_pb2.ENROLLMENT_KIND_CONTROLLER and not spec.name:
-        return f"{kind} (hidden)"  # Only the child's parent can decrypt the name.
+        return f"{kind} (hidden)"  # Only the parent controller can decrypt the name.
     if spec.replace:
         kind = f"replacement {kind}"
     if spec.max_uses > 1:
@@ -188,8 +189,8 @@ def create_token(session: Session, out: Path | None, relay: bool, **option_value
         raise BadInput("--child, --replica, --user and --relay are mutually exclusive")
     kind, name = names_by_kind.popitem() if names_by_kind else ("RELAY" if relay else "NODE", None)
     request = enrollment_pb2.CreateJoinTokenRequest()
-    fill(request.spec, {**option_values, "kind": kind, "name": name})
-    fill(request.spec.node_spec, option_values)
+    apply_options(request.spec, {**option_values, "kind": kind, "name": name})
+    apply_options(request.spec.node_spec, option_values)
     reply = send(session, request, option_values)
     if out is not None and reply.secret:
         token = reply.full_token or f"{reply.secret}\n{reply.root_fingerprint}"

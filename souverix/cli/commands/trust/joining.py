@@ -69,13 +69,13 @@ def join(session: Session, token: str, from_file: str) -> None:
     check_identity_name(name)
     directory = contexts.path.resolve().parent / name
     files = TrustFiles.in_directory(directory)
-    is_other_context = name in contexts.contexts and contexts.contexts[name].get("tls") != str(
+    is_name_taken = name in contexts.contexts and contexts.contexts[name].get("tls") != str(
         directory
     )
     existing = files.read() if files.certificate.exists() else None
-    holder = (join_token.details.name, tuple(join_token.details.path))
-    if is_other_context or (
-        existing is not None and (existing.identity.name, existing.path) != holder
+    token_identity = (join_token.details.name, tuple(join_token.details.path))
+    if is_name_taken or (
+        existing is not None and (existing.identity.name, existing.path) != token_identity
     ):
         raise _context_in_use_error(name)
     create_private_directory(directory)
@@ -106,16 +106,16 @@ def _context_in_use_error(context: str) -> BadInput:
 async def _request_certificate(
     token: Token, key: TlsKey, context: str, existing: Credentials | None
 ) -> IssuedChain:
-    async def send_request(verified: VerifiedController, stub: Any) -> IssuedChain:
+    async def send_request(controller: VerifiedController, stub: Any) -> IssuedChain:
         # Compare trust domains rather than roots, because the root may have been rotated since the last sign-in.
-        trust_domain = certificate_identity(verified.roots[0]).trust_domain
+        trust_domain = certificate_identity(controller.roots[0]).trust_domain
         if existing is not None and existing.identity.trust_domain != trust_domain:
             raise _context_in_use_error(context)
         request = join_pb2.JoinUserRequest(token=token.secret, request=new_csr(key))
-        issued = (await call_join_method(verified.route, stub.JoinUser, request)).issued
+        issued = (await call_join_method(controller.route, stub.JoinUser, request)).issued
         name = token.details.name
         return verify_issued_certificate(
-            issued, verified.roots, key, (Kind.USER,), verified.path, name
+            issued, controller.roots, key, (Kind.USER,), controller.path, name
         )
 
     return await call_token_issuer(token, send_request, RETRY_WINDOW_S)

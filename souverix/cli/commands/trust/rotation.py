@@ -25,8 +25,8 @@ from souverix.cli.commands.trust.ca_files import (
 )
 from souverix.cli.global_options import Format
 from souverix.cli.output.times import duration_seconds, format_time, time_ago
-from souverix.cli.renewal import follow_rotations
-from souverix.cli.requests import fill, send
+from souverix.cli.renewal import apply_ca_rotations
+from souverix.cli.requests import apply_options, send
 from souverix.cli.results import field_columns, present, present_write, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.client import ApiError, Context, WaitedTooLong
@@ -270,16 +270,18 @@ def _advance_rotation(
     timeout: Duration,
     option_values: dict[str, Any],
 ) -> None:
-    """Advances a rotation as soon as doing so would not lock anyone out. Raises `WaitedTooLong`."""
+    """Advances a CA rotation to its next phase, first waiting until no controller, node or user would be locked out.
+    Raises `WaitedTooLong`.
+    """
     request = rotation_pb2.AdvanceRotationRequest(step=step)
-    fill(request, option_values)
+    apply_options(request, option_values)
     last_rejection, contexts, note = (
         None,
         _find_federation_contexts(session.context),
         cache(session.output.note),
     )
     for _ in _poll_until_timeout(timeout):
-        if [context for context in contexts if follow_rotations(context, note)]:
+        if [context for context in contexts if apply_ca_rotations(context, note)]:
             session.reconnect()
         if last_rejection is not None:
             # Poll the status instead of retrying the write, because every rejected write is audited.
@@ -325,12 +327,12 @@ def _wait_for_csr(
 ) -> Rotation:
     """Waits for the controller to generate a CSR, and returns the rotation. Raises `BadInput` or `WaitedTooLong`."""
     for _ in _poll_until_timeout(timeout):
-        status = _fetch_rotation(session, domain)
-        if rotation_id not in ("", status.state.id):
+        rotation = _fetch_rotation(session, domain)
+        if rotation_id not in ("", rotation.state.id):
             continue  # The start request was forwarded, and its event has not replicated back yet.
-        if status.request:
-            return status
-        if status.state.signed:
+        if rotation.request:
+            return rotation
+        if rotation.state.signed:
             raise BadInput(f"domain {domain} has no new CA waiting to be signed")
     raise WaitedTooLong(
         f"timed out waiting for the controller of {domain} to generate a new CA key",
@@ -352,9 +354,9 @@ def _fetch_rotation(session: Session, domain: str) -> Rotation:
     return session.connection.call(rotation_pb2.GetRotationRequest(domain=domain)).rotation
 
 
-def _sign_csr(signer: IssuingCa, status: Rotation) -> bytes:
-    current_ca = parse_der(status.certificates[0])
-    return to_der(signer.issue_successor(verify_csr(status.request), current_ca, _now()))
+def _sign_csr(signer: IssuingCa, rotation: Rotation) -> bytes:
+    current_ca = parse_der(rotation.certificates[0])
+    return to_der(signer.issue_successor(verify_csr(rotation.request), current_ca, _now()))
 
 
 def _now() -> datetime:
@@ -362,6 +364,7 @@ def _now() -> datetime:
 
 
 def _present_step(session: Session, reply: Any) -> None:
+    """Prints the state of a CA rotation after a write, and suggests the next command."""
     rotation = reply.rotation
     present_write(session, reply, _format_summary(rotation))
     if reply.receipt.domain and (step := _NEXT_STEPS.get(rotation.state.phase)):
@@ -399,9 +402,11 @@ def _show_rotation(session: Session, rotation: Rotation) -> None:
 
 
 def _show_stragglers(session: Session, rotation: Rotation) -> None:
+    """Prints the principals that have not completed the current phase of a CA rotation."""
     stragglers, count = rotation.stragglers.listed, rotation.stragglers.count
     columns = field_columns("domain", "principal", "state", "reason")
-    # Only controllers report after a rotation has finished. The audit log lists any other stragglers.
+    # After a rotation has finished, only controllers keep reporting their status. Other principals that were left
+    # behind are listed in the audit log.
     is_running = rotation.state.phase in _NEXT_STEPS
     empty_note = (
         "all principals have completed this phase"

@@ -1,4 +1,5 @@
-"""Commands that sign the documents that nodes verify independently: release statements and pin successions.
+"""Commands that sign release statements and updates to the pinned release signers. Nodes verify both kinds of document
+themselves.
 
 Private keys never leave the local machine, and none of the signed content comes from a controller.
 """

@@ -22,10 +22,10 @@ MAX_WAITING_FRAMES = 8
 
 
 class Tunnel:
-    """A single `TunnelService` RPC. `first` is the request that opens the tunnel."""
+    """A single `TunnelService` RPC. `first_request` opens the tunnel."""
 
-    def __init__(self, client: Client, first: Any) -> None:
-        self._first_request = first
+    def __init__(self, client: Client, first_request: Any) -> None:
+        self._first_request = first_request
         self._outgoing = SimpleQueue[TunnelFrame | None]()
         self._replies: Iterator[Any] = client.stream(self._start_request_stream)
         self._reader = ThreadPoolExecutor(1)
@@ -66,7 +66,7 @@ class Tunnel:
             if self._has_eof and self._has_sent_eof:
                 self._is_closed = True  # The queue is no longer drained, so unblock `send`.
                 self._has_capacity.set()
-                # Block until cancelled, while received data is flushed.
+                # Block until this task is cancelled, so that received data can be flushed.
                 await asyncio.Event().wait()
             raise TunnelError("the stream closed before all data was transferred")
         self._next_reply = self._read_next_reply()

@@ -14,7 +14,7 @@ from controller.features.rotation.status import build_rotation_status, read_pend
 from controller.fleet.trust import read_domain_trust
 from controller.pki.signing import Ed25519Signer
 from federation.writes.proposal import Proposal
-from souverix.cli.renewal import follow_rotations, renew
+from souverix.cli.renewal import apply_ca_rotations, renew
 from souverix.client import Context
 from souverix.internal.v1 import sync_pb2_grpc
 from souverix.internal.v1.facts_pb2 import TrustReport
@@ -175,5 +175,5 @@ async def test_user_can_renew_before_the_controller_switches_its_certificate(
     )
     await to_thread(renew, context)
     notes: list[str] = []
-    await to_thread(follow_rotations, context, notes.append)
+    await to_thread(apply_ca_rotations, context, notes.append)
     assert not notes
