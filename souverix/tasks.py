@@ -55,23 +55,23 @@ async def restart_on_failure(start: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Runs `start()` until it returns, and returns its result. Logs each failure, and retries with backoff."""
     delay_s = MIN_RESTART_DELAY_S
     while True:
-        work, started_s = start(), time.monotonic()
+        coroutine, started_s = start(), time.monotonic()
         try:
-            return await work
+            return await coroutine
         except Exception:  # noqa: BLE001 any failure is retried
             if time.monotonic() - started_s > MAX_RESTART_DELAY_S:
                 delay_s = MIN_RESTART_DELAY_S
             _log.exception(
                 "background task failed; restarting",
-                extra={"task": coroutine_name(work), "delay_s": delay_s},
+                extra={"task": coroutine_name(coroutine), "delay_s": delay_s},
             )
         await asyncio.sleep(delay_s)
         delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)
 
 
-async def first_done(*works: Coroutine[Any, Any, T]) -> T:
+async def first_done(*coroutines: Coroutine[Any, Any, T]) -> T:
     """Runs coroutines until one finishes, then cancels the others. Returns or raises the first one's outcome."""
-    tasks = [asyncio.create_task(work) for work in works]
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         return next(task for task in tasks if task.done()).result()

@@ -89,23 +89,23 @@ def version_difference(desired: str, actual: str) -> VersionDifference | None:
     return None
 
 
-def is_downgrade(running: str, wanted: str) -> bool:
-    """Returns whether `wanted` is known to be older than `running`.
+def is_downgrade(running: str, desired: str) -> bool:
+    """Returns whether `desired` is known to be older than `running`.
 
     "7.2-1" may be a pre-release of 7.2 or a distribution's first revision of it, so it is not known to be older.
     """
-    versions = (running, wanted)
+    versions = (running, desired)
     if any(map(_PACKAGE_VERSION.fullmatch, versions)) or all(
         map(_LONG_VERSION.fullmatch, versions)
     ):
         from univers.debian import Version  # Imported lazily to keep startup fast.
 
         try:
-            return bool(Version.from_string(wanted) < Version.from_string(running))
+            return bool(Version.from_string(desired) < Version.from_string(running))
         except ValueError:
             return False
-    difference = version_difference(wanted, running)
-    old, new = read_version(running), read_version(wanted)
+    difference = version_difference(desired, running)
+    old, new = read_version(running), read_version(desired)
     if not (difference and old and new) or difference.impact != "ahead_of_desired":
         return False
     return old.release != new.release or bool(old.prerelease) or not new.prerelease[:1].isdecimal()

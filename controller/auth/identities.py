@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import ClassVar
 
 from controller.fleet.revocation.targets import CertificateRef
-from souverix.trust.ca import BACKDATED
+from souverix.trust.ca import BACKDATE_MARGIN
 from souverix.trust.identity import Identity
 from souverix.trust.lineage import Lineage
 
@@ -41,13 +41,13 @@ class ClientIdentity:
     @property
     def issue_time(self) -> datetime:
         """When the certificate was issued. This is later than `not_before`, which is backdated."""
-        return (self.lineage.lifetime_start if self.lineage else self.not_before) + BACKDATED
+        return (self.lineage.lifetime_start if self.lineage else self.not_before) + BACKDATE_MARGIN
 
     @property
     def lineage_start_s(self) -> int:
         """When the first certificate in the renewal lineage was issued, in seconds since the epoch."""
         first = self.lineage.lineage_start if self.lineage is not None else self.not_before
-        return int((first + BACKDATED).timestamp())
+        return int((first + BACKDATE_MARGIN).timestamp())
 
     @property
     def principal(self) -> str:

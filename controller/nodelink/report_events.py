@@ -22,7 +22,12 @@ from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import remove_invalid
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.event_limits import MAX_NAME, MAX_TEXT, MAX_VALUE, MAX_VALUES
+from souverix.trust.event_limits import (
+    MAX_NAME_LENGTH,
+    MAX_TEXT_LENGTH,
+    MAX_VALUE_LENGTH,
+    MAX_VALUES,
+)
 from souverix.v1 import observation_pb2
 
 #: Minimum interval between writes of a node's drop counters, so that they cannot flood the log. Reports that must be
@@ -205,8 +210,8 @@ def _is_within_limits(event: observation_pb2.LocalEvent) -> bool:
     Characters are not validated, because the set of printable characters depends on the Python version.
     """
     return (
-        len(event.text) <= MAX_TEXT
+        len(event.text) <= MAX_TEXT_LENGTH
         and len(event.values) <= MAX_VALUES
-        and max(map(len, (event.program, event.type, *event.values))) <= MAX_NAME
-        and all(len(value) <= MAX_VALUE for value in event.values.values())
+        and max(map(len, (event.program, event.type, *event.values))) <= MAX_NAME_LENGTH
+        and all(len(value) <= MAX_VALUE_LENGTH for value in event.values.values())
     )

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from controller.nodelink.reports import LinkProtocolError, check_report
 from federation.events.chain import compute_key_id
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import chain_next, chain_start, custody_message, end_message
+from souverix.trust.agent_proofs import chain_next, chain_start, custody_message, replay_end_message
 from souverix.v1 import reconnect_pb2
 
 #: Maximum number of reports per replay, equal to an agent's buffer size. Any remainder follows in another replay.
@@ -126,7 +126,7 @@ class StagedBacklog:
         is_signed: Callable[[bytes, bytes], bool],
     ) -> None:
         """Verifies the final signature, which covers all staged reports. Raises `BacklogViolation` if it is invalid."""
-        message = end_message(token, self.last, chunk.remaining_reports, self.head)
+        message = replay_end_message(token, self.last, chunk.remaining_reports, self.head)
         if not is_signed(message, chunk.signature):
             raise BacklogViolation(
                 "SIGNATURE_INVALID",

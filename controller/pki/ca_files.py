@@ -16,7 +16,7 @@ from controller.scheduling.steady_clock import utc_now
 from federation.state.state import FederationState
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import (
-    MAX_CHAIN,
+    MAX_CHAIN_LENGTH,
     MAX_PEM_BYTES,
     ca_domain_path,
     certificate_identity,
@@ -93,7 +93,7 @@ def _read_key_hashes(file: CaFile, _stamp: object) -> frozenset[bytes]:
 def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple[bytes, ...]:
     """Returns a file's certificates in DER, verified against `credentials`, if any. Raises `ConfigError`."""
     try:
-        certificates = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_CAS * MAX_CHAIN)
+        certificates = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_CAS * MAX_CHAIN_LENGTH)
         domain_cas = [ca for ca in certificates if certificate_identity(ca).domain == file.domain]
         if credentials is not None:
             current = credentials.current

@@ -45,7 +45,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
-from souverix.telemetry.port import OFF, Telemetry
+from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 
 _log = logging.getLogger(__name__)
 
@@ -137,7 +137,7 @@ class Journal:
         signer: Signer,
         replica: str,
         on_applied: Callable[[AppliedCommit, event_pb2.Commit, int], RebuildRequired | None],
-        telemetry: Telemetry = OFF,
+        telemetry: Telemetry = NOOP_TELEMETRY,
         parent_ms: Callable[[], int | None] = lambda: None,
     ) -> None:
         self.identity = identity

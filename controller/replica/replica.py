@@ -72,7 +72,7 @@ from federation.state.state import FederationState
 from federation.writes.membership_copies import MembershipCopies
 from souverix.internal.v1 import event_pb2
 from souverix.tasks import restart_on_failure, spawn
-from souverix.telemetry.port import OFF, Telemetry
+from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.keys import Ed25519Verifier
 
@@ -94,7 +94,7 @@ class Replica:
         log: Log,
         signer: Ed25519Signer | SigningKeys,
         forwarder: Forwarder,
-        telemetry: Telemetry = OFF,
+        telemetry: Telemetry = NOOP_TELEMETRY,
         credentials: ReloadedCredentials | None = None,
         known_invalidations: KnownInvalidations | None = None,
     ) -> None:

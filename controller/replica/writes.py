@@ -37,7 +37,7 @@ from federation.state.requests import request_digest
 from federation.state.state import FederationState
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import Proposal
-from souverix.telemetry.port import OFF, Telemetry
+from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2
 
 #: Maximum length of a request_id. UUIDs and hashes fit easily.
@@ -163,7 +163,7 @@ class Writer:
         durability: DurabilityTracker,
         forwarder: Forwarder,
         own_domain: str,
-        telemetry: Telemetry = OFF,
+        telemetry: Telemetry = NOOP_TELEMETRY,
         authorizer: Authorizer | None = None,
         arrivals: WriteArrivalWaiter | None = None,
     ) -> None:

@@ -40,7 +40,7 @@ from controller.telemetry.calls import CallTelemetry
 from federation.errors import FederationError
 from souverix.formats.bundle.errors import InvalidBundle
 from souverix.telemetry.context import current, extract_trace_context
-from souverix.telemetry.port import OFF, Telemetry
+from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.principals import is_principal
 from souverix.v1 import audit_pb2
 
@@ -354,7 +354,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
     def __init__(
         self,
         audit: RejectionAudit,
-        telemetry: Telemetry = OFF,
+        telemetry: Telemetry = NOOP_TELEMETRY,
         authenticator: Authenticator | None = None,
         *,
         authorizer: Authorizer | None = None,

@@ -119,7 +119,7 @@ def _sync_trust_bundle(context: Context, credentials: Credentials) -> None:
 def _check_certificate(context: Context, directory: Path, warn: Callable[[str], None]) -> None:
     """Applies CA rotations, renews the user certificate if renewal is due, and schedules the next check."""
     # Imported lazily: these modules take longer to load than many commands take to run.
-    from souverix.trust.ca import RENEWABLE_AT, renewal_time
+    from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, renewal_time
     from souverix.trust.errors import TrustError
     from souverix.trust.files import TrustFiles
     from souverix.trust.identity import Kind
@@ -142,7 +142,9 @@ def _check_certificate(context: Context, directory: Path, warn: Callable[[str], 
         with _lock_schedule_file(directory, wait=False) as schedule_file:
             credentials = files.read()  # Another process may have just renewed it.
             leaf = credentials.leaf
-            due_in_s = (renewal_time(credentials.leaf, RENEWABLE_AT) - now).total_seconds()
+            due_in_s = (
+                renewal_time(credentials.leaf, EARLIEST_RENEWAL_FRACTION) - now
+            ).total_seconds()
             retry_in_s = (credentials.leaf.not_valid_after_utc - now).total_seconds() / 8
             schedule_file.truncate(0)
             schedule_file.write(

@@ -25,7 +25,7 @@ from souverix.client import ApiError, Context, audit_reason
 from souverix.client.errors import BadInput
 from souverix.settings.declaration import from_table
 from souverix.telemetry.context import new_trace, parse
-from souverix.telemetry.port import NO_SPAN, OFF, TelemetryUnavailable
+from souverix.telemetry.port import NO_SPAN, NOOP_TELEMETRY, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.startup import start
 
@@ -41,7 +41,7 @@ class Session:
     def __init__(self, settings: ChainMap[str, Any], verb: str = "souverixctl") -> None:
         self._settings = settings
         self._verb = verb
-        self._telemetry = OFF
+        self._telemetry = NOOP_TELEMETRY
         self._span = NO_SPAN
         #: The maximum number of nodes that the command affects, or None if unknown. Set by `confirm`.
         self.changed_node_count: int | None = 0

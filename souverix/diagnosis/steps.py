@@ -25,7 +25,7 @@ from souverix.dial.routes import Route
 from souverix.dial.status import get_error_reason
 from souverix.dial.validity import find_validity_problem
 from souverix.formatting import format_duration
-from souverix.trust.ca import BACKDATED
+from souverix.trust.ca import BACKDATE_MARGIN
 from souverix.trust.certificates import (
     certificate_identity,
     get_dns_names,
@@ -292,7 +292,7 @@ def _check_clock(response: Answer, request_time_s: float, response_time_s: float
     message = (
         f"this host's clock is {format_duration(round(abs(ahead_s)))} {direction} the server's"
     )
-    if abs(ahead_s) > BACKDATED.total_seconds():
+    if abs(ahead_s) > BACKDATE_MARGIN.total_seconds():
         raise CheckFailed(
             CheckStep.CLOCK,
             f"{message}, so one side will reject newly issued certificates",

@@ -58,7 +58,7 @@ from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import Scripts
 from souverix.payloads.download import download
 from souverix.tasks import first_done
-from souverix.telemetry.port import OFF, Telemetry
+from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.agent_proofs import SIGNED_KINDS, signed_frame_message
 from souverix.trust.files import Credentials
 from souverix.v1 import node_pb2, replica_pb2
@@ -82,7 +82,7 @@ class Agent:
         chance: Callable[[], float],
         describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
         dialler: Dialler | None = None,
-        telemetry: Telemetry = OFF,
+        telemetry: Telemetry = NOOP_TELEMETRY,
         credentials: Callable[[], Credentials] | None = None,
         fetch_payload: Fetch | None = None,
         encryption_key: Callable[[], bytes | None] = lambda: None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Final
 
-from souverix.settings.declaration import AS_WRITTEN, Rule, max_entries
+from souverix.settings.declaration import COERCE_TO_STRING, Rule, max_entries
 
 DEFAULT_COMPONENT: Final = "app"
 """The component name for a version that the agent configuration specifies without a name."""
@@ -33,7 +33,7 @@ _Variable = Annotated[
 ]
 
 _Value = Annotated[
-    str, AS_WRITTEN, Rule("a string without NUL characters", lambda value: "\0" not in value)
+    str, COERCE_TO_STRING, Rule("a string without NUL characters", lambda value: "\0" not in value)
 ]
 
 #: Environment variables for an updater.

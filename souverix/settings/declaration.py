@@ -51,7 +51,7 @@ def max_entries(maximum: int) -> Rule:
 
 
 #: Marks a string setting that also accepts integers and booleans, which are converted to strings.
-AS_WRITTEN = Rule("a string, an integer, true or false", lambda text: True)
+COERCE_TO_STRING = Rule("a string, an integer, true or false", lambda text: True)
 
 #: Display names for setting types. Tables and enums are described separately.
 TYPE_NAMES: Mapping[type, str] = {
@@ -119,7 +119,7 @@ def _validate_value(hint: Any, value: Any, prefix: str, default: object = MISSIN
         issubclass(kind, StrEnum) and value in tuple(kind)
     ):
         value = kind(value)
-    elif AS_WRITTEN in rules and isinstance(value, int):
+    elif COERCE_TO_STRING in rules and isinstance(value, int):
         value = json.dumps(value)
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
         expected = one_of(*kind).expected if issubclass(kind, StrEnum) else "a table"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import resource
 
 #: File descriptors reserved for storage, peers and API clients.
-RESERVE = 512
+RESERVED_DESCRIPTORS = 512
 
 
 def allow_connections(count: int) -> int:
@@ -16,7 +16,7 @@ def allow_connections(count: int) -> int:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return count
-    desired_limit = 2 * count + RESERVE
+    desired_limit = 2 * count + RESERVED_DESCRIPTORS
     limit = max(soft, desired_limit if hard == resource.RLIM_INFINITY else min(desired_limit, hard))
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-    return min(count, max(0, limit - RESERVE))
+    return min(count, max(0, limit - RESERVED_DESCRIPTORS))

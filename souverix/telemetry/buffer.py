@@ -111,7 +111,13 @@ class Buffer:
                     extra={"signal": self._signal},
                 )
             self._dropped += 1
-            self._remove(next(r for r in self._queue if isinstance(r.content, Path) == is_on_disk))
+            self._remove(
+                next(
+                    queued
+                    for queued in self._queue
+                    if isinstance(queued.content, Path) == is_on_disk
+                )
+            )
 
     def _remove(self, request: _Request) -> None:
         self._queue.remove(request)
@@ -120,7 +126,7 @@ class Buffer:
             _delete(request.content)
 
     def _run(self) -> None:
-        pause_s = INITIAL_PAUSE_S
+        backoff_s = INITIAL_PAUSE_S
         while request := self._wait_for_request():
             failure = self._export(request)
             with self._changed:
@@ -132,8 +138,8 @@ class Buffer:
                     self._remove(request)
                 self._changed.notify_all()
                 if failure:
-                    self._changed.wait_for(lambda: self._is_closed, pause_s)
-            pause_s = min(2 * pause_s, MAX_PAUSE_S) if failure else INITIAL_PAUSE_S
+                    self._changed.wait_for(lambda: self._is_closed, backoff_s)
+            backoff_s = min(2 * backoff_s, MAX_PAUSE_S) if failure else INITIAL_PAUSE_S
 
     def _wait_for_request(self) -> _Request | None:
         """Waits for the next request. Returns None once the buffer is closed."""

@@ -118,4 +118,4 @@ class Telemetry:
         """Flushes pending data and shuts down within a few seconds."""
 
 
-OFF = Telemetry()
+NOOP_TELEMETRY = Telemetry()

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 
-from souverix.telemetry.port import OFF, Telemetry, TelemetryUnavailable
+from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 
 
@@ -17,7 +17,7 @@ def start(
     resource: Mapping[str, str],
     directory: Path | None = None,
 ) -> Telemetry:
-    """Starts telemetry, or returns `OFF` if it is disabled. Raises `TelemetryUnavailable`.
+    """Starts telemetry, or returns `NOOP_TELEMETRY` if it is disabled. Raises `TelemetryUnavailable`.
 
     Args:
         settings: The telemetry configuration.
@@ -26,7 +26,7 @@ def start(
         directory: The data directory for buffering unsent telemetry, or None to buffer in memory.
     """
     if not settings.is_on:
-        return OFF
+        return NOOP_TELEMETRY
     with _optional_imports(settings):
         from souverix.telemetry import exporting
 

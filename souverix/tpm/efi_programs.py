@@ -31,20 +31,27 @@ def authenticode_digest(image: bytes) -> bytes | None:
 
 
 def _hashed_ranges(image: bytes) -> list[tuple[int, int]]:
-    dos_magic, coff = struct.unpack_from("<2s58xI", image)
-    pe_magic, section_count, optional_size = struct.unpack_from("<4s2xH12xH", image, coff)
+    """Returns the (start, end) byte ranges of a PE/COFF image that the Authenticode digest covers."""
+    dos_magic, coff_offset = struct.unpack_from("<2s58xI", image)
+    pe_magic, section_count, optional_size = struct.unpack_from("<4s2xH12xH", image, coff_offset)
     if (dos_magic, pe_magic) != (b"MZ", b"PE\0\0"):
         return []
-    optional = coff + 24
-    magic, headers_size = struct.unpack_from("<H58xI", image, optional)
-    checksum, directories = optional + 64, optional + _DIRECTORIES[magic]
+    optional_header_offset = coff_offset + 24
+    magic, headers_size = struct.unpack_from("<H58xI", image, optional_header_offset)
+    checksum, directories = (
+        optional_header_offset + 64,
+        optional_header_offset + _DIRECTORIES[magic],
+    )
     ranges, signatures_size = [(0, checksum), (checksum + 4, headers_size)], 0
     if struct.unpack_from("<I", image, directories - 4)[0] > _SIGNATURES:
         entry = directories + 8 * _SIGNATURES
         (signatures_size,) = struct.unpack_from("<4xI", image, entry)
         ranges[1:] = [(checksum + 4, entry), (entry + 8, headers_size)]
-    table = optional + optional_size
-    sections = [struct.unpack_from("<16xII", image, table + 40 * n) for n in range(section_count)]
+    section_table_offset = optional_header_offset + optional_size
+    sections = [
+        struct.unpack_from("<16xII", image, section_table_offset + 40 * index)
+        for index in range(section_count)
+    ]
     ranges += sorted((start, start + size) for size, start in sections if size)
     hashed_size = headers_size + sum(size for size, _ in sections)
     return [*ranges, (hashed_size, len(image) - signatures_size)]

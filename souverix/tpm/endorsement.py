@@ -23,7 +23,7 @@ ENDORSEMENT_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.1")
 MAX_MANUFACTURER_CAS: Final = 64
 
 #: The exceptions that `cryptography` raises for an unusable certificate or key.
-UNUSABLE: Final = (
+CERTIFICATE_ERRORS: Final = (
     ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion, x509.ExtensionNotFound,
     x509.DuplicateExtension, x509.UnsupportedGeneralNameType,
 )  # fmt: skip
@@ -36,7 +36,7 @@ def fingerprint(key: PublicKeyTypes) -> str:
 
 
 def read_certificate(stored: bytes) -> x509.Certificate:
-    """Parses a DER certificate, ignoring any trailing padding from the TPM. Raises one of `UNUSABLE`."""
+    """Parses a DER certificate, ignoring any trailing padding from the TPM. Raises one of `CERTIFICATE_ERRORS`."""
     if stored.startswith(b"\x30\x82"):
         stored = stored[: 4 + int.from_bytes(stored[2:4], "big")]
     return x509.load_der_x509_certificate(stored)
@@ -52,7 +52,7 @@ class ManufacturerCas:
             names = {
                 certificate: certificate.subject.rfc4514_string() for certificate in certificates
             }
-        except UNUSABLE as error:
+        except CERTIFICATE_ERRORS as error:
             raise ValueError("must contain one or more valid PEM certificates") from error
         if len(names) > MAX_MANUFACTURER_CAS:
             raise ValueError(
@@ -89,7 +89,7 @@ class ManufacturerCas:
                     for member in (leaf, *chain)
                 ):
                     return _digest(chain[-1])
-        except UNUSABLE:
+        except CERTIFICATE_ERRORS:
             return None
         return None
 
@@ -101,13 +101,13 @@ def _digest(certificate: x509.Certificate) -> str:
 def _is_ca(certificate: x509.Certificate) -> bool:
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    except UNUSABLE:
+    except CERTIFICATE_ERRORS:
         return False
 
 
 def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except UNUSABLE:
+    except CERTIFICATE_ERRORS:
         return False
     return True

@@ -191,8 +191,14 @@ class Flow(Generic[Out, In]):
             _merge_bulk(frame, kind, content)
         return frame
 
-    def _add(self, part: Any, now_s: float, *, is_last: bool) -> bytes:
-        fragment = Fragment(part.digest, part.total_bytes, part.offset, part.data)
+    def _add(self, fragment_message: Any, now_s: float, *, is_last: bool) -> bytes:
+        """Adds a received fragment. Returns the reassembled content after the last fragment, and b"" otherwise."""
+        fragment = Fragment(
+            fragment_message.digest,
+            fragment_message.total_bytes,
+            fragment_message.offset,
+            fragment_message.data,
+        )
         if is_last != (fragment.offset + len(fragment.data) == fragment.total_bytes):
             raise FragmentError(
                 "invalid fragment: a frame must accompany the last fragment and no other fragment"
@@ -203,6 +209,7 @@ class Flow(Generic[Out, In]):
         return self.reassembler.add(fragment) or b""
 
     def _next_fragment(self, fragmenter: Fragmenter, window: SendWindow, now_s: float) -> Out:
+        """Returns the frame for the next fragment. The last fragment is attached to the original frame."""
         fields = fragmenter.next_fragment(self.fragment_bytes)._asdict()
         frame: Out = self._frame_type(fragment=fields)
         if self._closing is not None and not fragmenter.remaining_bytes:
@@ -227,7 +234,9 @@ def _split_bulk(frame: Out) -> tuple[Out, bytes]:
     if kind == REPLAY_KIND:
         return final_frame, remainder.reports.pop()
     names = BULK_FIELDS.get(kind)
-    if names and (fields := {e.name: value for e, value in bulk.ListFields() if e.name in names}):
+    if names and (
+        fields := {field.name: value for field, value in bulk.ListFields() if field.name in names}
+    ):
         bulk = type(bulk)(**fields)
         for name in fields:
             remainder.ClearField(name)

@@ -208,9 +208,9 @@ class SendWindow:
             return_queue_s: See `PathEstimate.record_delivery`.
         """
         self._acknowledged_bytes = max(self._acknowledged_bytes, min(total_bytes, self.sent_bytes))
-        last = None
+        last_acked = None
         while self._unacknowledged and self._unacknowledged[0].total_bytes <= total_bytes:
-            last = self._unacknowledged.popleft()
-        if last is not None:
-            elapsed_s = max(0.0, now_s - last.at_s - delay_s)
-            self._path.record_delivery(last.in_flight_bytes, elapsed_s, now_s, return_queue_s)
+            last_acked = self._unacknowledged.popleft()
+        if last_acked is not None:
+            elapsed_s = max(0.0, now_s - last_acked.at_s - delay_s)
+            self._path.record_delivery(last_acked.in_flight_bytes, elapsed_s, now_s, return_queue_s)

@@ -75,7 +75,7 @@ def proof_message(controller: str, node: str, source: str, run: str, nonce: byte
 
 
 def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
-    """Encodes the fields that an agent requesting sealed frames also signs, so that a relay cannot alter them."""
+    """Encodes the key binding and encryption key in an agent's proof for signing, so that a relay cannot alter them."""
     binding, key = proof.voucher, proof.encryption_key
     return _encode_parts(
         binding.certificate, binding.signature, key.public_key, key.signature, *key.certificates
@@ -102,30 +102,32 @@ def chain_start(node: str, source: str, first: int) -> bytes:
     return hashlib.sha256(CHAIN_TAG + _encode_parts(node, source, str(first))).digest()
 
 
-def chain_next(head: bytes, report: bytes) -> bytes:
+def chain_next(previous_hash: bytes, report: bytes) -> bytes:
     """Returns h_n, computed from h_(n-1) and the n-th serialised report."""
-    return hashlib.sha256(head + report).digest()
+    return hashlib.sha256(previous_hash + report).digest()
 
 
-def end_message(token: bytes, last: int, remaining: int, head: bytes) -> bytes:
-    """Builds the message that an agent signs to complete a replay.
+def replay_end_message(
+    token: bytes, last_sequence: int, remaining: int, chain_hash: bytes
+) -> bytes:
+    """Builds the message that an agent signs after it has resent its buffered reports.
 
     Args:
         token: The session token.
-        last: The number of the last replayed report.
+        last_sequence: The sequence number of the last report sent.
         remaining: The number of reports still in the backlog.
-        head: The final hash chain value.
+        chain_hash: The final hash chain value.
     """
-    return END_TAG + _encode_parts(token, str(last), str(remaining)) + head
+    return END_TAG + _encode_parts(token, str(last_sequence), str(remaining)) + chain_hash
 
 
-def custody_message(last: int, head: bytes) -> bytes:
-    """Builds the message that an agent signs when a relay takes custody of its reports.
+def custody_message(last_sequence: int, chain_hash: bytes) -> bytes:
+    """Builds the message that an agent signs when a relay buffers its reports.
 
-    `last` is the last report's number. `head` is the final hash chain value, which also covers the node, the source and
-    the first report's number.
+    `last_sequence` is the last report's sequence number. `chain_hash` is the final hash chain value, which also covers
+    the node ID, the source ID and the first report's sequence number.
     """
-    return CUSTODY_TAG + _encode_parts(str(last)) + head
+    return CUSTODY_TAG + _encode_parts(str(last_sequence)) + chain_hash
 
 
 def signed_frame_message(token: bytes, number: int, frame: bytes) -> bytes:

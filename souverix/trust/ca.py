@@ -47,7 +47,7 @@ from souverix.trust.keys import NamedKey, TlsKey, is_tls_key
 from souverix.trust.lineage import get_lineage, lineage_name, renewed_not_before
 
 #: Certificates are backdated by this much to tolerate clock skew.
-BACKDATED = timedelta(minutes=5)
+BACKDATE_MARGIN = timedelta(minutes=5)
 
 #: Default certificate lifetimes.
 ROOT_LIFETIME = timedelta(days=20 * 365)
@@ -63,13 +63,13 @@ LEAF_LIFETIMES = {
 MAX_LEAF_LIFETIME = timedelta(days=400)
 
 #: The fraction of its lifetime after which a leaf certificate becomes eligible for renewal.
-RENEWABLE_AT = 1 / 3
+EARLIEST_RENEWAL_FRACTION = 1 / 3
 
 #: Fraction of its lifetime after which a leaf is renewed. The remaining third leaves time for retries.
-RENEWED_AT = 2 / 3
+RENEWAL_FRACTION = 2 / 3
 
 #: Renewal is overdue when less than this fraction of the lifetime remains, which is halfway through the retry period.
-NOTICE_SHARE = 1 / 6
+RENEWAL_OVERDUE_FRACTION = 1 / 6
 
 #: Maximum CSR size. A Souverix CSR is about 400 bytes.
 MAX_REQUEST_BYTES = MAX_CERTIFICATE_BYTES
@@ -187,7 +187,7 @@ class IssuingCa:
         usages = [ExtendedKeyUsageOID.SERVER_AUTH] if is_server else []
         usages.append(ExtendedKeyUsageOID.CLIENT_AUTH)
         extensions = [x509.BasicConstraints(False, None), x509.ExtendedKeyUsage(usages)]
-        lifetime_start = not_before = at - BACKDATED
+        lifetime_start = not_before = at - BACKDATE_MARGIN
         if renewed_from is not None:
             not_before = renewed_not_before(renewed_from, lifetime_start)
             names.append(lineage_name(renewed_from, lifetime_start))
@@ -240,33 +240,33 @@ class IssuingCa:
             x509.BasicConstraints(True, None if may_delegate else 0),
             x509.NameConstraints([x509.DNSName(name) for name in permitted_names], None),
         ]
-        names = [] if renewed_from is None else [lineage_name(renewed_from, at - BACKDATED)]
-        validity = (at - BACKDATED, self._compute_expiry(at, life))
+        names = [] if renewed_from is None else [lineage_name(renewed_from, at - BACKDATE_MARGIN)]
+        validity = (at - BACKDATE_MARGIN, self._compute_expiry(at, life))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
 
     def issue_successor(
-        self, public_key: object, like: x509.Certificate, at: datetime
+        self, public_key: object, template: x509.Certificate, at: datetime
     ) -> x509.Certificate:
-        """Issues a CA certificate with the same domain and constraints as `like`.
+        """Issues a CA certificate with the same domain and constraints as `template`.
 
         Raises `NameInvalid`, `CertificateRejected`.
         """
-        constraints = get_extension(like, x509.BasicConstraints)
+        constraints = get_extension(template, x509.BasicConstraints)
         return self.issue_ca(
             public_key,
-            certificate_identity(like).domain,
+            certificate_identity(template).domain,
             at,
-            permit_dns=(permitted_dns_names(like) or ())[1:],
+            permit_dns=(permitted_dns_names(template) or ())[1:],
             may_delegate=constraints is None or constraints.path_length != 0,
-            renewed_from=like if public_key == like.public_key() else None,
+            renewed_from=template if public_key == template.public_key() else None,
         )
 
-    def _compute_expiry(self, at: datetime, life: timedelta) -> datetime:
+    def _compute_expiry(self, at: datetime, lifetime: timedelta) -> datetime:
         """Returns the expiry for a certificate issued at `at`, capped at the CA's own. Raises `CertificateRejected`."""
         check_time(self.certificate, at)
-        return min(at + life, self.certificate.not_valid_after_utc)
+        return min(at + lifetime, self.certificate.not_valid_after_utc)
 
     def _server_names(self, kind: Kind, servers: ServerNames) -> list[x509.GeneralName]:
         issuer = self.identity
@@ -312,7 +312,7 @@ def new_root(key: TlsKey, trust_domain: str, domain: str, at: datetime) -> Issui
     """
     check_trust_domain(trust_domain)
     identity = Identity(trust_domain, domain, Kind.CA, ROOT_NAME)
-    validity = (at - BACKDATED, at + ROOT_LIFETIME)
+    validity = (at - BACKDATE_MARGIN, at + ROOT_LIFETIME)
     extensions = [x509.BasicConstraints(True, None)]
     return IssuingCa(
         key, (_sign_certificate(key, None, identity, key.public_key(), validity, extensions),)
@@ -358,13 +358,13 @@ def issue_time(certificate: x509.Certificate) -> datetime:
 
     Raises `CertificateRejected` if its lineage is malformed.
     """
-    return get_lineage(certificate).lifetime_start + BACKDATED
+    return get_lineage(certificate).lifetime_start + BACKDATE_MARGIN
 
 
-def renewal_time(certificate: x509.Certificate, share: float = RENEWED_AT) -> datetime:
-    """Returns when the fraction `share` of a certificate's lifetime has passed. Raises `CertificateRejected`."""
+def renewal_time(certificate: x509.Certificate, fraction: float = RENEWAL_FRACTION) -> datetime:
+    """Returns the time at which `fraction` of a certificate's lifetime has passed. Raises `CertificateRejected`."""
     start, end = issue_time(certificate), certificate.not_valid_after_utc
-    return start + (end - start) * share
+    return start + (end - start) * fraction
 
 
 def is_from_future(certificate: x509.Certificate, at: datetime) -> bool:

@@ -33,7 +33,7 @@ MAX_PEM_BYTES = 128 * 1024
 MAX_CERTIFICATE_BYTES = 16 * 1024
 
 #: Maximum chain length, from leaf to root. A domain tree has only a few levels.
-MAX_CHAIN = 12
+MAX_CHAIN_LENGTH = 12
 
 #: Maximum number of trusted roots. There is normally one, or two during a root rotation.
 MAX_ROOTS = 8
@@ -64,7 +64,7 @@ def is_pem(data: bytes) -> bool:
     return b"-----BEGIN " in data
 
 
-def parse_pem(data: bytes, limit: int = MAX_CHAIN) -> tuple[x509.Certificate, ...]:
+def parse_pem(data: bytes, limit: int = MAX_CHAIN_LENGTH) -> tuple[x509.Certificate, ...]:
     """Parses up to `limit` PEM certificates in order, ignoring other blocks. Raises `CertificateRejected`."""
     if len(data) > MAX_PEM_BYTES:
         raise CertificateRejected(
@@ -97,7 +97,9 @@ def parse_der(data: bytes) -> x509.Certificate:
 
 def to_pem(certificates: Iterable[x509.Certificate]) -> bytes:
     """Encodes certificates as PEM, in order."""
-    return b"".join(c.public_bytes(serialization.Encoding.PEM) for c in certificates)
+    return b"".join(
+        certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates
+    )
 
 
 def to_der(certificate: x509.Certificate) -> bytes:
@@ -203,7 +205,7 @@ def iter_issuers(
     certificate: x509.Certificate, known_cas: Sequence[x509.Certificate]
 ) -> Iterator[x509.Certificate]:
     """Yields a certificate's issuers, nearest first, until one is missing from `known_cas`."""
-    for _ in range(MAX_CHAIN):
+    for _ in range(MAX_CHAIN_LENGTH):
         issuer = find_issuer(certificate, known_cas)
         if issuer is None or issuer == certificate:
             return
@@ -253,10 +255,10 @@ def check_constraints(cas: Sequence[x509.Certificate], at: datetime) -> None:
 
 
 def _check_length(certificates: Sequence[x509.Certificate]) -> None:
-    if not 0 < len(certificates) <= MAX_CHAIN:
+    if not 0 < len(certificates) <= MAX_CHAIN_LENGTH:
         raise CertificateRejected(
             Reason.TOO_LARGE,
-            f"invalid certificate chain length {len(certificates)}: expected 1 to {MAX_CHAIN}",
+            f"invalid certificate chain length {len(certificates)}: expected 1 to {MAX_CHAIN_LENGTH}",
         )
 
 
@@ -276,7 +278,7 @@ def _build_chain(
             )
         chain.append(issuer)
     presented_count, used_count = (
-        sum(c not in anchors for c in group) for group in (certificates, chain)
+        sum(certificate not in anchors for certificate in group) for group in (certificates, chain)
     )
     if presented_count > used_count:
         raise CertificateRejected(
@@ -408,7 +410,11 @@ def permitted_dns_names(ca: x509.Certificate) -> tuple[str, ...] | None:
     constraints = get_extension(ca, x509.NameConstraints)
     if constraints is None or constraints.permitted_subtrees is None:
         return None
-    return tuple(n.value for n in constraints.permitted_subtrees if isinstance(n, x509.DNSName))
+    return tuple(
+        subtree.value
+        for subtree in constraints.permitted_subtrees
+        if isinstance(subtree, x509.DNSName)
+    )
 
 
 def get_dns_names(certificate: x509.Certificate) -> tuple[str, ...]:
@@ -425,7 +431,7 @@ def get_ip_addresses(certificate: x509.Certificate) -> tuple[str, ...]:
 
 def is_permitted(name: str, permitted: Iterable[str]) -> bool:
     """Returns whether a DNS name equals, or is a subdomain of, a name in `permitted`."""
-    return any(name == p or name.endswith("." + p) for p in permitted)
+    return any(name == subtree or name.endswith("." + subtree) for subtree in permitted)
 
 
 def _check_permitted(

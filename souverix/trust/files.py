@@ -19,7 +19,7 @@ from cryptography import x509
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import (
-    MAX_CHAIN,
+    MAX_CHAIN_LENGTH,
     MAX_PEM_BYTES,
     MAX_ROOTS,
     Chain,
@@ -114,7 +114,9 @@ class Credentials:
     @property
     def chain_pem(self) -> bytes:
         """The PEM chain to present to peers: the leaf followed by the intermediate CAs."""
-        return to_pem(c for c in self.certificates if c not in self.roots)
+        return to_pem(
+            certificate for certificate in self.certificates if certificate not in self.roots
+        )
 
     @property
     def roots_pem(self) -> bytes:
@@ -328,7 +330,7 @@ def write_file(path: Path, data: bytes, *, private: bool, replace: bool = True) 
 
 
 def _parse_certificates(
-    path: Path, data: bytes, limit: int = MAX_CHAIN
+    path: Path, data: bytes, limit: int = MAX_CHAIN_LENGTH
 ) -> tuple[x509.Certificate, ...]:
     try:
         return parse_pem(data, limit)

@@ -19,7 +19,7 @@ from cryptography import x509
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import (
-    MAX_CHAIN,
+    MAX_CHAIN_LENGTH,
     ca_domain_path,
     parse_der,
     to_der,
@@ -34,12 +34,12 @@ MAX_NOTICES: Final = 8
 _LABEL: Final = b"souverix move notice 1"
 
 
-def sign_notice(former: IssuingCa, path: Sequence[str]) -> MoveNotice:
-    """Signs a notice that moves the machines in the `former` CA's domain to the domain at `path`."""
+def sign_notice(old_ca: IssuingCa, path: Sequence[str]) -> MoveNotice:
+    """Signs a notice that moves the machines in the `old_ca` CA's domain to the domain at `path`."""
     return MoveNotice(
         path=path,
-        certificates=[to_der(certificate) for certificate in former.intermediates],
-        signature=sign_with_tls_key(former.key, _notice_message(former.path, path)),
+        certificates=[to_der(certificate) for certificate in old_ca.intermediates],
+        signature=sign_with_tls_key(old_ca.key, _notice_message(old_ca.path, path)),
     )
 
 
@@ -60,7 +60,7 @@ def apply_move_notices(
     """
     for notice in notices[:MAX_NOTICES]:
         try:
-            certificates = [parse_der(der) for der in notice.certificates[: MAX_CHAIN + 1]]
+            certificates = [parse_der(der) for der in notice.certificates[: MAX_CHAIN_LENGTH + 1]]
             verify_time = max(
                 [since, *(certificate.not_valid_before_utc for certificate in certificates)]
             )
@@ -75,5 +75,5 @@ def apply_move_notices(
     return path
 
 
-def _notice_message(former: Sequence[str], path: Sequence[str]) -> bytes:
-    return b"\0".join((_LABEL, "/".join(former).encode(), "/".join(path).encode()))
+def _notice_message(old_path: Sequence[str], path: Sequence[str]) -> bytes:
+    return b"\0".join((_LABEL, "/".join(old_path).encode(), "/".join(path).encode()))

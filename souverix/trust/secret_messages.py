@@ -84,7 +84,7 @@ def verify_key_endorsement(
 
 
 def domain_key_message(key: SecretKey) -> bytes:
-    """Builds the message that a controller signs to endorse a domain's encryption key and its own."""
+    """Builds the message that a controller signs to certify both the domain's and the controller's encryption keys."""
     parts = (key.name, key.key.public_key.hex(), key.controller_key.hex())
     return "\0".join(("souverix.domain-key.v1", *parts)).encode()
 

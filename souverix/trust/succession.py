@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives import hashes
 
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import (
-    MAX_CHAIN,
+    MAX_CHAIN_LENGTH,
     MAX_ROOTS,
     certificate_identity,
     certificate_key_hash,
@@ -53,7 +53,7 @@ Succession = trust_pb2.RootCertificateSuccession
 
 
 def sign_succession(root: IssuingCa, successor: x509.Certificate) -> Succession:
-    """Signs a succession from the CA `root` to the new root certificate `successor`."""
+    """Signs a root rotation statement in which the CA `root` names `successor` as the new root certificate."""
     return Succession(
         previous=to_der(root.certificate),
         next=to_der(successor),
@@ -64,7 +64,10 @@ def sign_succession(root: IssuingCa, successor: x509.Certificate) -> Succession:
 def find_reachable_roots(
     trusted: Iterable[x509.Certificate], successions: Sequence[Succession]
 ) -> set[x509.Certificate]:
-    """Returns the trusted roots plus all roots reachable through valid successions. Raises `CertificateRejected`."""
+    """Returns the trusted roots plus all roots that replace them through validly signed rotations.
+
+    Raises `CertificateRejected`.
+    """
     reachable_roots = set(trusted)
     for succession in successions[-MAX_SUCCESSIONS:]:
         previous, successor = parse_der(succession.previous), parse_der(succession.next)
@@ -89,7 +92,7 @@ def select_trusted_roots(
 
 def apply_trust_bundle(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> Credentials:
     """Returns the credentials updated with a trust bundle's roots and CAs. Raises `CertificateRejected`."""
-    cas = [parse_der(der) for der in bundle.authorities[:MAX_CHAIN]]
+    cas = [parse_der(der) for der in bundle.authorities[:MAX_CHAIN_LENGTH]]
     return rechain_credentials(credentials, select_trusted_roots(credentials.roots, bundle), cas)
 
 
@@ -148,21 +151,23 @@ def check_not_withdrawn(
             )
 
 
-def write_credentials(files: TrustFiles, before: Credentials, after: Credentials) -> None:
+def write_credentials(
+    files: TrustFiles, old_credentials: Credentials, new_credentials: Credentials
+) -> None:
     """Writes the changed credential files, keeping them consistent after every step. Raises `FilesUnusable`.
 
     The key may change only if it is stored in the same file as the certificates.
     """
-    trusted = before.roots
-    if after.certificates != before.certificates:
-        if (root := after.ca_chain[-1]) not in trusted:
-            trusted = (before.ca_chain[-1], root)
-            write_file(files.roots, to_pem(trusted), private=False)
+    roots_on_disk = old_credentials.roots
+    if new_credentials.certificates != old_credentials.certificates:
+        if (root := new_credentials.ca_chain[-1]) not in roots_on_disk:
+            roots_on_disk = (old_credentials.ca_chain[-1], root)
+            write_file(files.roots, to_pem(roots_on_disk), private=False)
         has_key = files.key == files.certificate
-        key_pem = after.key_pem if has_key else b""
-        write_file(files.certificate, key_pem + after.chain_pem, private=has_key)
-    if after.roots != trusted:
-        write_file(files.roots, after.roots_pem, private=False)
+        key_pem = new_credentials.key_pem if has_key else b""
+        write_file(files.certificate, key_pem + new_credentials.chain_pem, private=has_key)
+    if new_credentials.roots != roots_on_disk:
+        write_file(files.roots, new_credentials.roots_pem, private=False)
 
 
 def certificate_id(certificate: x509.Certificate) -> bytes:
@@ -199,7 +204,7 @@ def truncate_installed_trust(installed: trust_pb2.InstalledTrust) -> trust_pb2.I
     """Truncates an untrusted `InstalledTrust` report to the sizes that a valid report can have."""
     return trust_pb2.InstalledTrust(
         roots=[root_id[:ID_BYTES] for root_id in installed.roots[:MAX_ROOTS]],
-        authorities=[ca_id[:ID_BYTES] for ca_id in installed.authorities[:MAX_CHAIN]],
+        authorities=[ca_id[:ID_BYTES] for ca_id in installed.authorities[:MAX_CHAIN_LENGTH]],
         withdrawn_keys=installed.withdrawn_keys[:ID_BYTES],
     )
 

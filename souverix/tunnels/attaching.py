@@ -42,11 +42,11 @@ class Attacher:
     carry: TrafficMeter
 
     async def attach(
-        self, addresses: Sequence[str], node: str, id: bytes, work: TunnelHandler
+        self, addresses: Sequence[str], node: str, id: bytes, handler: TunnelHandler
     ) -> None:
-        """Attaches to the upstream replica that has the tunnel, runs `work`, and reports the outcome upstream.
+        """Attaches to the upstream replica that has the tunnel, runs `handler`, and reports the outcome upstream.
 
-        `work` is cancelled if the upstream hop disconnects. If no replica accepts the RPC, a warning is logged.
+        `handler` is cancelled if the upstream hop disconnects. If no replica accepts the RPC, a warning is logged.
         """
         try:
             async with Dialer(OPTIONS) as dialer:
@@ -62,7 +62,7 @@ class Attacher:
                             if not dialer.record_rejection(connection.route):
                                 raise
                         else:
-                            await _DialledStream(self, call).run(work)
+                            await _DialledStream(self, call).run(handler)
                             return
         except (*_CALL_ERRORS, TimeoutError) as error:
             cause = error.details() if isinstance(error, grpc.aio.AioRpcError) else repr(error)
@@ -76,8 +76,8 @@ class _DialledStream:
     sent.
     """
 
-    def __init__(self, link: Attacher, call: Any) -> None:
-        self._link, self._call = link, call
+    def __init__(self, attacher: Attacher, call: Any) -> None:
+        self._link, self._call = attacher, call
         self._incoming = asyncio.Queue[TunnelFrame](1)
         self._outgoing = asyncio.Queue[TunnelFrame](1)
 
@@ -90,10 +90,10 @@ class _DialledStream:
         await self._charge_uplink(frame.ByteSize() + _FRAME_OVERHEAD_BYTES)
         await self._outgoing.put(frame)
 
-    async def run(self, work: TunnelHandler) -> None:
+    async def run(self, handler: TunnelHandler) -> None:
         try:
             with suppress(*_CALL_ERRORS, TimeoutError):
-                await first_done(self._read(), self._write(), self._serve(work))
+                await first_done(self._read(), self._write(), self._serve(handler))
         finally:
             with suppress(TunnelError):
                 await self._charge_uplink(0)
@@ -105,11 +105,11 @@ class _DialledStream:
             message = f"the tunnel is blocked by the uplink limits of {self._link.name}: {error}"
             raise TunnelError(message, grpc.StatusCode.RESOURCE_EXHAUSTED) from error
 
-    async def _serve(self, work: TunnelHandler) -> None:
+    async def _serve(self, handler: TunnelHandler) -> None:
         end = TunnelEnd()
         try:
             await self._charge_uplink(0)
-            await work(self)
+            await handler(self)
         except TunnelError as error:
             end = TunnelEnd(status_code=error.code.value[0], message=str(error))
         # Wait for the upstream hop to close the RPC after reading everything. Closing first would lose data in flight.

@@ -34,7 +34,7 @@ async def read_first_request(requests: AsyncIterator[T]) -> T:
 
 
 class ServedStream:
-    """The server side of a tunnel RPC. `lost` is the error message to use if the client disconnects."""
+    """The server side of a tunnel RPC. `disconnect_message` is the error to report if the client disconnects."""
 
     def __init__(self, requests: AsyncIterator[Any], disconnect_message: str) -> None:
         self._requests, self._disconnect_message = requests, disconnect_message

@@ -22,8 +22,8 @@ from souverix.trust.agent_proofs import (
     chain_next,
     chain_start,
     custody_message,
-    end_message,
     proof_message,
+    replay_end_message,
 )
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2, observation_pb2
@@ -156,7 +156,7 @@ def originals() -> dict[str, bytes]:
         "hello": nodelink_pb2.ConnectRequest(hello=hello),
         "proof": nodelink_pb2.ConnectRequest(proof=nodelink_pb2.AgentProof(signature=signed)),
         "replay": nodelink_pb2.ConnectRequest(
-            replay_chunk=_chunk(lambda last, head: end_message(TOKEN, last, 0, head))
+            replay_chunk=_chunk(lambda last, head: replay_end_message(TOKEN, last, 0, head))
         ),
         "deposit": relay_pb2.RelayLinkServiceConnectRequest(deposit=deposit),
     }

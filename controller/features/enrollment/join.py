@@ -62,7 +62,7 @@ from federation.events.aspects import AGENT_KEY, ENROLLMENT, JOIN_TOKEN, TPM_BIN
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
-from souverix.trust.ca import BACKDATED
+from souverix.trust.ca import BACKDATE_MARGIN
 from souverix.trust.certificates import check_time, parse_der, to_der
 from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.identity import Kind
@@ -383,7 +383,7 @@ def _release_tpm(proposal: Proposal, applicant: TokenApplicant, leaf: x509.Certi
     if home is None or binding is None:
         return
     context = WriteContext(proposal, principal, False)
-    issued_ms = int((leaf.not_valid_before_utc + BACKDATED).timestamp() * 1000)
+    issued_ms = int((leaf.not_valid_before_utc + BACKDATE_MARGIN).timestamp() * 1000)
     draft_tpm_release(context, home.domain, subject, issued_ms)
     if binding.endorsement_key:
         record = audit_pb2.AuditRecord(

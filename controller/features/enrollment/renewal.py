@@ -29,8 +29,8 @@ from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
 from souverix.agent.v1 import join_pb2, renewal_pb2
 from souverix.trust.ca import (
+    EARLIEST_RENEWAL_FRACTION,
     LEAF_LIFETIMES,
-    RENEWABLE_AT,
     issue_time,
     renewal_time,
     verify_csr,
@@ -68,7 +68,7 @@ class CertificateRenewals:
         A certificate lists only its most recent predecessors, so rapid renewals could be used to escape a revocation.
         """
         certificate = parse_pem(client.leaf)[0]
-        renewable_at = renewal_time(certificate, RENEWABLE_AT)
+        renewable_at = renewal_time(certificate, EARLIEST_RENEWAL_FRACTION)
         if self._issuer.now() < renewable_at and not self._issuer.has_ca_changed_since(certificate):
             raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",

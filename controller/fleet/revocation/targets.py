@@ -19,7 +19,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.errors import InvalidWrite, WrongState
 from federation.state.state import FederationState
-from souverix.trust.ca import BACKDATED, MAX_LEAF_LIFETIME
+from souverix.trust.ca import BACKDATE_MARGIN, MAX_LEAF_LIFETIME
 from souverix.trust.certificates import (
     certificate_identity,
     fingerprint,
@@ -155,7 +155,7 @@ def is_revocation_subject(text: str) -> bool:
 
 #: How far in the future a revocation's cutoff may be. This is the allowed clock skew; a later cutoff would revoke
 #: certificates that have not been requested yet.
-MAX_AHEAD_MS: Final = int(BACKDATED.total_seconds() * 1000)
+MAX_AHEAD_MS: Final = int(BACKDATE_MARGIN.total_seconds() * 1000)
 
 #: An expired certificate can be exchanged for a new one for this long, so revoking it still has an effect.
 _RECOVERY_MS: Final = int(MAX_RECOVERY.total_seconds() * 1000)

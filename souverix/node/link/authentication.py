@@ -14,7 +14,13 @@ from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
-from souverix.trust.certificates import MAX_CHAIN, Chain, ca_domain_path, parse_der, verify_chain
+from souverix.trust.certificates import (
+    MAX_CHAIN_LENGTH,
+    Chain,
+    ca_domain_path,
+    parse_der,
+    verify_chain,
+)
 from souverix.trust.controller_proofs import FrameTags, challenge_message
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
@@ -95,7 +101,7 @@ class Authenticator:
         """
         credentials = self._credentials
         try:
-            presented = [parse_der(der) for der in sealed.certificates[: MAX_CHAIN + 1]]
+            presented = [parse_der(der) for der in sealed.certificates[: MAX_CHAIN_LENGTH + 1]]
             # Tolerate a slow local clock: an issued certificate proves that its start time has passed.
             now = max([datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented)])
             chain = verify_chain(presented, credentials.roots, now)

@@ -35,7 +35,7 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import Sign, build_signed_request, find_own_controller, recover
 from souverix.node.link.signing import next_key
 from souverix.node.logs import EventLog
-from souverix.trust.ca import RENEWABLE_AT, issue_time, renewal_time
+from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, issue_time, renewal_time
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
@@ -157,10 +157,12 @@ class Renewer:
             return pause_s
         leaf, now = self.certificate.current().leaf, datetime.now(UTC)
         is_due = (renewal_time(leaf) - now).total_seconds() < pause_s
-        if is_due and now >= renewal_time(leaf, RENEWABLE_AT) and await self.renew():
+        if is_due and now >= renewal_time(leaf, EARLIEST_RENEWAL_FRACTION) and await self.renew():
             leaf = self.certificate.current().leaf
         due_time = renewal_time(leaf)
-        start_time = min(max(datetime.now(UTC), issue_time(leaf)), renewal_time(leaf, RENEWABLE_AT))
+        start_time = min(
+            max(datetime.now(UTC), issue_time(leaf)), renewal_time(leaf, EARLIEST_RENEWAL_FRACTION)
+        )
         return min(pause_s, (due_time - start_time).total_seconds())
 
     async def renew(self) -> bool:

@@ -17,7 +17,7 @@ from souverix.trust.agent_proofs import (
     chain_next,
     chain_start,
     custody_message,
-    end_message,
+    replay_end_message,
 )
 
 CHUNK_BYTES = 128 * 1024
@@ -90,7 +90,9 @@ class Replay:
             if self._token is None:
                 message_to_sign = custody_message(self._last, self._head)
             else:
-                message_to_sign = end_message(self._token, self._last, self._remaining, self._head)
+                message_to_sign = replay_end_message(
+                    self._token, self._last, self._remaining, self._head
+                )
             chunk.signature = self._identity.sign(message_to_sign)
         return chunk
 

@@ -46,7 +46,7 @@ from souverix.payloads.link_limits import NO_LIMITS
 from souverix.settings.addresses import NOT_BOUND
 from souverix.settings.open_files import allow_connections
 from souverix.tasks import first_done
-from souverix.telemetry.port import OFF, Telemetry
+from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.transport.pending_calls import PENDING_CALL_OPTIONS
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, payload_pb2_grpc, tunnel_pb2_grpc
@@ -66,7 +66,7 @@ async def run_relay(settings: Settings) -> None:
 
     async def run(state: StateDir, stop: StopEvent) -> None:
         state.require_owner(settings.node)
-        file, content, telemetry = state.path / "relay.db", "the buffered reports", OFF
+        file, content, telemetry = state.path / "relay.db", "the buffered reports", NOOP_TELEMETRY
         database = await open_when_writable(lambda: open_database(file, SCHEMA, content), stop)
         if database is None:
             return

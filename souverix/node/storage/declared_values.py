@@ -48,8 +48,8 @@ class DeclaredValues:
     ) -> bool:
         """Durably records the targets of a desired state, and returns whether anything changed.
 
-        Other components are forgotten unless they are in `existing_components`. `get_config_hash` returns the hash of the
-        configuration that a component uses now, which is never evicted.
+        Other components are forgotten unless they are in `existing_components`. `get_config_hash` returns the hash of a
+        component's current configuration, which is never evicted.
         """
         components = {
             name: declared

@@ -32,7 +32,7 @@ from souverix.node.work.actions import ActionHandler, Workers, get_handler
 from souverix.node.work.applier import Output
 from souverix.node.work.local_events import WARNING
 from souverix.telemetry.context import parse
-from souverix.telemetry.port import OFF, Telemetry
+from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.documents import document_to_struct
 from souverix.v1 import command_pb2
 
@@ -68,7 +68,7 @@ class Commands:
     ledger: Ledger
     workers: Workers
     finished: Callable[[str], None]
-    telemetry: Telemetry = OFF
+    telemetry: Telemetry = NOOP_TELEMETRY
 
     def __post_init__(self) -> None:
         #: The traceparent of each pending command. Not persisted across restarts.

@@ -17,7 +17,12 @@ from souverix.node.clock import Clock, timestamp
 from souverix.node.errors import EventRejected, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.backlog import Backlog
-from souverix.trust.event_limits import MAX_NAME, MAX_TEXT, MAX_VALUE, MAX_VALUES
+from souverix.trust.event_limits import (
+    MAX_NAME_LENGTH,
+    MAX_TEXT_LENGTH,
+    MAX_VALUE_LENGTH,
+    MAX_VALUES,
+)
 from souverix.v1 import observation_pb2
 
 AGENT = "souverix-node"
@@ -47,7 +52,7 @@ MAX_QUEUED_EVENTS = 1024
 LONG_OUTAGE_S = 300.0
 """Shorter outages are not reported, because every controller restart briefly disconnects all of its nodes."""
 
-_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_NAME}}}")
+_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 
 
 class _Outage(NamedTuple):
@@ -90,16 +95,18 @@ class LocalEvents:
 
         Args:
             event_type: The machine-readable type, such as "configuration_applied".
-            text: The human-readable message, truncated to `MAX_TEXT` characters.
-            values: Named details, converted to strings and truncated to `MAX_VALUE` characters.
+            text: The human-readable message, truncated to `MAX_TEXT_LENGTH` characters.
+            values: Named details, converted to strings and truncated to `MAX_VALUE_LENGTH` characters.
             severity: `INFO`, `WARNING` or `ERROR`.
         """
         event = observation_pb2.LocalEvent(
             program=AGENT,
             severity=severity,
             type=event_type,
-            text=_sanitize_line(text, MAX_TEXT),
-            values={name: _sanitize_line(str(value), MAX_VALUE) for name, value in values.items()},
+            text=_sanitize_line(text, MAX_TEXT_LENGTH),
+            values={
+                name: _sanitize_line(str(value), MAX_VALUE_LENGTH) for name, value in values.items()
+            },
         )
         try:
             # Rate-limit each type separately, so that a noisy type cannot starve the others.
@@ -183,11 +190,11 @@ def _validate_event(event: observation_pb2.LocalEvent) -> None:
         raise EventRejected(f"program name {AGENT} is reserved for the agent")
     if len(event.values) > MAX_VALUES:
         raise EventRejected(f"an event must not have more than {MAX_VALUES} values")
-    _check_line("text", event.text, MAX_TEXT)
+    _check_line("text", event.text, MAX_TEXT_LENGTH)
     for name, value in event.values.items():
         if not _NAME.fullmatch(name):
             raise EventRejected("value names must be 1 to 64 letters, digits, '.', '_' or '-'")
-        _check_line(f"value {name}", value, MAX_VALUE)
+        _check_line(f"value {name}", value, MAX_VALUE_LENGTH)
 
 
 def _check_line(field: str, line: str, limit: int) -> None:

@@ -101,10 +101,12 @@ class Pins:
         return bool(self.keys_for(component)) or self.requires_statement(component)
 
     def find_valid_signers(self, succession: Envelope) -> list[str]:
-        """Returns the names of the authorized signers that have validly signed a succession."""
+        """Returns the names of the authorized signers that have validly signed an update to the pinned signers."""
         signers = self.signers.items()
         return [
-            name for name, s in signers if s.signs_pins and is_envelope_signed_by(succession, s.key)
+            name
+            for name, signer in signers
+            if signer.signs_pins and is_envelope_signed_by(succession, signer.key)
         ]
 
     def precedes(self, other: Pins) -> bool:
@@ -113,7 +115,7 @@ class Pins:
 
 
 def read_pins(text: bytes) -> Pins:
-    """Parses pins, and checks their keys. Raises `ValueError`."""
+    """Parses a TOML file of pinned release signers and validates their keys. Raises `ValueError`."""
     if len(text) > MAX_PINS_BYTES:
         raise ValueError(f"the signer pins exceed the size limit of {MAX_PINS_BYTES} bytes")
     try:
@@ -144,7 +146,7 @@ def read_pins(text: bytes) -> Pins:
 
 
 def read_succession(document: bytes) -> tuple[Envelope, Pins]:
-    """Parses a succession. Its signatures are not verified. Raises `ValueError`."""
+    """Parses a signed update to the pinned signers, without verifying its signatures. Raises `ValueError`."""
     envelope = read_envelope(document)
     if envelope.payload_type != SUCCESSION_TYPE:
         raise ValueError("the envelope is not a signer pin update")
@@ -152,9 +154,9 @@ def read_succession(document: bytes) -> tuple[Envelope, Pins]:
 
 
 def apply_successions(pins: Pins, documents: Iterable[bytes]) -> tuple[Pins, list[bytes]]:
-    """Applies all valid successions in generation order. Returns the resulting pins and the documents applied.
+    """Applies all valid signer updates in generation order. Returns the resulting pins and the documents applied.
 
-    Invalid documents are ignored. If one generation has two valid successions, the first takes precedence.
+    Invalid documents are ignored. If a generation has two valid updates, the first one takes precedence.
     """
     candidates, applied_documents = [], []
     for document in documents:

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from souverix.telemetry.context import current, new_trace
-from souverix.telemetry.port import NO_SPAN, OFF, Metric, TelemetryUnavailable
+from souverix.telemetry.port import NO_SPAN, NOOP_TELEMETRY, Metric, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.startup import start
 from tests.process.otlp_receiver import OtlpReceiver
@@ -18,18 +18,18 @@ from tests.processes import free_port
 
 
 def test_disabled_telemetry_creates_no_spans_but_propagates_context() -> None:
-    assert OFF.span("x") is NO_SPAN
+    assert NOOP_TELEMETRY.span("x") is NO_SPAN
     context = new_trace()
-    with OFF.span("x", parent=context) as span:
+    with NOOP_TELEMETRY.span("x", parent=context) as span:
         assert span.context == context
         assert current() == context
-        with OFF.span("y"):
+        with NOOP_TELEMETRY.span("y"):
             assert current() == context
     assert current() == ""
 
 
 def test_empty_configuration_does_not_start_telemetry() -> None:
-    assert start(TelemetrySettings(), "x", {}) is OFF
+    assert start(TelemetrySettings(), "x", {}) is NOOP_TELEMETRY
 
 
 def test_spans_are_current_in_their_block_and_exported_with_their_parent() -> None:

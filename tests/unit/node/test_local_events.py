@@ -13,7 +13,7 @@ from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
 from souverix.node.work.local_events import AGENT, INFO, LONG_OUTAGE_S, MAX_PROGRAMS, LocalEvents
-from souverix.trust.event_limits import MAX_TEXT, MAX_VALUES
+from souverix.trust.event_limits import MAX_TEXT_LENGTH, MAX_VALUES
 from souverix.v1 import observation_pb2
 from tests.unit.node.made_up import NODE, NOW_US, SetClock, database, state_report
 
@@ -128,7 +128,7 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
         ({"program": AGENT}, "is reserved for the agent"),
         ({"type": "two words"}, "type must be"),
         ({"text": "two\nlines"}, "text must be one line"),
-        ({"text": "x" * (MAX_TEXT + 1)}, "at most 500"),
+        ({"text": "x" * (MAX_TEXT_LENGTH + 1)}, "at most 500"),
         ({"values": {"": "x"}}, "value names must be"),
         ({"values": {"size": "\x1b[2J"}}, "value size must be one line"),
         ({"values": {str(n): "" for n in range(MAX_VALUES + 1)}}, "more than 16 values"),

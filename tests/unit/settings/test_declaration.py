@@ -9,7 +9,7 @@ from typing import Annotated
 import pytest
 
 from souverix.settings.declaration import (
-    AS_WRITTEN,
+    COERCE_TO_STRING,
     above_zero,
     at_least,
     from_table,
@@ -34,7 +34,7 @@ class Room:
     shelf: Shelf | None = None
     shelves: Annotated[tuple[Shelf, ...], max_entries(2)] = ()
     labels: dict[Annotated[str, one_of("use", "floor")], str] = field(default_factory=dict)
-    notes: dict[str, Annotated[str, AS_WRITTEN]] = field(default_factory=dict)
+    notes: dict[str, Annotated[str, COERCE_TO_STRING]] = field(default_factory=dict)
 
 
 def test_values_have_their_declared_types() -> None:

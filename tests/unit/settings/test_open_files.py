@@ -6,15 +6,15 @@ import resource
 
 import pytest
 
-from souverix.settings.open_files import RESERVE, allow_connections
+from souverix.settings.open_files import RESERVED_DESCRIPTORS, allow_connections
 
 
 @pytest.mark.parametrize(
     ("before", "soft", "enough_for"),
     [
-        ((1024, 524_288), 20_000 + RESERVE, 10_000),
-        ((1024, resource.RLIM_INFINITY), 20_000 + RESERVE, 10_000),
-        ((1024, 4096), 4096, 4096 - RESERVE),
+        ((1024, 524_288), 20_000 + RESERVED_DESCRIPTORS, 10_000),
+        ((1024, resource.RLIM_INFINITY), 20_000 + RESERVED_DESCRIPTORS, 10_000),
+        ((1024, 4096), 4096, 4096 - RESERVED_DESCRIPTORS),
         ((65_536, 65_536), 65_536, 10_000),
     ],
 )

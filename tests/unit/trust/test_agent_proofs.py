@@ -10,11 +10,11 @@ from souverix.trust.agent_proofs import (
     chain_next,
     chain_start,
     custody_message,
-    end_message,
     extend_register,
     key_binding_message,
     proof_attachments,
     proof_message,
+    replay_end_message,
     signed_frame_message,
     statement_message,
 )
@@ -45,7 +45,7 @@ def test_the_messages_are_as_documented() -> None:
     assert key_binding_message(*SPEAKER, KEY, NONCE) == (
         b"souverix.voucher.v1\0" + attester + parts(KEY) + NONCE
     )
-    assert end_message(b"t", 7, 2, HEAD) == (
+    assert replay_end_message(b"t", 7, 2, HEAD) == (
         b"souverix.replay-end.v1\0" + parts(b"t", b"7", b"2") + HEAD
     )
     assert custody_message(7, HEAD) == b"souverix.custody.v1\0" + parts(b"7") + HEAD

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from souverix.trust.ca import (
-    BACKDATED,
+    BACKDATE_MARGIN,
     MAX_REQUEST_BYTES,
     IssuingCa,
     ServerNames,
@@ -100,7 +100,7 @@ def test_validity_is_backdated_and_capped_by_the_ca_lifetime(
 ) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     leaf = issued(zone, certificate_tree, Kind.NODE, "n1")
-    begins = certificate_tree.made_at - BACKDATED
+    begins = certificate_tree.made_at - BACKDATE_MARGIN
     assert abs(leaf.not_valid_before_utc - begins) < timedelta(seconds=1)
     ends = certificate_tree.made_at + timedelta(hours=24)
     assert abs(leaf.not_valid_after_utc - ends) < timedelta(seconds=1)

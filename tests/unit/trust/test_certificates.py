@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import hashes
 
 from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import (
-    MAX_CHAIN,
+    MAX_CHAIN_LENGTH,
     MAX_PEM_BYTES,
     certificate_identity,
     check_issued,
@@ -138,7 +138,7 @@ def test_missing_and_unrelated_certificates_are_rejected(
     assert reason_of((leaf, *above), certificate_tree) is Reason.UNKNOWN_ISSUER
     alien = certificate_tree.authorities["region-b"].certificate
     assert reason_of((leaf, own, *above, alien), certificate_tree) is Reason.MALFORMED
-    many = (leaf, own, *above, *[alien] * MAX_CHAIN)
+    many = (leaf, own, *above, *[alien] * MAX_CHAIN_LENGTH)
     assert reason_of(many, certificate_tree) is Reason.TOO_LARGE
 
 
@@ -262,7 +262,7 @@ def test_pem_and_der_round_trip_and_limits_are_enforced(zone: IssuingCa) -> None
     for data, reason in (
         (b"", Reason.MALFORMED),
         (b"x" * (MAX_PEM_BYTES + 1), Reason.TOO_LARGE),
-        (to_pem(certificates[:1] * (MAX_CHAIN + 1)), Reason.TOO_LARGE),
+        (to_pem(certificates[:1] * (MAX_CHAIN_LENGTH + 1)), Reason.TOO_LARGE),
         (b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----", Reason.MALFORMED),
     ):
         with pytest.raises(CertificateRejected) as refused:

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID, NameOID
 
 from souverix.trust.ca import (
-    BACKDATED,
+    BACKDATE_MARGIN,
     describe,
     is_from_future,
     renewal_time,
@@ -101,7 +101,7 @@ def test_renewal_time_depends_on_the_renewed_certificates_own_lifetime(
     made_at = certificate_tree.made_at + 19 * HOUR
     assert last.not_valid_before_utc > first.not_valid_before_utc
     assert renewal_time(last) - made_at == renewal_time(first) - certificate_tree.made_at
-    assert get_lineage(last).lifetime_start == (made_at - BACKDATED).replace(microsecond=0)
+    assert get_lineage(last).lifetime_start == (made_at - BACKDATE_MARGIN).replace(microsecond=0)
 
 
 def test_renewed_certificates_use_only_standard_extensions(

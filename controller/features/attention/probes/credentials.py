@@ -17,7 +17,7 @@ from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.chain import compute_key_id
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
-from souverix.trust.ca import NOTICE_SHARE
+from souverix.trust.ca import RENEWAL_OVERDUE_FRACTION
 from souverix.v1 import attention_pb2
 
 CERTIFICATE_EXPIRING = AttentionKind(
@@ -51,7 +51,9 @@ def check_certificates(
             _to_epoch_ms(certificate.issue_time),
             _to_epoch_ms(certificate.not_after),
         )
-        notice_ms = min(limits.certificate_notice_s * 1000, (expiry_ms - issued_ms) * NOTICE_SHARE)
+        notice_ms = min(
+            limits.certificate_notice_s * 1000, (expiry_ms - issued_ms) * RENEWAL_OVERDUE_FRACTION
+        )
         due_ms = int(expiry_ms - notice_ms)
         if now_ms < due_ms and not certificate.problem:
             continue

@@ -20,7 +20,7 @@ from souverix.cli.session import Session
 from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
-from souverix.trust.certificates import MAX_CHAIN, MAX_PEM_BYTES, parse_pem, to_der
+from souverix.trust.certificates import MAX_CHAIN_LENGTH, MAX_PEM_BYTES, parse_pem, to_der
 from souverix.v1 import controller_pb2, domain_pb2, signing_key_pb2
 
 BATCH_COLUMNS: Columns = {
@@ -79,7 +79,7 @@ def register_child(session: Session, ca_cert: Path | None, **option_values: Any)
     request = domain_pb2.RegisterChildRequest(autonomy=option_values.pop("autonomy"))
     if ca_cert is not None:
         request.ca_certificate = to_der(
-            parse_pem(read_bounded(ca_cert, MAX_PEM_BYTES), MAX_CHAIN + 1)[0]
+            parse_pem(read_bounded(ca_cert, MAX_PEM_BYTES), MAX_CHAIN_LENGTH + 1)[0]
         )
     reply = send(session, request, option_values)
     outcome = "registered" if reply.receipt.positions else "unchanged"

@@ -21,7 +21,7 @@ from souverix.cli.session import Session
 from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formatting import format_count
 from souverix.settings.options import option
-from souverix.tpm.endorsement import UNUSABLE, read_certificate
+from souverix.tpm.endorsement import CERTIFICATE_ERRORS, read_certificate
 from souverix.trust.bounded_files import read_bounded
 from souverix.v1 import endorsement_pb2, enrollment_pb2
 
@@ -207,7 +207,7 @@ def _read_certificate_files(
                 if b"-----BEGIN" in data
                 else [read_certificate(data)]
             )
-        except UNUSABLE as error:
+        except CERTIFICATE_ERRORS as error:
             raise BadInput(f"{path} contains no valid PEM or DER certificate") from error
     return (
         "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from souverix.client.errors import BadInput
-from souverix.tpm.endorsement import UNUSABLE, fingerprint, read_certificate
+from souverix.tpm.endorsement import CERTIFICATE_ERRORS, fingerprint, read_certificate
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 
 #: The default key columns. Each accepts a fingerprint, a public key or a certificate, regardless of its name.
@@ -147,9 +147,9 @@ def _parse_fingerprint(cell: str, column: str) -> str:
     digits = re.sub(r"[\s:]", "", cell.lower().removeprefix("sha256:"))
     if re.fullmatch("[0-9a-f]{64}", digits):
         return digits
-    with contextlib.suppress(*UNUSABLE):
+    with contextlib.suppress(*CERTIFICATE_ERRORS):
         der = base64.b64decode(re.sub(r"-----[A-Z ]+-----|\\[nr]|\s", "", cell), validate=True)
-        with contextlib.suppress(*UNUSABLE):
+        with contextlib.suppress(*CERTIFICATE_ERRORS):
             return fingerprint(read_certificate(der).public_key())
         return fingerprint(load_der_public_key(der))
     raise ValueError(

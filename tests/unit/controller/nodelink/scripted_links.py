@@ -14,9 +14,9 @@ from souverix.trust.agent_proofs import (
     chain_next,
     chain_start,
     custody_message,
-    end_message,
     key_binding_message,
     proof_message,
+    replay_end_message,
 )
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
@@ -93,7 +93,7 @@ class ScriptedAgent:
             report.sequence = sequence
             raws.append(report.SerializeToString())
             head = chain_next(head, raws[-1])
-        signed = end_message(self.token, first + len(raws) - 1, 0, head)
+        signed = replay_end_message(self.token, first + len(raws) - 1, 0, head)
         return nodelink_pb2.ReplayChunk(
             number=1,
             first_sequence=first,

@@ -8,7 +8,7 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE, RECONNECT_INCIDENT
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
-from souverix.trust.agent_proofs import end_message
+from souverix.trust.agent_proofs import replay_end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
 from tests.components import app_state
 from tests.federation_fixture import ROOT
@@ -95,7 +95,7 @@ def sign_otherwise(said: relay_pb2.Deposit) -> None:
 
 def sign_as_a_replay(said: relay_pb2.Deposit) -> None:
     """A signature that the agent gave to another end: of a replay over a session."""
-    message = end_message(b"token", 2, 0, said.batch.chain_hash)
+    message = replay_end_message(b"token", 2, 0, said.batch.chain_hash)
     said.batch.signature = key_of("n1").sign(message)
 
 

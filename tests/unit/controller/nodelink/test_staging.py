@@ -17,7 +17,7 @@ from controller.nodelink.staging import (
 )
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import chain_next, chain_start, end_message
+from souverix.trust.agent_proofs import chain_next, chain_start, replay_end_message
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2, observation_pb2
 from tests.components import running_app
@@ -46,7 +46,7 @@ class Sender:
             )
             self.chunks.append(chunk)
         last = self.chunks[-1]
-        last.signature = KEY.sign(end_message(TOKEN, first + count - 1, 0, head))
+        last.signature = KEY.sign(replay_end_message(TOKEN, first + count - 1, 0, head))
 
 
 def is_signed(message: bytes, signature: bytes) -> bool:
@@ -191,7 +191,7 @@ def test_end_signature_with_the_wrong_key_or_content_is_rejected(what: str) -> N
     staging, end = staged(*sender.chunks), sender.chunks[-1]
     token = TOKEN
     if what == "key":
-        message = end_message(TOKEN, 6, 0, staging.head)
+        message = replay_end_message(TOKEN, 6, 0, staging.head)
         end.signature = Ed25519Signer.generate().sign(message)
     elif what == "token":
         token = b"another session"

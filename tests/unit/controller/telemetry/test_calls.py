@@ -10,7 +10,7 @@ import pytest
 from controller.telemetry import catalogue
 from controller.telemetry.calls import CallTelemetry
 from souverix.telemetry.context import new_trace
-from souverix.telemetry.port import OFF
+from souverix.telemetry.port import NOOP_TELEMETRY
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 METHOD = "souverix.v1.NodeService/GetNode"
@@ -71,4 +71,4 @@ async def test_stream_records_only_a_duration() -> None:
 
 def test_handler_is_not_wrapped_when_telemetry_is_disabled() -> None:
     call: Any = handler
-    assert CallTelemetry(OFF).instrument(METHOD, call) is call
+    assert CallTelemetry(NOOP_TELEMETRY).instrument(METHOD, call) is call

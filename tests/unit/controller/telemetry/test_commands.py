@@ -10,7 +10,7 @@ from federation.events.aspects import COMMAND, DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.telemetry.context import new_trace
-from souverix.telemetry.port import OFF
+from souverix.telemetry.port import NOOP_TELEMETRY
 from souverix.v1 import command_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
@@ -74,7 +74,7 @@ def test_no_span_is_created_without_a_trace_or_when_disabled() -> None:
         TARGET, nodelink_pb2.CommandResult(command_id="c1", traceparent="nonsense")
     )
     assert not telemetry.spans
-    off = CommandTraces(OFF, root_controller().state, "global-control")
+    off = CommandTraces(NOOP_TELEMETRY, root_controller().state, "global-control")
     assert off.record_send(TARGET, trace, 1) == trace
 
 

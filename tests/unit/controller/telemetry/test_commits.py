@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.telemetry.commits import MAX_LINKS, CommitTelemetry
 from souverix.telemetry.context import new_trace
-from souverix.telemetry.port import OFF
+from souverix.telemetry.port import NOOP_TELEMETRY
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 
@@ -38,5 +38,5 @@ def test_untraced_commit_has_no_span() -> None:
 
 
 def test_traces_are_not_inspected_when_disabled() -> None:
-    with CommitTelemetry(OFF).append(1, 100, (str(1 / 0) for _ in range(1))):
+    with CommitTelemetry(NOOP_TELEMETRY).append(1, 100, (str(1 / 0) for _ in range(1))):
         pass

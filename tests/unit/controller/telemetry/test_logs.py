@@ -10,7 +10,7 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
 from controller.telemetry import logs
 from souverix.telemetry.context import new_trace
-from souverix.telemetry.port import OFF
+from souverix.telemetry.port import NOOP_TELEMETRY
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_messages_below_the_level_are_omitted(capsys: pytest.CaptureFixture[str]
 def test_line_logged_in_a_span_includes_its_trace_id() -> None:
     context = new_trace()
     record = logging.LogRecord("a", logging.INFO, "", 0, "hello", (), None)
-    with OFF.span("x", parent=context):
+    with NOOP_TELEMETRY.span("x", parent=context):
         line = json.loads(logs.JsonFormatter().format(record))
     assert context == f"00-{line['trace_id']}-{line['span_id']}-01"
     assert "trace_id" not in json.loads(logs.JsonFormatter().format(record))

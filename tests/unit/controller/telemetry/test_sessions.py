@@ -7,7 +7,7 @@ from typing import Any
 
 from controller.telemetry.sessions import MAX_INGEST_SPANS_PER_S, SessionTrace
 from federation.sync.phases import SyncPhase
-from souverix.telemetry.port import NO_SPAN, OFF
+from souverix.telemetry.port import NO_SPAN, NOOP_TELEMETRY
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 
@@ -41,6 +41,6 @@ def test_batch_spans_are_limited() -> None:
 
 
 def test_no_spans_are_created_when_disabled() -> None:
-    trace = SessionTrace(OFF)
+    trace = SessionTrace(NOOP_TELEMETRY)
     trace.update_phase(session(SyncPhase.SYNCING))
     assert trace.ingest([], 10) is NO_SPAN
