@@ -157,13 +157,13 @@ class SimulatedRelay:
         relay: str,
         controllers: Sequence[str],
         clock: Clock,
-        chance: Callable[[], float],
+        random_source: Callable[[], float],
         certificate: AgentCertificate | None = None,
     ) -> None:
         self._upstream = Upstream(
             relay,
             f"simulated-{relay}",
-            DialPlan(controllers, chance),
+            DialPlan(controllers, random_source),
             clock,
             lambda: None,
             certificate,

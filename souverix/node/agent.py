@@ -79,7 +79,7 @@ class Agent:
         config_directory: Path,
         host: Host,
         clock: Clock,
-        chance: Callable[[], float],
+        random_source: Callable[[], float],
         describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
         dialler: Dialler | None = None,
         telemetry: Telemetry = NOOP_TELEMETRY,
@@ -102,7 +102,7 @@ class Agent:
             config_directory: The directory for applied configuration, directly inside the state directory.
             host: The platform to inspect.
             clock: The time source.
-            chance: Returns a random number in [0, 1) for jitter.
+            random_source: Returns a random number in [0, 1) for jitter.
             describe: Adds extra fields to each actual state report.
             dialler: Opens streams to the controller. The default uses plaintext.
             telemetry: Receives metrics and traces.
@@ -136,7 +136,7 @@ class Agent:
         self._identity = AgentIdentity(database, node)
         self._backlog = Backlog(database, self._identity)
         self._ledger = Ledger(database, node)
-        plan = plan or DialPlan(settings.controllers, chance)
+        plan = plan or DialPlan(settings.controllers, random_source)
         self._link = Link(plan, self._identity.fence, settings.heartbeat_s)
         self._link_watch = LinkWatch(self._link, clock.monotonic_s())
         self._connection = LinkConnection(
@@ -163,7 +163,7 @@ class Agent:
             configuration,
             unmanaged_versions=settings.unmanaged_versions,
             clock=clock,
-            chance=chance,
+            random_source=random_source,
             on_append=self._connection.wake_writer,
             components=self._components,
             max_report_age_s=settings.max_report_age_s,
@@ -185,7 +185,7 @@ class Agent:
         self._schedule = ConnectionSchedule(
             settings.connect_interval_s,
             self._connection,
-            chance,
+            random_source,
             self._is_working,
             self._has_unacknowledged,
             self._report_change,

@@ -72,14 +72,14 @@ class Flow(Generic[Out, In]):
     """
 
     __slots__ = (
-        "_closing",
+        "_burst_bytes",
+        "_burst_start_s",
+        "_final_frame",
         "_fragmenter",
         "_frame_type",
-        "_held",
-        "_others",
+        "_new_message_count",
         "_receipt",
-        "_unmarked_bytes",
-        "_unmarked_since_s",
+        "_resume_offsets",
         "_window",
         "last_progress_s",
         "path",
@@ -98,18 +98,20 @@ class Flow(Generic[Out, In]):
         self.last_progress_s = float("-inf")
         self._frame_type = frame_type
         self._window: SendWindow | None = None
-        self._held: dict[bytes, int] = {}
-        self._others = 0
+        self._resume_offsets: dict[bytes, int] = {}
+        self._new_message_count = 0
         self._fragmenter: Fragmenter | None = None
-        self._closing: Out | None = None
+        self._final_frame: Out | None = None
         #: Bytes sent in the current burst for which no receipt has been requested yet.
-        self._unmarked_bytes, self._unmarked_since_s = 0, float("-inf")
+        self._burst_bytes, self._burst_start_s = 0, float("-inf")
         self._receipt = 0
 
     def start(self, held: Iterable[Any]) -> None:
         """Enables flow control after the handshake. `held` lists the partial messages in the peer's `Resumption`."""
         self._window = SendWindow(self.path)
-        self._held = {entry.digest: entry.size_bytes for entry in list(held)[:MAX_RESUMABLE]}
+        self._resume_offsets = {
+            entry.digest: entry.size_bytes for entry in list(held)[:MAX_RESUMABLE]
+        }
 
     @property
     def is_sending(self) -> bool:
@@ -145,19 +147,19 @@ class Flow(Generic[Out, In]):
             return frame
         size_bytes = frame.ByteSize()
         if size_bytes <= self.fragment_bytes + SLACK_BYTES:
-            if now_s - self._unmarked_since_s > BURST_S:
-                self._unmarked_bytes, self._unmarked_since_s = 0, now_s
-            self._unmarked_bytes += size_bytes
-            if self._unmarked_bytes >= RECEIPT_FRACTION * self.fragment_bytes:
+            if now_s - self._burst_start_s > BURST_S:
+                self._burst_bytes, self._burst_start_s = 0, now_s
+            self._burst_bytes += size_bytes
+            if self._burst_bytes >= RECEIPT_FRACTION * self.fragment_bytes:
                 self._request_receipt(frame, self._window, now_s)
             return frame
-        self._closing, content = _split_bulk(frame)
+        self._final_frame, content = _split_bulk(frame)
         fragmenter = self._fragmenter = Fragmenter(content)
-        self._others += fragmenter.digest not in self._held
-        fragmenter.resume(self._held)
-        self._held.pop(fragmenter.digest, None)
-        if self._others > MAX_EXTRA_MESSAGES:
-            self._held.clear()
+        self._new_message_count += fragmenter.digest not in self._resume_offsets
+        fragmenter.resume(self._resume_offsets)
+        self._resume_offsets.pop(fragmenter.digest, None)
+        if self._new_message_count > MAX_EXTRA_MESSAGES:
+            self._resume_offsets.clear()
         return self._next_fragment(fragmenter, self._window, now_s)
 
     def next_frame(self, now_s: float) -> Out | None:
@@ -212,17 +214,17 @@ class Flow(Generic[Out, In]):
         """Returns the frame for the next fragment. The last fragment is attached to the original frame."""
         fields = fragmenter.next_fragment(self.fragment_bytes)._asdict()
         frame: Out = self._frame_type(fragment=fields)
-        if self._closing is not None and not fragmenter.remaining_bytes:
-            self._closing.last_fragment.CopyFrom(frame.fragment)
-            frame, self._closing, self._fragmenter = self._closing, None, None
-        self._unmarked_bytes += frame.ByteSize()
+        if self._final_frame is not None and not fragmenter.remaining_bytes:
+            self._final_frame.last_fragment.CopyFrom(frame.fragment)
+            frame, self._final_frame, self._fragmenter = self._final_frame, None, None
+        self._burst_bytes += frame.ByteSize()
         self._request_receipt(frame, window, now_s)
         return frame
 
     def _request_receipt(self, frame: Out, window: SendWindow, now_s: float) -> None:
         """Requests a receipt that covers this frame and all earlier frames."""
-        window.record_sent(self._unmarked_bytes, now_s)
-        frame.position, self._unmarked_bytes = window.sent_bytes, 0
+        window.record_sent(self._burst_bytes, now_s)
+        frame.position, self._burst_bytes = window.sent_bytes, 0
 
 
 def _split_bulk(frame: Out) -> tuple[Out, bytes]:

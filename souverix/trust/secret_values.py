@@ -94,37 +94,37 @@ def parse_key_domain(key_name: str) -> str:
     return key_name.partition("/")[0]
 
 
-def iter_secrets(document: Json, names: SecretPath = ()) -> Iterator[tuple[SecretPath, str]]:
+def iter_secrets(document: Json, path: SecretPath = ()) -> Iterator[tuple[SecretPath, str]]:
     """Yields (field path, ciphertext) for each encrypted value in a document."""
     if isinstance(document, dict):
         for name, child in sorted(document.items()):
-            yield from iter_secrets(child, (*names, name))
+            yield from iter_secrets(child, (*path, name))
     elif isinstance(document, list):
         for item in document:
-            yield from iter_secrets(item, names)
+            yield from iter_secrets(item, path)
     elif isinstance(document, str) and document.startswith(PREFIX):
-        yield names, document
+        yield path, document
 
 
-def encrypt_secret(value: Json, key: PublicKey, names: SecretPath, key_name: str = "") -> str:
+def encrypt_secret(value: Json, key: PublicKey, path: SecretPath, key_name: str = "") -> str:
     """Encrypts a configuration value. The result differs on every call. Raises ValueError.
 
     Args:
         value: The plaintext JSON value.
         key: The public key of the recipient node or domain.
-        names: The value's field path. Decryption succeeds only with the same path.
+        path: The value's field path. Decryption succeeds only with the same path.
         key_name: The domain key's name, or empty for a node key.
     """
     plaintext = rfc8785.dumps(value)
     plaintext += b" " * (-len(plaintext) % BLOCK_BYTES)
-    ciphertext = hpke_suite(key).encrypt(plaintext, key, _hpke_info(names, key_name))
+    ciphertext = hpke_suite(key).encrypt(plaintext, key, _hpke_info(path, key_name))
     return f"{PREFIX}{key_name or encryption_key_id(key)}:{base64.urlsafe_b64encode(ciphertext).decode()}"
 
 
 def decrypt_secrets(
     document: Json,
     key: Keys,
-    names: SecretPath = (),
+    path: SecretPath = (),
     delivered: Mapping[str, str] | None = None,
 ) -> Json:
     """Returns a copy of a document with all secret values decrypted. Raises SecretUnreadable.
@@ -132,19 +132,19 @@ def decrypt_secrets(
     Args:
         document: The JSON document or value.
         key: The private key or keys to decrypt with.
-        names: The field path of `document`, if it is nested.
+        path: The field path of `document`, if it is nested.
         delivered: Domain secrets that were re-encrypted for `key`, by secret ID.
     """
     if isinstance(document, dict):
         return {
-            name: decrypt_secrets(child, key, (*names, name), delivered)
+            name: decrypt_secrets(child, key, (*path, name), delivered)
             for name, child in document.items()
         }
     if isinstance(document, list):
-        return [decrypt_secrets(item, key, names, delivered) for item in document]
+        return [decrypt_secrets(item, key, path, delivered) for item in document]
     if isinstance(document, str) and document.startswith(PREFIX):
         return _decrypt_value(
-            (delivered or {}).get(compute_secret_id(document), document), key, names
+            (delivered or {}).get(compute_secret_id(document), document), key, path
         )
     return document
 
@@ -169,7 +169,7 @@ def conceal_secrets(
     secret: SecretFields,
     declared: Sequence[Json],
     key: Keys,
-    names: SecretPath = (),
+    path: SecretPath = (),
     delivered: Mapping[str, str] | None = None,
 ) -> Json:
     """Replaces the plaintext secrets in a document with ciphertext, so that the document can leave the node.
@@ -182,7 +182,7 @@ def conceal_secrets(
         secret: The fields that may contain secrets.
         declared: The desired configurations that `document` may derive from, with their secrets encrypted.
         key: The node's private key or keys.
-        names: The field path of `document`, if it is nested.
+        path: The field path of `document`, if it is nested.
         delivered: Domain secrets that were re-encrypted for `key`, by secret ID.
     """
     if isinstance(document, dict) and secret:
@@ -195,7 +195,7 @@ def conceal_secrets(
                 subtree,
                 [level[name] for level in levels if name in level],
                 key,
-                (*names, name),
+                (*path, name),
                 delivered,
             )
             for name, subtree in secret.items()
@@ -204,11 +204,11 @@ def conceal_secrets(
     canonical = rfc8785.dumps(document)
     for candidate in declared:
         try:
-            if rfc8785.dumps(decrypt_secrets(candidate, key, names, delivered)) == canonical:
+            if rfc8785.dumps(decrypt_secrets(candidate, key, path, delivered)) == canonical:
                 return candidate
         except SecretUnreadable:
             continue
-    return encrypt_secret(document, _select_key("", key).public_key(), names)
+    return encrypt_secret(document, _select_key("", key).public_key(), path)
 
 
 def has_secrets(document: Json) -> bool:
@@ -224,11 +224,11 @@ def _select_key(text: str, keys: Keys) -> PrivateKey:
     return next(matches, keys[0])
 
 
-def _decrypt_value(text: str, keys: Keys, names: SecretPath) -> Json:
+def _decrypt_value(text: str, keys: Keys, path: SecretPath) -> Json:
     from cryptography.exceptions import InvalidTag
 
     key = _select_key(text, keys)
-    field_path, own_id = ".".join(names), encryption_key_id(key.public_key())
+    field_path, own_id = ".".join(path), encryption_key_id(key.public_key())
     key_id, _, ciphertext = text.removeprefix(PREFIX).partition(":")
     key_name = parse_key_name(text)
     if key_name and not key_name.endswith(own_id):
@@ -244,7 +244,7 @@ def _decrypt_value(text: str, keys: Keys, names: SecretPath) -> Json:
     try:
         data = base64.b64decode(ciphertext, altchars=b"-_", validate=True)
         value: Json = json.loads(
-            hpke_suite(key.public_key()).decrypt(data, key, _hpke_info(names, key_name)),
+            hpke_suite(key.public_key()).decrypt(data, key, _hpke_info(path, key_name)),
             parse_int=float,
         )
     except (InvalidTag, ValueError) as error:
@@ -263,5 +263,5 @@ def hpke_suite(key: PublicKey | None = None) -> Any:
     return hpke.Suite(kem, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 
-def _hpke_info(names: SecretPath, key_name: str) -> bytes:
-    return b"souverix.secret.v1\0" + rfc8785.dumps(list(names)) + key_name.encode()
+def _hpke_info(path: SecretPath, key_name: str) -> bytes:
+    return b"souverix.secret.v1\0" + rfc8785.dumps(list(path)) + key_name.encode()

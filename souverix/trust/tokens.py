@@ -55,7 +55,7 @@ MAX_QUOTED: Final = 80
 MAX_ERROR_CHARS: Final = 256
 
 #: Latest time that can be formatted. Later times in claims are invalid.
-_LAST_S: Final = datetime(9999, 12, 31, tzinfo=UTC).timestamp()
+_MAX_TIMESTAMP_S: Final = datetime(9999, 12, 31, tzinfo=UTC).timestamp()
 
 #: `email_verified` states whether the provider has verified that the user owns the address.
 _EMAIL, _EMAIL_VERIFIED = "email", "email_verified"
@@ -373,7 +373,7 @@ def _parse_time_claim(claims: Mapping[str, Any], name: str) -> datetime:
         isinstance(value, bool)
         or not isinstance(value, int | float)
         or not math.isfinite(value)
-        or not 0 <= value < _LAST_S
+        or not 0 <= value < _MAX_TIMESTAMP_S
     ):
         raise TokenRejected(TokenReason.MALFORMED, f"claim {name!r} is not a valid timestamp")
     return datetime.fromtimestamp(value, UTC)

@@ -50,9 +50,9 @@ class NextDial:
 class DialPlan:
     """The backoff state for one node's controller addresses. The caller may modify the address list in place."""
 
-    def __init__(self, addresses: Sequence[str], chance: RandomSource) -> None:
+    def __init__(self, addresses: Sequence[str], random_source: RandomSource) -> None:
         self.addresses = addresses
-        self._chance = chance
+        self._random_source = random_source
         #: The address of the current connection, or the first candidate address while connecting.
         self.address = ""
         #: The route of the last connection.
@@ -105,10 +105,10 @@ class DialPlan:
             self._failed_rounds = min(self._failed_rounds + 1, 16)
         else:
             pause_s = NEXT_ADDRESS_PAUSE_S
-        self._pause_until_s = now_s + pause_s * self._chance()
+        self._pause_until_s = now_s + pause_s * self._random_source()
         if retry_after_s is None:
             if steady or is_round_over:
-                self._pause_until_s += self._spread_s * self._chance()
+                self._pause_until_s += self._spread_s * self._random_source()
         else:
             requested_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
             self._blocked_until_s = {
@@ -117,7 +117,7 @@ class DialPlan:
                 if until_s > now_s
             }
             self._blocked_until_s[address] = now_s + requested_s * (
-                1 + RETRY_AFTER_JITTER * self._chance()
+                1 + RETRY_AFTER_JITTER * self._random_source()
             )
 
     def pause_until(self, time_s: float) -> None:

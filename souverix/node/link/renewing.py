@@ -80,7 +80,7 @@ class Renewer:
     to_server: Callable[[], ClientTls]
     addresses: Sequence[str]
     enrollment: Sequence[str]
-    chance: Callable[[], float]
+    random_source: Callable[[], float]
     on_rejected: Callable[[], None] = lambda: None
     sign_as_agent: Sign | None = None
 
@@ -104,7 +104,7 @@ class Renewer:
             if not connect_failing.is_set():
                 pause_s = INITIAL_TRUST_CHECK_DELAY_S
                 await connect_failing.wait()
-            await asyncio.sleep(pause_s * (0.5 + self.chance() / 2))
+            await asyncio.sleep(pause_s * (0.5 + self.random_source() / 2))
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
             if connect_failing.is_set() and self.enrollment:
                 try:
@@ -129,7 +129,7 @@ class Renewer:
                 cause="automatic renewal requires the certificate and key to be in the same file",
             )
             return
-        backoff_s, jitter = INITIAL_PAUSE_S, self.chance() * RENEWAL_JITTER
+        backoff_s, jitter = INITIAL_PAUSE_S, self.random_source() * RENEWAL_JITTER
         while not stop.is_set():
             leaf = self.certificate.current().leaf
             due_time = renewal_time(leaf)
@@ -137,11 +137,11 @@ class Renewer:
             wait_s, outdated = POLL_S, self.certificate.is_outdated
             if datetime.now(UTC) >= due_time or _is_outside_validity(leaf) or outdated.is_set():
                 if await self.renew():
-                    backoff_s, jitter = INITIAL_PAUSE_S, self.chance() * RENEWAL_JITTER
+                    backoff_s, jitter = INITIAL_PAUSE_S, self.random_source() * RENEWAL_JITTER
                 else:
                     if _is_outside_validity(leaf) or outdated.is_set():
                         backoff_s = min(backoff_s, MAX_RECOVERY_PAUSE_S)
-                    wait_s = backoff_s * (0.5 + self.chance() / 2)
+                    wait_s = backoff_s * (0.5 + self.random_source() / 2)
                     backoff_s = min(2 * backoff_s, MAX_PAUSE_S)
             lifetime_s = (leaf.not_valid_after_utc - issue_time(leaf)).total_seconds()
             wait_s = min(wait_s, max(1.0, lifetime_s * MAX_WAIT_FRACTION))

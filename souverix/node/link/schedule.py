@@ -45,7 +45,7 @@ class ConnectionSchedule:
 
     interval_s: float
     connection: LinkConnection
-    chance: RandomSource
+    random_source: RandomSource
     is_working: Callable[[], bool]
     has_unconfirmed: Callable[[], bool]
     report: Callable[[], None]
@@ -87,7 +87,7 @@ class ConnectionSchedule:
 
     async def _plan_pause(self, renew: Renew) -> None:
         """Chooses the time until the next scheduled connection, renewing the certificate first if necessary."""
-        self._pause_s = await renew(self.interval_s * (1 - JITTER * self.chance()))
+        self._pause_s = await renew(self.interval_s * (1 - JITTER * self.random_source()))
 
     async def _leave_when_idle(self, stop: asyncio.Event) -> None:
         """Waits for all work to finish, sends a final report, and asks the controller for permission to disconnect."""

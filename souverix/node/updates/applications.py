@@ -66,7 +66,7 @@ class ApplicationRunner(UpdaterRunner):
             return CallResult(EXIT_REJECTED, "a removal cannot specify a version or configuration")
         try:
             if desired.is_removal:
-                return self._remove(update.state, purges=desired.updater == PURGED)
+                return self._remove(update.state, purge=desired.updater == PURGED)
             setup = self._select_setup(update, desired)
         except ValueError as error:
             return CallResult(EXIT_REJECTED, str(error))
@@ -102,11 +102,11 @@ class ApplicationRunner(UpdaterRunner):
                 return True
         return False
 
-    def _remove(self, state: UpdateState, *, purges: bool) -> CallResult:
+    def _remove(self, state: UpdateState, *, purge: bool) -> CallResult:
         if state in (UpdateState.STAGING, UpdateState.COMMITTING):
             return CallResult(0, "")
         try:
-            result = self._installation.remove(self._work.updater_directory(), purges=purges)
+            result = self._installation.remove(self._work.updater_directory(), purge=purge)
         except OSError as error:
             return CallResult(1, str(error))
         if not result.exit_code:

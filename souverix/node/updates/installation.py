@@ -135,8 +135,8 @@ class Installation:
                 ) or other_directory.is_relative_to(directory):
                     yield f"{self._directory} overlaps with {path}, which is used by {name}"
 
-    def remove(self, work: Path, *, purges: bool) -> CallResult:
-        """Runs the updater's `remove` in `work` and deletes the installed files. If `purges`, also deletes the data."""
+    def remove(self, work: Path, *, purge: bool) -> CallResult:
+        """Runs the updater's `remove` in `work` and deletes the installed files. If `purge`, also deletes the data."""
         setups = self.read()
         if setups.current.updater == PURGED:
             return CallResult(0, "")
@@ -148,7 +148,7 @@ class Installation:
             environment = settings.environment | {
                 "SOUVERIX_COMPONENT": self._name,
                 "SOUVERIX_DIR": str(work),
-                "SOUVERIX_PURGE": "1" * purges,
+                "SOUVERIX_PURGE": "1" * purge,
             }
             result = run_updater(
                 settings.program,
@@ -165,7 +165,7 @@ class Installation:
                 _delete(path)
         if self.generations.exists():
             erase(self.generations)
-        if purges:
+        if purge:
             shutil.rmtree(self._directory)
             erase(self._file)
         else:
@@ -179,7 +179,7 @@ def purge_all(service_settings: UpdaterServiceSettings) -> None:
     for name in service_settings.applications.list_added():
         try:
             with tempfile.TemporaryDirectory() as work:
-                result = Installation(name, service_settings).remove(Path(work), purges=True)
+                result = Installation(name, service_settings).remove(Path(work), purge=True)
             if result.exit_code:
                 problems.append(f"{name}: {result.reason}")
         except (OSError, ValueError) as error:

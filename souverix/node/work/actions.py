@@ -74,8 +74,8 @@ async def _refresh_inventory(
     workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
 ) -> Output:
     reporter = workers.applier.reporter
-    observed = await reporter.report_inventory(always=True)
-    reporter.report_actual_state(always=True)
+    observed = await reporter.report_inventory(force=True)
+    reporter.report_actual_state(force=True)
     inventory = observed.inventory
     return {
         "hostname": inventory.hostname,

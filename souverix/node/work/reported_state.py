@@ -21,11 +21,11 @@ MIN_CLOCK_STEP_S = 60
 
 
 class _Quantity(NamedTuple):
-    """A noisy value. A change is significant if it reaches both `min_change` and `min_share` of the larger value."""
+    """A noisy value. A change is significant if it reaches both `min_change` and `min_ratio` of the larger value."""
 
     read: Callable[[node_pb2.ActualState], float | None]
     min_change: float = 0.0
-    min_share: float = 0.0
+    min_ratio: float = 0.0
 
 
 def _host_start_s(state: node_pb2.ActualState) -> float | None:
@@ -55,10 +55,10 @@ _QUANTITIES: Mapping[str, _Quantity] = {
         for name, min_change in _MIN_CHANGES.items()
     },
     # Loss and bandwidth are estimated passively from existing traffic, so they are noisy.
-    "loss_pct": _Quantity(lambda s: s.link_quality.loss_pct, min_change=2, min_share=0.5),
-    "bandwidth_kbps": _Quantity(lambda s: s.link_quality.bandwidth_kbps, min_share=0.5),
-    "relay.nodes": _Quantity(lambda s: s.relay.nodes, min_share=0.1),
-    "relay.buffered_reports": _Quantity(lambda s: s.relay.buffered_reports, min_share=0.5),
+    "loss_pct": _Quantity(lambda state: state.link_quality.loss_pct, min_change=2, min_ratio=0.5),
+    "bandwidth_kbps": _Quantity(lambda state: state.link_quality.bandwidth_kbps, min_ratio=0.5),
+    "relay.nodes": _Quantity(lambda state: state.relay.nodes, min_ratio=0.1),
+    "relay.buffered_reports": _Quantity(lambda state: state.relay.buffered_reports, min_ratio=0.5),
 }
 
 
@@ -103,5 +103,5 @@ def _is_significant_change(
         return current is not previous
     change = abs(current - previous)
     return change > 0 and change >= max(
-        quantity.min_change, quantity.min_share * max(current, previous)
+        quantity.min_change, quantity.min_ratio * max(current, previous)
     )

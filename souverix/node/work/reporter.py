@@ -51,7 +51,7 @@ class Reporter:
     #: The versions of the configured components that have no updater.
     unmanaged_versions: Mapping[str, str]
     clock: Clock
-    chance: Callable[[], float]
+    random_source: Callable[[], float]
     on_append: Callable[[], None]
     components: Components
     max_report_age_s: float
@@ -81,11 +81,11 @@ class Reporter:
             except StateUnavailable as error:
                 self._log.error("report_write_failed", cause=error)
             try:
-                self.report_actual_state(always=has_reconnected)
+                self.report_actual_state(force=has_reconnected)
             except StateUnavailable as error:
                 self._log.error("report_write_failed", cause=error)
             self.is_working = False
-            delay_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.chance() - 1))
+            delay_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.random_source() - 1))
             await wait_for_any(stop, self._requested, timeout_s=delay_s)
 
     def report_soon(self) -> None:
@@ -108,12 +108,12 @@ class Reporter:
         """Returns the wall-clock time at which the monotonic clock was zero. It changes when the wall clock is set."""
         return self.clock.wall_us() / US_PER_S - self.clock.monotonic_s()
 
-    async def report_inventory(self, *, always: bool = False) -> ObservedInventory:
-        """Inspects the host, and reports its inventory if it changed or `always` is set. Raises StateUnavailable."""
+    async def report_inventory(self, *, force: bool = False) -> ObservedInventory:
+        """Inspects the host, and reports its inventory if it changed or `force` is set. Raises StateUnavailable."""
         observed = await asyncio.to_thread(self._observe)
         self._health = evaluate_health(observed.inventory)
         digest = change_digest(observed.inventory)
-        if always or digest != self.identity.reported_inventory():
+        if force or digest != self.identity.reported_inventory():
             self._append(nodelink_pb2.Report(inventory=observed.inventory), observed.chunks)
             self._report_firmware(observed.inventory.firmware_version)
             self.identity.store_reported_inventory(digest, observed.inventory.firmware_version)
@@ -132,12 +132,12 @@ class Reporter:
             versions = {"version": version, "previous_version": previous_version}
             self.events.emit("firmware_updated", values=versions)
 
-    def report_actual_state(self, *, always: bool = False) -> None:
-        """Reports the node's components and health if they changed or `always` is set. Raises StateUnavailable."""
+    def report_actual_state(self, *, force: bool = False) -> None:
+        """Reports the node's components and health if they changed or `force` is set. Raises StateUnavailable."""
         self._seen_origin_s = self._clock_origin_s()
         state = self._actual_state()
         fingerprint = compute_fingerprint(state)
-        if always or needs_report(
+        if force or needs_report(
             fingerprint, self.identity.reported_state(), self.max_report_age_s
         ):
             known_good = extract_known_good_state(state)

@@ -45,7 +45,7 @@ class Node:
             ConfigurationStore(path / "config", store, NODE),
             unmanaged_versions={},
             clock=SetClock().clock(),
-            chance=lambda: 0.5,
+            random_source=lambda: 0.5,
             on_append=lambda: None,
             components=self.components,
             max_report_age_s=3600.0,
@@ -78,7 +78,7 @@ class Node:
             write_record(directory, ComponentRecord(measured=each))
         states: list[node_pb2.ActualState] = []
         self.applier.reporter.describe = states.append
-        self.applier.reporter.report_actual_state(always=True)
+        self.applier.reporter.report_actual_state(force=True)
         return states[0]
 
     @asynccontextmanager

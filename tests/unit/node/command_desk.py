@@ -53,7 +53,7 @@ class Desk:
             configuration,
             unmanaged_versions={},
             clock=clock,
-            chance=lambda: 0.5,
+            random_source=lambda: 0.5,
             on_append=lambda: None,
             components=components,
             max_report_age_s=3600.0,

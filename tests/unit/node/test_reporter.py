@@ -71,7 +71,7 @@ class Reporting:
             ConfigurationStore(self.path / "config", self.store, NODE),
             unmanaged_versions={},
             clock=self.clock.clock(),
-            chance=lambda: 0.5,
+            random_source=lambda: 0.5,
             on_append=lambda: None,
             components=Components(self.path, {}),
             max_report_age_s=DAY_S,
@@ -193,7 +193,7 @@ async def test_offline_clock_change_is_reported_on_connect(
 async def test_new_firmware_is_reported_once_even_across_a_restart(node: Reporting) -> None:
     async def start() -> None:
         node.restart()
-        await node.reporter.report_inventory(always=True)
+        await node.reporter.report_inventory(force=True)
 
     await start()
     assert node.backlog.count_pending_events().total() == 0

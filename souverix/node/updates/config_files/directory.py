@@ -53,7 +53,9 @@ class Directory:
             with open(
                 name,
                 "rb",
-                opener=lambda n, open_flags: os.open(n, open_flags | flags, dir_fd=parent_fd),
+                opener=lambda file_name, open_flags: os.open(
+                    file_name, open_flags | flags, dir_fd=parent_fd
+                ),
             ) as file:
                 status = os.fstat(file.fileno())
                 if not stat.S_ISREG(status.st_mode):
@@ -204,7 +206,9 @@ def _create_directory(parent_fd: int, name: str) -> None:
 
 def _create_file(parent_fd: int, name: str, file: File, *, is_durable: bool) -> None:
     with open(
-        name, "xb", opener=lambda n, flags: os.open(n, flags, 0o600, dir_fd=parent_fd)
+        name,
+        "xb",
+        opener=lambda file_name, flags: os.open(file_name, flags, 0o600, dir_fd=parent_fd),
     ) as output:
         output.write(file.content.encode("latin-1"))
         output.flush()
