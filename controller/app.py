@@ -111,7 +111,7 @@ async def assemble(
         ConfigError: If a setting, or a file that it refers to, is unusable.
         LogError: If the event log cannot be opened.
     """
-    keys = signer or load_signer(config)
+    event_signer = signer or load_signer(config)
     credentials, oidc = read_credentials(config), load_oidc_authenticator(config)
     telemetry = start_telemetry(config)
     async with contextlib.AsyncExitStack() as stack:
@@ -119,7 +119,9 @@ async def assemble(
         if log is None:
             log = await stack.enter_async_context(open_log(config))
         links = links or Links()
-        replica = Replica(config, log, keys, links, telemetry, credentials, known_invalidations)
+        replica = Replica(
+            config, log, event_signer, links, telemetry, credentials, known_invalidations
+        )
         host = Host(replica, links, oidc, config_file)
         for install in features:
             install(host)
@@ -166,9 +168,10 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
     Raises `ConfigError`, `LogError`, `StoreError`, `OSError`.
     """
     await asyncio.to_thread(check_data_format, config.controller.data_dir)
-    if (links := allow_connections(config.agents.max_links)) < config.agents.max_links:
+    if (connection_limit := allow_connections(config.agents.max_links)) < config.agents.max_links:
         _log.warning(
-            "open file limit is too low for agents.max_links", extra={"direct_links": links}
+            "open file limit is too low for agents.max_links",
+            extra={"direct_links": connection_limit},
         )
     stop, serve_task, is_assembling = asyncio.Event(), asyncio.current_task(), False
 

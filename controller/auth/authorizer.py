@@ -31,14 +31,14 @@ MAX_LISTED_DOMAINS = 5
 
 
 #: The aspects that affect permissions.
-GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS, RETIREMENT})
+PERMISSION_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS, RETIREMENT})
 
 #: Maximum length of a domain ID, in characters. Longer input is truncated in error messages.
 MAX_ID_LENGTH = 63
 
 #: Methods that `doctor` may call on a controller's replicas with the controller's own certificate. This exposes nothing
 #: new, because anyone with that key can already read the event log.
-OWN_METHODS = frozenset(
+SELF_DIAGNOSIS_METHODS = frozenset(
     f"/souverix.v1.ControllerService/{name}" for name in ("GetStatus", "ListPeers")
 )
 
@@ -72,7 +72,7 @@ class Authorizer:
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Drops the cached grants if a commit changed role bindings or the domain tree."""
-        if applied.keys_for(*GRANTING_ASPECTS) or any(
+        if applied.keys_for(*PERMISSION_ASPECTS) or any(
             key.subject.startswith("bindings/") for key in applied.keys_for(EXISTENCE)
         ):
             self._grants = None
@@ -96,7 +96,10 @@ class Authorizer:
         if caller.principal.partition(":")[0] in rule.machines:
             return
         own_identity = (f"controller:{self._state.controller}", self._own_domain)
-        if method in OWN_METHODS and (caller.principal, caller.issued_by) == own_identity:
+        if (
+            method in SELF_DIAGNOSIS_METHODS
+            and (caller.principal, caller.issued_by) == own_identity
+        ):
             return
         if rule.machines and rule.role is Role.ANYBODY:
             if caller.issued_by:
@@ -112,8 +115,8 @@ class Authorizer:
         if not domains and rule.scope is ScopeRule.LISTED:
             self._limit_to_visible(method, request, principal, rule.role)
             return
-        stated = explicit_domains(rule.scope, request, self._own_domain)
-        if denial := self.find_denial(method, rule.role, principal, domains, stated):
+        requested_domains = explicit_domains(rule.scope, request, self._own_domain)
+        if denial := self.find_denial(method, rule.role, principal, domains, requested_domains):
             raise denial
 
     def visibility_for(self, caller: Caller) -> DomainVisibility:
@@ -134,8 +137,7 @@ class Authorizer:
     def check_domain(self, method: str, caller: Caller, domain: str) -> None:
         """Authorizes a request again once the domain of its resource is known. Raises `AccessDenied`.
 
-        Moves are skipped. A move is written in a common ancestor of the source and target domains, and `authorize` has
-        already checked both of those.
+        Move requests are skipped, because `authorize` has already checked their source and target domains.
         """
         rule = METHODS.get(method)
         if not self.enforced or rule is None or rule.scope is ScopeRule.NAME_AND_DOMAIN:
@@ -172,20 +174,20 @@ class Authorizer:
         role: Role,
         principal: Principal,
         domains: Collection[str],
-        stated: Collection[str],
+        requested_domains: Collection[str],
     ) -> AccessDenied | None:
         """Returns the error for a principal that is missing a required role, or None if access is allowed.
 
-        The error reveals a domain only if the request mentions it or the caller may read it. A caller therefore cannot
-        distinguish a resource that it may not read from a resource that does not exist.
+        The error reveals a domain only if the request mentions the domain or the caller may read it. A caller therefore
+        cannot distinguish a forbidden resource from a nonexistent resource.
 
         Args:
             action: The method or operation, for the error message.
             role: The required role.
             principal: The caller.
-            domains: The domains in which the role is required. If empty, any domain will do. An unknown domain requires
-                the role in this controller's domain, and the service then reports the domain as unknown.
-            stated: The domains that the request mentions explicitly.
+            domains: The domains in which the role is required. If empty, the role in any domain is sufficient. For an
+                unknown domain, the role is required in this controller's domain.
+            requested_domains: The domains that the request mentions explicitly.
         """
         if role is Role.ANYBODY:
             return None
@@ -198,7 +200,7 @@ class Authorizer:
             domain[:MAX_ID_LENGTH]
             for domain in denied_domains
             if domain != UNKNOWN_DOMAIN
-            and (domain in stated or self._has_role(principal, Role.VIEWER, domain))
+            and (domain in requested_domains or self._has_role(principal, Role.VIEWER, domain))
         )
         domain = next(revealable_domains, "")
         explanation = self._explain_missing_role(
@@ -214,7 +216,7 @@ class Authorizer:
         self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool
     ) -> str:
         """Describes the missing role and how to obtain it. `domain` is empty if no domain is to be revealed."""
-        where = (
+        scope_text = (
             f"in domain {domain}"
             if domain
             else "in at least one domain"
@@ -222,7 +224,7 @@ class Authorizer:
             else "for the requested resource"
         )
         requirement = (
-            f"requires the {role.label} role {where}, but {principal.principal} has "
+            f"requires the {role.label} role {scope_text}, but {principal.principal} has "
             f"{self._format_roles(principal)}"
         )
         own_path = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
@@ -241,15 +243,18 @@ class Authorizer:
         )
 
     def _has_role(self, principal: Principal, role: Role, domain: str) -> bool:
+        """Returns whether the principal has `role` in `domain`, or in this controller's domain if `domain` is
+        unknown.
+        """
         is_known = self._state.authority.record_of(domain) is not None
         return self.grants().has_role(principal, role, domain if is_known else self._own_domain)
 
     def resolve_principal(self, caller: Caller) -> Principal:
         """Returns the caller's principal, confined to the subtrees of the issuing and forwarding domains."""
-        bounds = [caller.issued_by] if caller.issued_by else []
+        confining_domains = [caller.issued_by] if caller.issued_by else []
         if caller.via:
-            bounds.append(forwarded_from(self._state, caller.via))
-        return Principal(caller.principal, tuple(bounds), caller.groups)
+            confining_domains.append(forwarded_from(self._state, caller.via))
+        return Principal(caller.principal, tuple(confining_domains), caller.groups)
 
     def grants(self) -> Grants:
         """Returns the current grants of all principals."""
@@ -274,7 +279,7 @@ class Authorizer:
         if len(visible_roots) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
             message = (
                 f"{principal.principal} is not allowed to list across all domains; specify one of "
-                f"these domains: {_abbreviate(visible_roots)}"
+                f"these domains: {_join_truncated(visible_roots)}"
             )
             raise _access_denied(method, principal.principal, message, role)
         request.domain, request.include_subtree = visible_roots[0], True
@@ -286,10 +291,10 @@ class Authorizer:
                 for grant in self.grants().for_principal(principal)
             }
         )
-        return _abbreviate(grants) or "no role"
+        return _join_truncated(grants) or "no role"
 
 
-def _abbreviate(names: list[str]) -> str:
+def _join_truncated(names: list[str]) -> str:
     listed = ", ".join(names[:MAX_LISTED_DOMAINS])
     return (
         f"{listed} and {len(names) - MAX_LISTED_DOMAINS} more"

@@ -40,10 +40,10 @@ def read_bindings(facts: Facts) -> Iterator[tuple[str, Grant]]:
     """Yields a (member, grant) pair for every member of every active role binding."""
     state = committed_state(facts)
     for domain, subject in list(state.subjects_in_all_domains("bindings")):
-        winner = facts.winner(Key(domain, subject, aspects.ROLE_BINDING))
-        if winner is None or not exists(facts, domain, subject):
+        winning_write = facts.winner(Key(domain, subject, aspects.ROLE_BINDING))
+        if winning_write is None or not exists(facts, domain, subject):
             continue
-        spec = winner.body()
+        spec = winning_write.body()
         if int(spec.role) not in BINDABLE_ROLES:
             continue
         for member in spec.members:
@@ -63,7 +63,7 @@ class Grants:
             self._by_member.setdefault(member, []).append(grant)
 
     def for_principal(self, principal: Principal) -> list[Grant]:
-        """Returns a caller's grants, each narrowed to the caller's bounds. Omits grants outside the bounds."""
+        """Returns a caller's grants, narrowed to the subtrees to which the caller is confined."""
         grants = []
         member_grants = (
             member_grant
@@ -72,8 +72,8 @@ class Grants:
         )
         for grant in member_grants:
             domain: str | None = self._root if grant.role is Role.FLEET_ADMIN else grant.domain
-            for bound in principal.bounds:
-                domain = self._intersect(domain, bound)
+            for confining_domain in principal.bounds:
+                domain = self._intersect(domain, confining_domain)
                 if domain is None:
                     break
             else:

@@ -70,9 +70,9 @@ class Caller(NamedTuple):
 
 
 @cache
-def _reason_reader(kind: Any) -> Callable[[Any], str]:
+def _reason_reader(request_type: Any) -> Callable[[Any], str]:
     """Returns a function that extracts `spec.reason` or `reason` from requests of the given type."""
-    fields = kind.DESCRIPTOR.fields_by_name if hasattr(kind, "DESCRIPTOR") else {}
+    fields = request_type.DESCRIPTOR.fields_by_name if hasattr(request_type, "DESCRIPTOR") else {}
     if "spec" in fields and "reason" in fields["spec"].message_type.fields_by_name:
         return attrgetter("spec.reason")
     # Only writes have a `request_id`. In a list request, `reason` is a filter.

@@ -187,6 +187,7 @@ class CertificateAuthenticator:
         return self._run_checks(self._verify_cached(leaf))
 
     def _run_checks(self, client: ClientIdentity) -> ClientIdentity:
+        """Checks a client whose certificate is valid, and notifies the `on_rejection` listeners if it is rejected."""
         try:
             self._check(client)
         except ClientRejected as rejection:
@@ -226,6 +227,9 @@ class CertificateAuthenticator:
         self._check(replace(self._verify_cached(client.leaf), key_proofs=client.key_proofs))
 
     def _check(self, client: ClientIdentity) -> None:
+        """Raises `ClientRejected` if the client's domain is retired, its CA is compromised, or a registered
+        check fails.
+        """
         self._check_not_retired(client.domain)
         if client.identity.kind is Kind.CONTROLLER:
             trust = read_domain_trust(self._state, client.domain)
@@ -273,15 +277,18 @@ class CertificateAuthenticator:
         try:
             certificate = parse_der(der)
             now = self._now()
-            at = min(max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc)
-            at = at if abs(at - now) <= recovery else now
+            verify_time = min(
+                max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc
+            )
+            verify_time = verify_time if abs(verify_time - now) <= recovery else now
             issuer = withdrawn or self.former_domains.find_issuer(certificate)
-            client = self._build_identity(certificate, to_pem([certificate]), at, issuer)
+            client = self._build_identity(certificate, to_pem([certificate]), verify_time, issuer)
         except CertificateRejected as error:
             raise _to_client_error(error) from error
         return self._run_checks(self.former_domains.map_to_current_domain(client))
 
     def _verify(self, leaf: bytes) -> ClientIdentity:
+        """Verifies a PEM certificate and caches its identity. Raises `ClientRejected`."""
         try:
             client = self._build_identity(parse_pem(leaf)[0], leaf, self._now())
         except CertificateRejected as error:
@@ -307,14 +314,16 @@ class CertificateAuthenticator:
     def trusted_cas(self, domain: str) -> list[x509.Certificate]:
         """Returns the CAs that may issue certificates to members of a domain."""
         local_cas = [
-            c for c in self.credentials.current.ca_chain if certificate_identity(c).domain == domain
+            local_ca
+            for local_ca in self.credentials.current.ca_chain
+            if certificate_identity(local_ca).domain == domain
         ]
         trust = read_domain_trust(self._state, domain)
         if trust is None:
             return local_cas
-        # While a rebuilt controller refills its log, the log still lists the CA of the replaced host.
-        is_refilling = domain == self._own_domain and self._awaits_own_grant()
-        if is_refilling and local_cas and trust.is_foreign_key(certificate_key_hash(local_cas[0])):
+        # While a rebuilt controller resyncs its event log, the log still lists the CA of the replaced host.
+        is_resyncing = domain == self._own_domain and self._awaits_own_grant()
+        if is_resyncing and local_cas and trust.is_foreign_key(certificate_key_hash(local_cas[0])):
             return local_cas
         roots = trust.roots or [ca for ca in local_cas if certificate_identity(ca).is_root]
         return [ca for ca in (*trust.certificates, *roots) if not trust.is_withdrawn(ca)]
@@ -324,11 +333,11 @@ class CertificateAuthenticator:
         with contextlib.suppress(CertificateRejected):
             certificate = parse_der(der)
             domain = certificate_identity(certificate).domain
-            trust, former = (
+            trust, former_domain_cas = (
                 read_domain_trust(self._state, domain),
                 self.former_domains.withdrawn_cas(domain),
             )
-            for withdrawn_ca in former + (
+            for withdrawn_ca in former_domain_cas + (
                 list(trust.withdrawn.values()) if trust is not None else []
             ):
                 if find_issuer(certificate, [withdrawn_ca.certificate]):
@@ -347,12 +356,12 @@ class CertificateAuthenticator:
         self,
         certificate: x509.Certificate,
         leaf: bytes,
-        at: datetime,
-        withdrawn: x509.Certificate | None = None,
+        verify_time: datetime,
+        issuer_override: x509.Certificate | None = None,
     ) -> ClientIdentity:
-        """Verifies a certificate as of time `at` and returns its identity. Raises `CertificateRejected`."""
+        """Verifies a certificate as of `verify_time` and returns its identity. Raises `CertificateRejected`."""
         identity = certificate_identity(certificate)
-        issuer = self._find_issuer(certificate, at, withdrawn)
+        issuer = self._find_issuer(certificate, verify_time, issuer_override)
         chain = (certificate, *self._walk_ca_chain(issuer))
         return ClientIdentity(
             identity,
@@ -361,24 +370,29 @@ class CertificateAuthenticator:
             certificate.not_valid_before_utc,
             certificate.not_valid_after_utc,
             # A withdrawn CA may also be revoked. Omit it from the chain, so that its nodes can still recover.
-            tuple(certificate_refs(chain))[: None if withdrawn is None else 1],
+            tuple(certificate_refs(chain))[: None if issuer_override is None else 1],
             get_lineage(certificate),
             certificate_key_hash(issuer),
         )
 
     def _find_issuer(
-        self, certificate: x509.Certificate, at: datetime, withdrawn: x509.Certificate | None
+        self,
+        certificate: x509.Certificate,
+        verify_time: datetime,
+        issuer_override: x509.Certificate | None,
     ) -> x509.Certificate:
         """Returns the trusted CA that issued a certificate. Raises `CertificateRejected`."""
         identity = certificate_identity(certificate)
-        trusted_cas = self.trusted_cas(identity.domain) if withdrawn is None else [withdrawn]
+        trusted_cas = (
+            self.trusted_cas(identity.domain) if issuer_override is None else [issuer_override]
+        )
         record = self._state.authority.records.get(identity.domain)
         if identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain:
             # A child whose CA was compromised needs its sync link to receive the new CA. `_check` requires proof of its
             # signing key in that case.
             trusted_cas += self.published_cas(identity.domain)
         try:
-            return check_issued(certificate, trusted_cas, at)
+            return check_issued(certificate, trusted_cas, verify_time)
         except CertificateRejected as error:
             withdrawn_ca = self.withdrawn_issuer(to_der(certificate))
             if error.reason is not Reason.UNKNOWN_ISSUER or withdrawn_ca is None:
@@ -455,16 +469,18 @@ def build_trust_bundle(facts: Facts, credentials: Credentials) -> TrustBundle | 
         certificate_key_hash, trust.certificates[:1]
     ):
         bundle.authorities.extend(
-            to_der(c) for c in credentials.certificates[1:] if c not in credentials.roots
+            to_der(certificate)
+            for certificate in credentials.certificates[1:]
+            if certificate not in credentials.roots
         )
-    if (root := read_root_trust(facts, domain)) is not None:
-        bundle.roots.extend(root.fact.roots)
-        bundle.successions.extend(root.fact.successions)
-    withdrawn = (
+    if (root_trust := read_root_trust(facts, domain)) is not None:
+        bundle.roots.extend(root_trust.fact.roots)
+        bundle.successions.extend(root_trust.fact.successions)
+    withdrawn_keys = (
         key for domain_trust in trust_on_path(facts, domain) for key in domain_trust.withdrawn
     )
     bundle.withdrawn_keys.extend(
-        [key for key in withdrawn if key not in own_keys][-MAX_WITHDRAWN_KEYS:]
+        [key for key in withdrawn_keys if key not in own_keys][-MAX_WITHDRAWN_KEYS:]
     )
     return bundle
 

@@ -60,7 +60,11 @@ class FormerDomains:
         }
         return find_issuer(
             certificate,
-            [c for c in former_trust.certificates if certificate_key_hash(c) in active_keys],
+            [
+                former_ca
+                for former_ca in former_trust.certificates
+                if certificate_key_hash(former_ca) in active_keys
+            ],
         )
 
     def withdrawn_cas(self, domain: str) -> list[WithdrawnCa]:
@@ -68,13 +72,13 @@ class FormerDomains:
         former_trust = self._trust.get(domain)
         if former_trust is None:
             return []
-        by_key = self.withdrawn_keys()
+        withdrawn_by_key = self.withdrawn_keys()
         return [
             *former_trust.withdrawn.values(),
             *(
-                by_key[key]._replace(certificate=ca)
+                withdrawn_by_key[key]._replace(certificate=ca)
                 for ca in former_trust.certificates
-                if (key := certificate_key_hash(ca)) in by_key
+                if (key := certificate_key_hash(ca)) in withdrawn_by_key
             ),
         ]
 
@@ -87,11 +91,13 @@ class FormerDomains:
 
     def all_identities(self, identity: Identity) -> set[str]:
         """Returns a machine's identities in the current and former domains."""
-        former = self._trust if identity.domain == self._own_domain else ()
-        return {str(replace(identity, domain=domain)) for domain in (identity.domain, *former)}
+        former_domains = self._trust if identity.domain == self._own_domain else ()
+        return {
+            str(replace(identity, domain=domain)) for domain in (identity.domain, *former_domains)
+        }
 
     def map_to_current_domain(self, client: ClientIdentity) -> ClientIdentity:
-        """Maps a client from a former domain into the current domain, which has a copy of the former revocations."""
+        """Maps a client of a former domain to the current domain, which inherited the former domain's revocations."""
         if client.domain not in self._trust:
             return client
         return replace(

@@ -30,8 +30,10 @@ _LAST_INCARNATION = 2**32 - 1
 def create_proofs(signers: Sequence[Signer], fingerprint: str) -> list[tuple[str, bytes]]:
     """Signs a certificate fingerprint and returns the proofs as gRPC metadata. `signers` is ordered oldest first."""
     message = _LABEL + bytes.fromhex(fingerprint)
-    latest = list({signer.key_id: signer for signer in signers}.values())[-MAX_PROOFS:]
-    return [(METADATA_KEY, signer.sign(message) + signer.key_id.encode()) for signer in latest]
+    latest_signers = list({signer.key_id: signer for signer in signers}.values())[-MAX_PROOFS:]
+    return [
+        (METADATA_KEY, signer.sign(message) + signer.key_id.encode()) for signer in latest_signers
+    ]
 
 
 def extract_proofs(metadata: Iterable[tuple[str, Any]]) -> tuple[bytes, ...]:

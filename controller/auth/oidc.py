@@ -103,14 +103,14 @@ class OidcAuthenticator:
 
     def _reload_keys(self) -> None:
         try:
-            replaced = self._keys.reload()
+            keys_changed = self._keys.reload()
         except TrustError as error:
             if str(error) != self._logged_problem:
                 self._logged_problem = str(error)
                 _log.error("failed to reload the OIDC signing keys", extra={"error": str(error)})
             return
         self._logged_problem = ""
-        if replaced:
+        if keys_changed:
             _log.info("reloaded the OIDC signing keys", extra={"file": str(self._keys.path)})
             self._log_skipped_keys()
             self._verified.clear()

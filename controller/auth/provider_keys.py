@@ -63,8 +63,8 @@ class FetchedKeys:
 
     def reload(self) -> bool:
         """Returns whether `current` has changed since the last call."""
-        before, self._reported = self._reported, self.current
-        return before is not self.current
+        previous_keys, self._reported = self._reported, self.current
+        return previous_keys is not self.current
 
     def request_fetch(self) -> bool:
         """Requests a fetch. Returns whether the fetch can run immediately and is likely to succeed."""
@@ -84,6 +84,7 @@ class FetchedKeys:
                 await asyncio.wait_for(self._fetch_requested.wait(), due_s - time.monotonic())
 
     async def _update(self) -> None:
+        """Fetches the keys and caches them on disk. Errors are recorded in `problem` instead of being raised."""
         import httpx  # Imported lazily: slow to load, and most controllers do not use OIDC.
 
         try:
@@ -111,6 +112,7 @@ class FetchedKeys:
             self.problem = ""
 
     async def _fetch(self) -> bytes:
+        """Downloads the provider's JWKS from the URL in its discovery document."""
         url = f"{self._issuer.rstrip('/')}/.well-known/openid-configuration"
         try:
             document = json.loads(await _get(url, self._tls))

@@ -67,8 +67,12 @@ def infer_scope_rule(method: MethodDescriptor, scope: int) -> ScopeRule:
     if method.client_streaming:  # Authorized before the first message arrives.
         return ScopeRule.OWN
     fields = method.input_type.fields_by_name
-    first = method.input_type.fields_by_number.get(1)
-    if method.name.startswith("Update") and first is not None and first.message_type is not None:
+    first_field = method.input_type.fields_by_number.get(1)
+    if (
+        method.name.startswith("Update")
+        and first_field is not None
+        and first_field.message_type is not None
+    ):
         return ScopeRule.UPDATED
     if method.name.startswith(_LIST_METHOD_PREFIXES) and "domain" in fields:
         return ScopeRule.LISTED
@@ -148,6 +152,7 @@ def find_root_domain(state: FederationState, own_domain: str) -> str:
 def _resource_domains(
     name: str, state: FederationState, own_domain: str, within: str = ""
 ) -> set[str]:
+    """Returns the domains that contain a resource. Node names are resolved in the subtree `within`, if given."""
     kind, _, rest = name.partition("/")
     if kind == "domains":
         return {rest.partition("/")[0] or own_domain}

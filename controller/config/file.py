@@ -37,12 +37,16 @@ def load_config(path: Path) -> ControllerConfig:
     """Loads and validates a configuration file, and applies any recorded domain moves. Raises `ConfigError`."""
     try:
         table = read_toml(path)
-        for section, kind in _DOMAIN_SECTIONS.items():
+        for section, override_type in _DOMAIN_SECTIONS.items():
             match table.get(section):
                 case {"domains": [*domains], **general} if all(
-                    isinstance(d, dict) for d in domains
+                    isinstance(override, dict) for override in domains
                 ):
-                    defaults = {f.name: general[f.name] for f in fields(kind) if f.name in general}
+                    defaults = {
+                        section_field.name: general[section_field.name]
+                        for section_field in fields(override_type)
+                        if section_field.name in general
+                    }
                     table[section]["domains"] = [{**defaults, **domain} for domain in domains]
         config = from_table(ControllerConfig, table)
     except ValueError as error:
@@ -75,13 +79,14 @@ def find_config_problems(config: ControllerConfig) -> Iterator[str]:
         )
     if config.log.member_address and (config.log.kind != "etcd" or config.log.endpoints):
         yield 'log.member_address applies only to managed etcd: set log.kind = "etcd" and remove log.endpoints'
-    copies = config.history.copies
+    copy_destination = config.history.copies
     if (
-        copies
-        and Path(copies.removeprefix("file://")).resolve() == config.archive_directory.resolve()
+        copy_destination
+        and Path(copy_destination.removeprefix("file://")).resolve()
+        == config.archive_directory.resolve()
     ):
         yield "history.copies must differ from the archive directory"
-    scheme, is_url, _ = copies.partition("://")
+    scheme, is_url, _ = copy_destination.partition("://")
     if is_url and scheme not in _COPY_SCHEMES:
         yield (
             f"history.copies has the unsupported scheme {scheme}://; use a directory or one of "
@@ -133,6 +138,7 @@ def _find_duplicates(section_path: str, name: str, sections: Iterable[object]) -
 
 
 def _trust_problems(config: ControllerConfig) -> Iterator[str]:
+    """Yields an error message for every inconsistency between [trust], [parent], [tls] and [ca]."""
     trust, tls = config.trust, config.tls
     if (config.parent is None) != bool(trust.genesis):
         yield (
@@ -153,6 +159,7 @@ def _trust_problems(config: ControllerConfig) -> Iterator[str]:
 
 
 def _listener_problems(config: ControllerConfig) -> Iterator[str]:
+    """Yields an error message for every invalid listener, CA key or OIDC setting."""
     listen, oidc = config.listen, config.access.oidc
     if config.ca is not None and config.ca.key:
         try:
@@ -172,7 +179,10 @@ def _listener_problems(config: ControllerConfig) -> Iterator[str]:
         ("listen.address", listen.address),
         ("listen.user_address", listen.user_address),
         ("listen.enrollment_address", listen.enrollment_address),
-        *(("parent.addresses", a) for a in (config.parent.addresses if config.parent else ())),
+        *(
+            ("parent.addresses", parent_address)
+            for parent_address in (config.parent.addresses if config.parent else ())
+        ),
     ):
         if address and config.tls is None and not is_loopback(parse_host(address)):
             yield (

@@ -55,7 +55,7 @@ class HistorySection(HistoryRetention):
 
     @property
     def has_hold(self) -> bool:
-        """Whether a hold is set globally or for any domain."""
+        """Whether a retention hold is set globally or for any domain."""
         return self.hold or any(section.hold for section in self.domains)
 
     def retention_for(self, path: Sequence[str]) -> HistoryRetention:

@@ -30,20 +30,18 @@ def find_config_mismatches(
     record = state.authority.records.get(domain)
     if config.sync is None or record is None or not record.parent:
         return []
-    in_file, in_log = (
+    file_value, log_value = (
         _format_section(config.sync),
         _format_strategy(record.sync),
     )
-    if in_file == in_log:
+    if file_value == log_value:
         return []
     advice = (
         "the event log takes precedence, so remove the [sync] section"
         if record.sync.overrides_settings
         else f"the file takes precedence until you set a strategy with `souverixctl set authority {domain} --sync`"
     )
-    message = (
-        f"[sync] is {in_file} in the configuration file, but {in_log} in the event log; {advice}"
-    )
+    message = f"[sync] is {file_value} in the configuration file, but {log_value} in the event log; {advice}"
     return [ConfigMismatch("sync", message, f"souverixctl get authority {domain}")]
 
 

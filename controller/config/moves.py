@@ -73,6 +73,8 @@ def apply_moves(
 
 
 def _apply_move(config: ControllerConfig, move: PastMove) -> ControllerConfig:
+    """Returns `config` updated with the controller ID, domain and parent that result from a domain move."""
+
     def rename_domain(section: Any) -> Any:
         domains = (
             replace(override, domain=move.domain) if override.domain == move.source else override

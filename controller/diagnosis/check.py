@@ -109,7 +109,9 @@ def _check_host(config: ControllerConfig) -> None:
 
 
 def _redirect_to_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
-    """Copies key files to `scratch` and returns a configuration that writes only there. Raises `ConfigError`."""
+    """Copies key files to `scratch` and returns a configuration that writes only to that directory. Raises
+    `ConfigError`.
+    """
     data_dir, copies = config.controller.data_dir, config.history.copies
     for file in list_referenced_files(config):
         if file.path.is_relative_to(data_dir):
@@ -133,13 +135,13 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
     """Runs the startup checks that depend on the event log, using the replica's local store. Raises `ConfigError`."""
     data_dir, state = config.controller.data_dir, replica.state
     store = data_dir / "store.sqlite"
-    has_run = store.exists() or get_witness_file(data_dir).load() is not None
+    has_run_before = store.exists() or get_witness_file(data_dir).load() is not None
     # On its first start, a replica with an external etcd may find a log that other replicas have written.
-    is_log_known = not has_run and not config.log.endpoints
-    if has_run:
+    is_log_content_known = not has_run_before and not config.log.endpoints
+    if has_run_before:
         try:
             read_stored_state(store, state)
-            is_log_known = True
+            is_log_content_known = True
         except StoreError as error:
             yield Finding(
                 CheckStep.SETTINGS,
@@ -150,7 +152,7 @@ def _compare_with_log(config: ControllerConfig, replica: Replica) -> Iterator[Fi
     try:
         _load_bootstrap_files(replica)
     except ConfigError as error:
-        if is_log_known:
+        if is_log_content_known:
             raise
         yield _warning(str(error), "fix the file, unless its contents are already in the event log")
     for mismatch in find_config_mismatches(config, state):
@@ -168,6 +170,7 @@ def _load_bootstrap_files(replica: Replica) -> None:
 
 
 def _find_runtime_problems(config: ControllerConfig) -> Iterator[Finding]:
+    """Yields warnings for missing files and an unwritable backup directory."""
     for file in list_referenced_files(config):
         if not file.is_optional and not os.path.exists(file.path):
             yield _warning(

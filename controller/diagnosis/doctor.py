@@ -127,6 +127,7 @@ def _test_ca_key(
 def _test_own_listener(
     config: ControllerConfig, tls: ClientTls | None, service: Service, timeout_s: float
 ) -> list[Finding]:
+    """Checks that this replica accepts connections and that a leader is known."""
     address, unit = config.listen.address, service.unit
     destination = Destination(
         name="this replica",
@@ -137,21 +138,23 @@ def _test_own_listener(
         check_role=_check_leadership,
     )
     findings = RouteTest(destination, Route(address, address), timeout_s).run().findings
-    if (last := findings[-1]).step is CheckStep.ROUTE and last.outcome is CheckOutcome.FAILED:
-        start = (
+    if (
+        last_finding := findings[-1]
+    ).step is CheckStep.ROUTE and last_finding.outcome is CheckOutcome.FAILED:
+        remedy = (
             f"systemctl enable --now {unit}; journalctl --unit {unit}"
             if unit
             else "start the controller"
         )
-        message = f"the replica is not running or is still replaying its event log ({last.message})"
-        findings = [Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, start)]
+        message = f"the replica is not running or is still replaying its event log ({last_finding.message})"
+        findings = [Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, remedy)]
     return [replace(finding, subject=f"{destination.name} {address}") for finding in findings]
 
 
-def _check_leadership(answer: Answer) -> Finding:
-    if not answer.HasField("standby"):
+def _check_leadership(response: Answer) -> Finding:
+    if not response.HasField("standby"):
         return Finding(CheckStep.ROLE, CheckOutcome.OK, "the replica is the leader")
-    if leader := answer.standby.leader_address:
+    if leader := response.standby.leader_address:
         return Finding(
             CheckStep.ROLE, CheckOutcome.OK, f"the replica is a standby; the leader is {leader}"
         )
@@ -170,8 +173,8 @@ def _check_leadership(answer: Answer) -> Finding:
 def _fetch_replica_status(
     diagnosis: ReplicaDiagnosis, address: str, tls: ClientTls | None, timeout_s: float
 ) -> None:
-    opening = Dialer(is_blocking=True, environment={}).open([address], tls, timeout_s)
-    with contextlib.suppress(grpc.RpcError), run_blocking(opening).channel as channel:
+    connect_attempt = Dialer(is_blocking=True, environment={}).open([address], tls, timeout_s)
+    with contextlib.suppress(grpc.RpcError), run_blocking(connect_attempt).channel as channel:
         stub: Any = controller_pb2_grpc.ControllerServiceStub(channel)
         diagnosis.status = stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=timeout_s)
         diagnosis.peers = stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=timeout_s)
@@ -184,9 +187,11 @@ def _test_parent(
     service: Service,
     timeout_s: float,
 ) -> list[Finding]:
+    """Checks the connection to the parent. An unreachable parent is not a failure in intermittent sync modes."""
     peers = diagnosis.peers.peers if diagnosis.peers else ()
     link = next((peer for peer in peers if peer.role == controller_pb2.PEER_ROLE_PARENT), None)
-    # Include addresses that the leader has discovered. It reports the connected address, or all if disconnected.
+    # Include addresses that the leader has discovered. The leader reports the connected address, or all known addresses
+    # while it is disconnected.
     discovered_addresses = link.address.split(",") if link and link.address else []
     addresses = dict.fromkeys((*parent.addresses, *discovered_addresses))
     remedy = f"join this controller to {parent.controller}, or correct [parent]"
@@ -219,6 +224,7 @@ def _test_parent(
 
 
 def _link_finding(link: controller_pb2.Peer | None) -> Finding:
+    """Returns the diagnostic finding for the sync link to the parent."""
     if link is None:
         message = "only a running leader connects to the parent"
         return Finding(CheckStep.SERVICE, CheckOutcome.UNTESTED, message, subject="link")

@@ -27,7 +27,7 @@ from controller.features.domains.lag_history import Lag
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
 from controller.features.domains.summaries import DomainSummaryBuilder
-from controller.features.nodes.reads import fill_freshness
+from controller.features.nodes.reads import fill_read_model_lag
 from controller.fleet.desired.effective import policies_on_path
 from controller.fleet.facts import Facts, committed_state, get_authority_table, timestamp
 from controller.fleet.twin.domain import (
@@ -283,7 +283,7 @@ class DomainMethods(ServicePart):
         as_of = reader.freshness.oldest_as_of(set(known_domains).union(*member_domains))
         reply = paginate(request, sort_keys, get_if_matching, as_of_time=as_of)
         if reader.summaries is not None and not request.HasField("as_of_time"):
-            fill_freshness(reply.read_model, self._replica.nodes.freshness())
+            fill_read_model_lag(reply.read_model, self._replica.nodes.freshness())
         return reply
 
     async def watch_domains(

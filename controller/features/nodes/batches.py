@@ -86,6 +86,7 @@ class NodeBatches(ServicePart):
     async def _run_batch(
         self, request: Any, caller: Caller, prepare: Callable[[int, Any], NodeWrite]
     ) -> Any:
+        """Validates a batch, submits its items grouped by domain, and audits the rejected items."""
         if not 1 <= len(request.items) <= MAX_ITEMS:
             raise InvalidField(
                 "items", f"must contain 1 to {MAX_ITEMS} entries, got {len(request.items)}"
@@ -156,7 +157,7 @@ class NodeBatches(ServicePart):
             errors.clear()
             retried_ids.clear()
             for change, _ in items:
-                mark = context.proposal.mark()
+                savepoint = context.proposal.mark()
                 try:
                     if not batch.request_id:
                         _decide_item(change, context)
@@ -172,7 +173,7 @@ class NodeBatches(ServicePart):
                         require_same_request(earlier_digest, batch.request_id, digest)
                         retried_ids[change.subject] = request_id
                 except FederationError as error:
-                    context.proposal.revert(mark)
+                    context.proposal.revert(savepoint)
                     errors[change.subject] = error
 
         def fill_reply(facts: Facts, reply: Any) -> None:
@@ -227,6 +228,7 @@ class NodeBatches(ServicePart):
 
 
 def _decide_item(change: NodeWrite, context: WriteContext) -> None:
+    """Adds one batch item's write to the proposed commit and checks it against the applicable rules."""
     change.decide(context)
     if context.check_rules is not None:
         context.check_rules(context)

@@ -34,7 +34,9 @@ class FieldCause(NamedTuple):
 
 
 def sources_by_path(effective: EffectiveState) -> dict[str, str]:
-    """Returns `decided_by`, plus the configuration keys that come from a different source than their document."""
+    """Maps each desired state field to the resource that sets it. A configuration key gets its own entry if its source
+    differs from the source of the enclosing document.
+    """
     sources = dict(effective.decided_by)
     for field, contributions in effective.contributions.items():
         for keys, contribution in (
@@ -62,8 +64,8 @@ def find_causes(effective: EffectiveState, path: str) -> Iterator[FieldCause]:
             continue
         if field in effective.contributions:
             yield from _find_field_causes(effective, field, requested_path[len(field_path) :])
-        for (source, held_field), version in effective.held_back.items():
-            if held_field == field:
+        for (source, held_back_field), version in effective.held_back.items():
+            if held_back_field == field:
                 yield FieldCause(
                     source, False, f"{field}: there is no verified artifact for version {version}"
                 )
@@ -72,6 +74,7 @@ def find_causes(effective: EffectiveState, path: str) -> Iterator[FieldCause]:
 def _find_field_causes(
     effective: EffectiveState, field: GovernedField, keys: Keys
 ) -> Iterator[FieldCause]:
+    """Yields the resources that determine one field's value, followed by the resources that they override."""
     contributions = effective.contributions[field]
     winners = winning_contributions(contributions, keys)
     keys_by_source: dict[str, list[str]] = {}
@@ -95,8 +98,8 @@ def _find_field_causes(
         else:
             note = next(win_reasons, "not set anywhere else")
         yield FieldCause(source, True, f"{field}: {note}")
-    for source, (name, reason) in reasons.items():
-        yield FieldCause(source, False, f"{field}: overridden by {name}, because {reason}")
+    for source, (winner_name, reason) in reasons.items():
+        yield FieldCause(source, False, f"{field}: overridden by {winner_name}, because {reason}")
 
 
 def _find_override(
@@ -136,8 +139,8 @@ def _explain_override(effective: EffectiveState, winner: Contribution, other: Co
         reason = _explain_precedence(policy, other_policy)
     else:
         reason = "it is more specific"
-    replaces = isinstance(winner.value, Struct) and not winner.is_patch
-    return f"{reason}; it replaces the whole document" if replaces else reason
+    replaces_document = isinstance(winner.value, Struct) and not winner.is_patch
+    return f"{reason}; it replaces the whole document" if replaces_document else reason
 
 
 def _paths_overlap(first: Keys, second: Keys) -> bool:

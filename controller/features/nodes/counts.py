@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.auth.caller import Caller
-from controller.features.nodes.reads import NodeSelector, fill_freshness, take_node_snapshot
+from controller.features.nodes.reads import NodeSelector, fill_read_model_lag, take_node_snapshot
 from controller.readmodel.grouping import GroupCounts, Grouping
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
@@ -40,22 +40,24 @@ class NodeCounting(ServicePart):
             )
             reply.read_model.next_offset = replica.state.next_offset
         else:
-            fill_freshness(reply.read_model, await replica.nodes.catch_up())
+            fill_read_model_lag(reply.read_model, await replica.nodes.catch_up())
             freshness = current_freshness(replica)
             snapshot = take_node_snapshot(replica, freshness, selection.domains())
         max_groups = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
-        sums = await grouping.count_groups(snapshot, selection.match_rows(snapshot), max_groups)
-        for group in sums.groups:
+        grouped_counts = await grouping.count_groups(
+            snapshot, selection.match_rows(snapshot), max_groups
+        )
+        for group in grouped_counts.groups:
             condition = " AND ".join(filter(None, (request.filter, group.condition)))
             reply.groups.add(
                 value=group.value, filter=condition, counts=_to_counts_message(group.counts)
             )
-        if sums.other.nodes:
-            reply.other.CopyFrom(_to_counts_message(sums.other))
-        reply.total.CopyFrom(_to_counts_message(sums.total))
-        oldest = freshness.oldest_as_of(selection.domains())
-        if oldest is not None:
-            reply.as_of_time.CopyFrom(oldest)
+        if grouped_counts.other.nodes:
+            reply.other.CopyFrom(_to_counts_message(grouped_counts.other))
+        reply.total.CopyFrom(_to_counts_message(grouped_counts.total))
+        oldest_as_of_time = freshness.oldest_as_of(selection.domains())
+        if oldest_as_of_time is not None:
+            reply.as_of_time.CopyFrom(oldest_as_of_time)
         return reply
 
 

@@ -121,9 +121,9 @@ class FleetEvents(ServicePart):
         if search is None or search.domains != set(domains):
             if start_cursor.steps:  # Restarting an interrupted rewind might never make progress.
                 raise InvalidField("page_token", "has expired; restart from the first page")
-            subjects = await self._select_subjects(request, selection)
+            node_names = await self._select_subjects(request, selection)
             search = _EventSearch(
-                self._replica, subjects, set(domains), kinds, start_cursor, start_ms
+                self._replica, node_names, set(domains), kinds, start_cursor, start_ms
             )
         if request.node:  # Only the node's own domains affect the freshness of its events.
             domains = [
@@ -162,6 +162,7 @@ class FleetEvents(ServicePart):
     def _empty_reply(
         self, domains: list[str], kinds: Collection[int]
     ) -> node_pb2.ListEventsResponse:
+        """Builds a response without events that reports data freshness and any data restrictions."""
         freshness = current_freshness(self._replica)
         restrictions = {
             restriction.domain: restriction
@@ -176,6 +177,7 @@ class FleetEvents(ServicePart):
     async def _select_subjects(
         self, request: node_pb2.ListEventsRequest, selection: NodeSelector
     ) -> list[str]:
+        """Returns the sorted resource names of the nodes that the request selects."""
         replica, state = self._replica, self._state
         if request.node:
             if request.filter:
@@ -190,21 +192,21 @@ class FleetEvents(ServicePart):
             await replica.nodes.catch_up()
             snapshot = take_node_snapshot(replica, current_freshness(replica), selection.domains())
             rows = np.flatnonzero(selection.match_rows(snapshot))
-            subjects = list(snapshot.columns.subjects(rows[: MAX_NODES + 1]))
+            node_names = list(snapshot.columns.subjects(rows[: MAX_NODES + 1]))
         else:
-            all_subjects = (
+            all_node_names = (
                 name
                 for domain in selection.domains()
                 for name in state.subjects_of(domain, "nodes")
             )
-            subjects = list(islice(all_subjects, MAX_NODES + 1))
-        if len(subjects) > MAX_NODES:
+            node_names = list(islice(all_node_names, MAX_NODES + 1))
+        if len(node_names) > MAX_NODES:
             raise query_too_large_error(f"{MAX_NODES} nodes", "use a filter to select fewer nodes")
-        return sorted(set(subjects))
+        return sorted(set(node_names))
 
 
 class _EventSearch:
-    """Merges node timelines from the cursor `first` back to `start_ms`, and keeps its state between pages."""
+    """Merges node timelines from `start_cursor` back to `start_ms`, and keeps its state between pages."""
 
     def __init__(
         self,
@@ -212,13 +214,13 @@ class _EventSearch:
         subjects: list[str],
         domains: set[str],
         kinds: list[history_pb2.EventKind],
-        first: _EventCursor,
+        start_cursor: _EventCursor,
         start_ms: int,
     ) -> None:
         self._state, self._reader = replica.state, HistoryReader(replica)
         self.domains, self._kinds, self._start_ms = domains, kinds, max(1, start_ms)
         self._aspects = {aspect for kind in kinds for aspect in TIMELINE_SOURCES[kind].aspects}
-        self.cursor = first
+        self.cursor = start_cursor
         self._unopened = subjects
         self._policy_periods: dict[str, StatePeriod] = {}
         self._heap: list[tuple[int, str, _Timeline]] = []
@@ -260,6 +262,7 @@ class _EventSearch:
                 return
 
     async def _advance(self) -> None:
+        """Buffers the next events from the node timeline with the most recent unprocessed change."""
         _, subject, timeline = heapq.heappop(self._heap)
         time_ms, cursor = timeline.next_ms, self.cursor
         if (-time_ms, subject) > (-cursor.time_ms, cursor.subject):
@@ -288,6 +291,7 @@ class _EventSearch:
             self._policy_periods.clear()
 
     async def _open(self, subject: str, time_ms: int) -> None:
+        """Loads a node's state as of `time_ms` and adds its timeline to the merge heap."""
         state, reader, policy_periods = self._state, self._reader, self._policy_periods
         node_domains = subject_domains(state, subject)
         selected_domains = [domain for domain in node_domains if domain in self.domains]
@@ -316,6 +320,7 @@ class _EventSearch:
         self._push(subject, timeline, time_ms)
 
     def _push(self, subject: str, timeline: _Timeline, time_ms: int) -> None:
+        """Adds a timeline to the merge heap if it has more changes in the requested time range."""
         if timeline.node.missing_aspects:
             self.record_gap(time_ms)
         if timeline.next_ms >= self._start_ms:
@@ -388,12 +393,13 @@ class _Timeline:
         raise ReadLimitExceeded
 
     def _set_periods(self, periods: list[StatePeriod], until_ms: int) -> None:
+        """Reconstructs the node's state during the given periods, up to `until_ms`."""
         state, self._periods = self._state, periods
         # Policy changes before the node's first event are irrelevant.
         self._since = (
             START_OF_HISTORY
             if periods[0].since == START_OF_HISTORY
-            else max(p.since for p in periods)
+            else max(state_period.since for state_period in periods)
         )
         siblings = ChainMap(*(period.siblings for period in periods))
         facts = HistoricalView(state, siblings, state.authority, state.conflicts)

@@ -69,7 +69,7 @@ from souverix.v1 import history_pb2, node_pb2
 _AUTHORITY_ASPECTS: tuple[Aspect, ...] = (AUTHORITY, GENESIS)
 
 #: The source aspects of each top-level Node field whose name is not itself an aspect name.
-ASPECTS_BY_PART: dict[str, tuple[Aspect, ...]] = {
+ASPECTS_BY_TOP_LEVEL_FIELD: dict[str, tuple[Aspect, ...]] = {
     **dict.fromkeys(("name", "id", "create_time"), (EXISTENCE,)),
     **dict.fromkeys(("domain", "placement_epoch"), (PLACEMENT,)),
     **dict.fromkeys(("spec", "supply_chain"), (NODE_SPEC,)),
@@ -164,10 +164,10 @@ class _Explainer:
 
     def explain(self, path: str) -> _Explanations:
         """Yields the events that contribute to a field, starting with the event that determines its value."""
-        part, _, subpath = path.partition(".")
-        if part == "effective_desired_state":
+        top_level_field, _, subpath = path.partition(".")
+        if top_level_field == "effective_desired_state":
             yield from self._explain_declarations(subpath)
-        elif part == "drift":
+        elif top_level_field == "drift":
             yield from self._explain_key(self._node_key(ACTUAL_STATE), _INPUT)
             yield from (
                 self._explain_desired_policy()
@@ -179,11 +179,13 @@ class _Explainer:
             for aspect in inputs:
                 yield from self._explain_key(self._node_key(aspect), _INPUT)
         elif (
-            part == LIFECYCLE and subpath != "recorded_phase" and (reason := self._update_reason())
+            top_level_field == LIFECYCLE
+            and subpath != "recorded_phase"
+            and (reason := self._update_reason())
         ):
             yield from self._explain_key(self._node_key(ACTUAL_STATE), _DECIDES, reason)
             yield from self._explain_key(self._node_key(LIFECYCLE), _INPUT)
-        elif part == "authority":
+        elif top_level_field == "authority":
             # The authority records of the domain and its ancestors, nearest first.
             domain = self._node_at.home.domain
             for ancestor in reversed(self._state.authority.path_of(domain) or (domain,)):
@@ -191,8 +193,9 @@ class _Explainer:
                     key = Key(ancestor, f"domains/{ancestor}", aspect)
                     yield from self._explain_key(key, _DECIDES if ancestor == domain else _INPUT)
         else:
-            aspects = ASPECTS_BY_PART.get(
-                part, tuple(candidate for candidate in NODE_ASPECTS if candidate == part)
+            aspects = ASPECTS_BY_TOP_LEVEL_FIELD.get(
+                top_level_field,
+                tuple(candidate for candidate in NODE_ASPECTS if candidate == top_level_field),
             )
             for aspect in aspects:
                 yield from self._explain_key(self._node_key(aspect), _DECIDES)
@@ -200,8 +203,8 @@ class _Explainer:
                 yield from self._explain_history(self._node_key(aspects[0]))
 
     def _update_reason(self) -> str:
-        """Describes the update that the node's displayed phase is derived from. Returns an empty string if it is not
-        derived.
+        """Describes the component update that determines the node's displayed phase, or returns "" if the recorded
+        phase is displayed.
         """
         recorded_state = self._node_key(LIFECYCLE).read(self._state)
         if recorded_state is None:
@@ -217,7 +220,7 @@ class _Explainer:
     def _explain_key(
         self, key: Key, role: history_pb2.ExplanationRole, note: str = ""
     ) -> _Explanations:
-        """Yields the winning write of a key, then the concurrent writes that lost."""
+        """Yields an explanation for a key's winning write, then for each concurrent write that lost to it."""
         winner = self._state.winner(key)
         if winner is None:
             return
@@ -232,7 +235,7 @@ class _Explainer:
                 )
 
     def _explain_history(self, key: Key) -> _Explanations:
-        """Yields the earlier modes, phases or attestation states, newest first."""
+        """Yields explanations for a node's earlier connectivity modes, phases or attestation states, newest first."""
         current_dots = {sibling.dot for sibling in self._state.siblings(key)}
         for write in reversed(self._replica.histories.get_transitions(key.subject, key.aspect)):
             if write.dot not in current_dots:
@@ -296,7 +299,7 @@ class _Explainer:
 
 
 def _explain_loss(winner: Precedence, loser: Precedence) -> str:
-    """Returns why a concurrent value lost."""
+    """Explains why a write lost conflict resolution against a concurrent write."""
     return f"lost to a concurrent value, which won because {WIN_EXPLANATIONS[find_win_reason(winner, loser)]}"
 
 

@@ -70,14 +70,17 @@ class NodeHistory(ServicePart):
             as_of_time=current_freshness(self._replica).as_of(home.domain)
         )
         try:
-            async for historical in walk.events():
-                if historical.time_ms < start_ms:
+            async for history_entry in walk.events():
+                if history_entry.time_ms < start_ms:
                     break
-                if historical.time_ms < end_ms and not _is_below_severity(
-                    historical.event, request.min_severity
+                if history_entry.time_ms < end_ms and not _is_below_severity(
+                    history_entry.event, request.min_severity
                 ):
                     message = build_event_message(
-                        self._replica, historical.ref.key, historical.write, historical.event
+                        self._replica,
+                        history_entry.ref.key,
+                        history_entry.write,
+                        history_entry.event,
                     )
                     reply.events.append(message)
                     # Exceeding the budget by one event is acceptable, because events are small compared to a page.
@@ -144,6 +147,7 @@ def _is_below_severity(event: event_pb2.Event, min_severity: observation_pb2.Eve
 
 
 def _get_event_status(state: FederationState, key: Key, dot: Dot) -> history_pb2.EventStatus:
+    """Returns whether the event identified by `dot` is current, superseded, or on the losing side of a conflict."""
     home = find_node_home(state, key.subject) if key.subject.startswith("nodes/") else None
     has_moved = home is not None and home.domain != key.domain
     if has_moved or all(write.dot != dot for write in state.siblings(key)):

@@ -40,14 +40,14 @@ class LateWriteReconciler(Reconciler[str]):
             yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Queues the changed nodes that have records in more than one domain."""
         domains_by_subject = self.state.domains_of_subject
         self.queue.add_all(
             node for node in applied.nodes() if len(domains_by_subject.get(node, ())) > 1
         )
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Completes a node's interrupted move, or copies writes that reached its former domain after the move."""
         if find_partial_moves(self.state, self.controller_id, key):
             return partial(finish_partial_moves, subject=key)
         late_writes = find_late_writes(self.state, self.controller_id, key)
@@ -59,6 +59,7 @@ class LateWriteReconciler(Reconciler[str]):
         return partial(self._copy_writes, subject=key) if can_copy else RETRY_S
 
     def _copy_writes(self, proposal: Proposal, subject: str) -> None:
+        """Copies writes that reached a node's former domain to its current domain, and records an audit entry."""
         home = find_node_home(proposal, subject)
         with (
             reassign_on_change(proposal, home.domain, subject, self.principal)

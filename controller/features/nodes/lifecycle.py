@@ -117,8 +117,8 @@ class NodeLifecycle(ServicePart):
         return await write_node(self._replica, change, caller)
 
     def _revoke(self, context: WriteContext, domain: str, subject: str, reason: str) -> None:
-        """Revokes a node's certificates in the commit that isolates it, if they were issued within this controller's
-        subtree.
+        """Revokes a node's certificates in the same commit that isolates the node. Does nothing if they were issued
+        outside this controller's subtree.
         """
         if self._replica.credentials is None:
             return

@@ -58,7 +58,7 @@ class StatePeriod:
         """
         if self._earlier is None:
             dots_to_undo = {
-                key: dot for key, (moment, dot) in self._last.items() if moment == self.since
+                key: dot for key, (position, dot) in self._last.items() if position == self.since
             }
             period = StatePeriod(
                 self.reader, {**self.siblings}, {*self.missing_keys}, _last={**self._last}
@@ -71,6 +71,7 @@ class StatePeriod:
     async def _rewind(
         self, later_siblings: dict[Key, Siblings], time_ms: int, dots_to_undo: dict[Key, Dot]
     ) -> None:
+        """Sets each key to its value as of `time_ms`, also undoing the writes identified by `dots_to_undo`."""
         reader = self.reader
         for index, (key, siblings) in enumerate(later_siblings.items()):
             if index % KEYS_PER_SLICE == 0:
@@ -86,7 +87,9 @@ class StatePeriod:
                 self._last[key] = max(
                     (self._get_position(key, write), write.dot) for write in writes
                 )
-        self.since = max((moment for moment, _ in self._last.values()), default=START_OF_HISTORY)
+        self.since = max(
+            (position for position, _ in self._last.values()), default=START_OF_HISTORY
+        )
 
     def _get_position(self, key: Key, write: Write) -> WritePosition:
         reader, ref = self.reader, EventRef(key, write.dot)

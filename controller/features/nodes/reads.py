@@ -125,7 +125,7 @@ class NodeReads(ServicePart):
         )
 
     def _explain_waits(self, node: node_pb2.Node, freshness: Freshness) -> None:
-        """Explains why the node is waiting in each rollout. Uses the read model, because waves select nodes from it."""
+        """Fills in why the node is waiting in each rollout, based on the same read model that the scheduler uses."""
         nodes = self._replica.nodes
         rollout_delays = [
             candidate
@@ -141,6 +141,7 @@ class NodeReads(ServicePart):
                 nodes.columns.explain_wait(row, freshness.now_ms, delay)
 
     def _fill_pending_rollouts(self, node: node_pb2.Node, now_ms: int) -> None:
+        """Fills in the number of rollouts that have yet to update the node."""
         state, nodes = self._replica.state, self._replica.nodes
         count_pending = nodes.columns.pending_rollouts
         path = path_to(state, node.domain)
@@ -173,15 +174,15 @@ class NodeReads(ServicePart):
             reply = page.build_response(facts, snapshot, freshness, fill_node)
             reply.read_model.next_offset = replica.state.next_offset
             return reply
-        view_freshness = await replica.nodes.catch_up()
+        read_model_lag = await replica.nodes.catch_up()
         freshness = current_freshness(replica)
         snapshot = take_node_snapshot(replica, freshness, query.domains())
-        subjects = replica.nodes.outdated_subjects() if page.is_basic else None
-        outdated = None if subjects is None else set(subjects)
+        outdated_names = replica.nodes.outdated_subjects() if page.is_basic else None
+        outdated_nodes = None if outdated_names is None else set(outdated_names)
         reply = page.build_response(
-            replica.state, snapshot, freshness, self._node_cache.fill, outdated
+            replica.state, snapshot, freshness, self._node_cache.fill, outdated_nodes
         )
-        fill_freshness(reply.read_model, view_freshness)
+        fill_read_model_lag(reply.read_model, read_model_lag)
         return reply
 
     async def watch_nodes(
@@ -193,18 +194,18 @@ class NodeReads(ServicePart):
         view = _NodeView(replica, query, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         sent_digests: dict[str, int] = {}
-        async for step in watch.events(request.resume_token):
-            reply = to_watch_response(step, node_pb2.WatchNodesResponse)
+        async for watch_event in watch.events(request.resume_token):
+            reply = to_watch_response(watch_event, node_pb2.WatchNodesResponse)
             if reply.deleted:
-                sent_digests.pop(step.item, None)
+                sent_digests.pop(watch_event.item, None)
                 view.explain_removal(reply, replica.authorizer.visibility_for(caller))
             elif request.read_mask.paths and not reply.bookmark:
                 apply_read_mask_in_place(request.read_mask, reply.changed)
                 # Skip changes that affect only fields outside the read mask.
                 digest = hash(reply.changed.SerializeToString(deterministic=True))
-                if sent_digests.get(step.item) == digest:
+                if sent_digests.get(watch_event.item) == digest:
                     continue
-                sent_digests[step.item] = digest
+                sent_digests[watch_event.item] = digest
             yield reply
 
 
@@ -227,38 +228,38 @@ def build_full_node(
     analyzer = DriftAnalyzer(facts, freshness.now_ms)
     assignments = analyzer.assignments(node.domain)
     assignment, supply_policy = assignments.read_node(subject), assignments.supply_policy
-    effective = assignment.desired
-    node.effective_desired_state.desired_state.CopyFrom(effective.desired)
-    versions = target_versions(effective.desired, node.spec.component_type, node.actual_state)
+    desired_state = assignment.desired
+    node.effective_desired_state.desired_state.CopyFrom(desired_state.desired)
+    versions = target_versions(desired_state.desired, node.spec.component_type, node.actual_state)
     fill_target_versions(node, versions)
-    node.effective_desired_state.decided_by.update(sources_by_path(effective))
+    node.effective_desired_state.decided_by.update(sources_by_path(desired_state))
     node.assigned_revisions.update(
         {policy.name: policy.revision for policy in assignment.effective.policies}
     )
     node.steps.extend(describe_steps(facts, node.domain, subject))
     verdict = check_change_allowed(
-        facts, location.home.domain, subject, effective, freshness.now_ms
+        facts, location.home.domain, subject, desired_state, freshness.now_ms
     )
     if verdict.reasons:
         blocker = node.effective_desired_state.change_blocker
         blocker.reasons.extend(verdict.reasons)
         if verdict.until_ms is not None:
             set_time(blocker.end_time, verdict.until_ms)
-    for (source, field), version in sorted(effective.held_back.items()):
+    for (source, field), version in sorted(desired_state.held_back.items()):
         node.effective_desired_state.held_back.add(
             version=version,
             declared_by=source,
             reason=supply_policy.coverage(location.home.domain, version, field.component).message,
             component=field.component,
         )
-    for field, version in get_declared_versions(effective.desired).items():
+    for field, version in get_declared_versions(desired_state.desired).items():
         release = resolve_node_release(
             supply_policy, node.domain, subject, field.component, version
         )
         if release is not None and release.rejection:
             node.effective_desired_state.held_back.add(
                 version=version,
-                declared_by=effective.decided_by[str(field)],
+                declared_by=desired_state.decided_by[str(field)],
                 reason=release.rejection,
                 component=field.component,
             )
@@ -366,17 +367,19 @@ class _NodePage:
         snapshot: Snapshot,
         freshness: Freshness,
         fill: NodeFiller,
-        outdated: Container[str] | None = None,
+        outdated_nodes: Container[str] | None = None,
     ) -> node_pb2.ListNodesResponse:
         """Builds the response. `snapshot` must be derived from `facts`.
 
-        `outdated` contains the subjects whose rows are stale. If it is given, the BASIC view of all other nodes is
-        built directly from the columns.
+        `outdated_nodes` names the nodes whose read model rows are stale. If it is given, the BASIC view of all other
+        nodes is built directly from the read model.
         """
-        matching = self._query.match_rows(snapshot)
-        rows = next_rows(snapshot, matching, self._order, self._after, self._page.size + 1).tolist()
+        match_mask = self._query.match_rows(snapshot)
+        rows = next_rows(
+            snapshot, match_mask, self._order, self._after, self._page.size + 1
+        ).tolist()
         reply = node_pb2.ListNodesResponse(
-            total_size=int(np.count_nonzero(matching)),
+            total_size=int(np.count_nonzero(match_mask)),
             as_of_time=freshness.oldest_as_of(self._query.domains()),
         )
         if len(rows) > self._page.size:
@@ -393,7 +396,11 @@ class _NodePage:
             # Skip nodes that were deleted after the row was read.
             if summary is None:
                 continue
-            if outdated is not None and subject not in outdated and not summary.conflicted:
+            if (
+                outdated_nodes is not None
+                and subject not in outdated_nodes
+                and not summary.conflicted
+            ):
                 node = reply.nodes.add()
                 fill_basic_view(node, node_id, summary, freshness)
             elif (location := find_node(facts, subject)) is not None:
@@ -428,12 +435,12 @@ class _NodeView:
         self._resumes = resumes
 
     def items(self) -> Iterable[str]:
-        """Returns the sorted subjects that may match. A resumed watch gets all current and former nodes of the
-        domains.
+        """Returns the sorted names of the nodes that may match. For a resumed watch, these are all current and former
+        nodes of the watched domains.
         """
         nodes = self._replica.nodes
-        pending = nodes.pending_subjects()
-        if self._resumes or pending is None:
+        pending_nodes = nodes.pending_subjects()
+        if self._resumes or pending_nodes is None:
             domains = self._query.domains()
             return sorted(
                 {
@@ -446,10 +453,10 @@ class _NodeView:
             self._replica, current_freshness(self._replica), self._query.domains()
         )
         rows = np.flatnonzero(self._query.match_rows(snapshot))
-        matching = (
+        matching_nodes = (
             f"nodes/{node_id.decode()}" for node_id in nodes.columns.ids.column(rows).tolist()
         )
-        return sorted({*matching, *pending})
+        return sorted({*matching_nodes, *pending_nodes})
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the nodes that a commit changed, including those whose computed values changed.
@@ -505,10 +512,10 @@ class _NodeView:
             reply.cause = reads_pb2.REMOVAL_CAUSE_NO_LONGER_MATCHES
 
 
-def fill_freshness(field: reads_pb2.ReadModelFreshness, view_freshness: ViewFreshness) -> None:
+def fill_read_model_lag(field: reads_pb2.ReadModelFreshness, read_model_lag: ViewFreshness) -> None:
     """Fills in how far the read model lags behind the event log."""
-    field.next_offset = view_freshness.next_offset
-    field.pending_node_count = view_freshness.pending
+    field.next_offset = read_model_lag.next_offset
+    field.pending_node_count = read_model_lag.pending
 
 
 def take_node_snapshot(replica: Replica, freshness: Freshness, domains: list[str]) -> Snapshot:
@@ -517,8 +524,8 @@ def take_node_snapshot(replica: Replica, freshness: Freshness, domains: list[str
 
 
 def _needs_drift(mask: Any) -> bool:
-    """Returns whether a read mask selects drift or a field derived from it (sync debt or the last-known-good
-    caveat).
-    """
-    parts = ("*", "drift", "connectivity", "last_known_good")
-    return not mask.paths or any(path.partition(".")[0] in parts for path in mask.paths)
+    """Returns whether a read mask selects drift or any field that is derived from drift."""
+    drift_dependent_fields = ("*", "drift", "connectivity", "last_known_good")
+    return not mask.paths or any(
+        path.partition(".")[0] in drift_dependent_fields for path in mask.paths
+    )

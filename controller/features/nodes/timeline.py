@@ -102,6 +102,7 @@ def compare_drift(old: NodeDrift | None, new: NodeDrift) -> Iterator[TimelineEve
 
 
 def _derive_drift_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
+    """Yields an event if the drift state differs between two consecutive states of a node."""
     if (
         new.location is None
         and old.drifts
@@ -138,6 +139,7 @@ def _build_transition_event(node: HistoricalNode, write: Write[Any], field: str)
 
 
 def _derive_phase_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
+    """Yields an event if a lifecycle transition or a component update changed the node's phase or stage."""
     before, after = (
         None if recorded is None else display_lifecycle(recorded, node.value(ACTUAL_STATE))
         for node, recorded in ((old, old.value(LIFECYCLE)), (new, new.value(LIFECYCLE)))
@@ -186,6 +188,7 @@ def _derive_local_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
 
 
 def _derive_update_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
+    """Yields an event for each component update that started or finished between two node reports."""
     if ACTUAL_STATE in old.missing_aspects or _find_new_write(old, new, ACTUAL_STATE) is None:
         return
     before, after = (
@@ -210,33 +213,33 @@ def _compare_updates(
     """Yields (update, state, time) for each component update that started or finished between two reports, newest
     first.
     """
-    finished_starts = [
+    finished_start_times = [
         previous.start_time for previous in before if previous.state not in OPEN_UPDATE_STATES
     ]
     running_updates = [previous for previous in before if previous.state in OPEN_UPDATE_STATES]
-    current_starts = [current.start_time for current in after]
+    current_start_times = [current.start_time for current in after]
     # A report includes only a few updates. An entry listed after all known entries is an old update that has
     # reappeared.
     known_indexes = [
-        current_starts.index(previous.start_time)
+        current_start_times.index(previous.start_time)
         for previous in before
-        if previous.start_time in current_starts
+        if previous.start_time in current_start_times
     ]
     for update in after[: max(known_indexes, default=len(after)) + 1]:
-        if update.start_time in finished_starts:
+        if update.start_time in finished_start_times:
             continue
         if update.state not in OPEN_UPDATE_STATES:
             yield update, enum_field_name(update, "state"), update.update_time
         if all(previous.start_time != update.start_time for previous in running_updates):
             yield update, "STARTED", update.start_time
     for update in running_updates:
-        if update.start_time not in current_starts:
+        if update.start_time not in current_start_times:
             yield update, "NO_LONGER_REPORTED", None
 
 
 def find_report_time(old: HistoricalNode, new: HistoricalNode) -> Timestamp | None:
-    """Returns the node's own timestamp for the report that separates two periods, or None if there is no such
-    report.
+    """Returns the timestamp of the node report that caused the change from `old` to `new`, or None if no report caused
+    it.
     """
     write = _find_new_write(old, new, ACTUAL_STATE)
     return write.body().report_time if write and write.body().HasField("report_time") else None

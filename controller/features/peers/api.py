@@ -205,9 +205,9 @@ class ControllerService(ServicePart):
 
     async def _build_peer_message(self, view: PeerView) -> controller_pb2.Peer:
         ledger_entry = await asyncio.to_thread(self._ledger.peer, view.controller)
-        debt, now_ms = view.debt, wall_clock_ms()
-        if debt is None and ledger_entry is not None:
-            debt = self._compute_bundle_debt(view.controller, now_ms)
+        sync_debt, now_ms = view.debt, wall_clock_ms()
+        if sync_debt is None and ledger_entry is not None:
+            sync_debt = self._compute_bundle_debt(view.controller, now_ms)
         peer = controller_pb2.Peer(
             controller=view.controller,
             domain=view.domain,
@@ -215,16 +215,18 @@ class ControllerService(ServicePart):
             state=peer_state(view),
             address=view.address,
             last_seen_time=optional_timestamp(view.last_seen_ms),
-            lag=_to_lag_message(debt, view.last_in_sync_ms, now_ms) if debt is not None else None,
+            lag=_to_lag_message(sync_debt, view.last_in_sync_ms, now_ms)
+            if sync_debt is not None
+            else None,
             last_error=view.last_error,
             limit_uses=[
                 child_limit_pb2.LimitUse(
-                    data=f"LIMITED_DATA_{use.measure.data.name}",
-                    in_bytes=use.measure.in_bytes,
-                    used=round(use.used),
-                    limit=use.limit,
+                    data=f"LIMITED_DATA_{usage.measure.data.name}",
+                    in_bytes=usage.measure.in_bytes,
+                    used=round(usage.used),
+                    limit=usage.limit,
                 )
-                for use in view.uses
+                for usage in view.uses
             ],
             limit_waits=[
                 child_limit_pb2.LimitWait(
@@ -243,7 +245,7 @@ class ControllerService(ServicePart):
             },
         )
         is_sending = view.phase is not SyncPhase.CLOSED and view.next_sync_ms is None
-        if debt is not None and not is_sending:
+        if sync_debt is not None and not is_sending:
             peer.lag.ClearField("estimated_duration")
             peer.lag.ClearField("replay_eta")
         if view.skew_ms is not None:
@@ -259,8 +261,8 @@ class ControllerService(ServicePart):
 
 
 def peer_state(view: PeerView) -> controller_pb2.PeerState:
-    """Returns a link's state. A peer counts as catching up if it is missing more than the latest batch of node
-    reports.
+    """Returns the state of a sync link. A peer whose backlog contains only the latest node reports is
+    considered live.
     """
     if view.phase is SyncPhase.CLOSED and view.next_sync_ms is not None:
         return controller_pb2.PEER_STATE_SCHEDULED

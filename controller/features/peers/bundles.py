@@ -74,7 +74,9 @@ X25519_BYTES = 32
 
 
 class BundleMethods(ServicePart):
-    """Implements ExportBundle and ImportBundle. `private` decrypts incoming bundles, and is None if not configured."""
+    """Implements ExportBundle and ImportBundle. `private_key` decrypts incoming bundles, and is None if not
+    configured.
+    """
 
     def __init__(
         self,
@@ -361,7 +363,12 @@ class BundleMethods(ServicePart):
         # The digest of a multi-platform release expands to the payloads of its platforms.
         requested_content = find_content_by_digest(self._state, request.payloads)
         explicit_digests = {
-            d for d in request.payloads if not any(c.matches_any([d]) for c in requested_content)
+            requested_digest
+            for requested_digest in request.payloads
+            if not any(
+                release_content.matches_any([requested_digest])
+                for release_content in requested_content
+            )
         }
         excluded_digests = set(request.without_payloads)
         if request.for_auditors or peer.is_parent:
