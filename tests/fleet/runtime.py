@@ -182,7 +182,7 @@ def simulated_hosts(patch: pytest.MonkeyPatch) -> Iterator[Clock]:
         patch.setattr(loop, "add_signal_handler", _add_signal_handler)
         patch.setattr("souverix.node.process.LinuxHost", lambda: _current_host().hardware)
         for module in ("souverix.node.process", "souverix.node.relay.process"):
-            patch.setattr(f"{module}.CHANCE", lambda: 0.5)
+            patch.setattr(f"{module}.RANDOM_SOURCE", lambda: 0.5)
             # `souverix-node status` talks to the agent over a real socket.
             patch.setattr(f"{module}.serve_status", lambda *_: contextlib.nullcontext())
 

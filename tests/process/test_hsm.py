@@ -45,7 +45,9 @@ def federation(
     hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[LocalFederation]:
     monkeypatch.setitem(CONSTANTS, "controller.features.access.ca_key.CHECK_INTERVAL_S", 0.3)
-    monkeypatch.setitem(CONSTANTS, "controller.features.enrollment.renewal.RENEWABLE_AT", 0)
+    monkeypatch.setitem(
+        CONSTANTS, "controller.features.enrollment.renewal.EARLIEST_RENEWAL_FRACTION", 0
+    )
     monkeypatch.setitem(CONSTANTS, "souverix.pkcs11.process.WORKER_TIMEOUT_S", 600)
     # A signature can include the start of a process, and a slow machine is no slow PKCS#11 token.
     monkeypatch.setitem(CONSTANTS, THREAD_WAIT, DEADLINE_S)

@@ -140,7 +140,7 @@ def federation(
             "tpm_watch.POLL_S",
             "tpm_watch.MAX_PAUSE_S",
             "certificates.POLL_S",
-            "dialling.MAX_PAUSE_S",
+            "dialling.MAX_BACKOFF_S",
         ):
             patch.setitem(CONSTANTS, f"souverix.node.link.{name}", 0.5)
         # All these machines have one address.

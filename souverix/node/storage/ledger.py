@@ -180,7 +180,7 @@ class Ledger:
         return [row["command_id"] for row in rows]
 
     def list_outstanding_ids(self) -> list[str]:
-        """Returns the IDs of the newest pending, running or unacknowledged commands, up to MAX_OPEN."""
+        """Returns the IDs of the newest unfinished or unacknowledged commands, up to `MAX_UNFINISHED_COMMANDS`."""
         rows = self._database.rows(
             "SELECT command_id FROM command WHERE node = ? AND acknowledged = 0 ORDER BY entry DESC LIMIT ?",
             self._node,

@@ -194,7 +194,7 @@ class Applier:
     def _applying(
         self, request: action_pb2.ResolvedConfig, declared_targets: Mapping[str, Target]
     ) -> Iterator[None]:
-        """Records the `declared_targets` targets before a change and the policy after it, and reports the result once."""
+        """Records `declared_targets` before a change and the policy after it, and reports the result once."""
         store = self.reporter.configuration
         existing_components = {*self._components.names, *self.reporter.unmanaged_names()}
         declarations = {

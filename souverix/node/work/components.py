@@ -313,13 +313,13 @@ class Components:
     async def run(
         self,
         stop: asyncio.Event,
-        changed: Callable[[], None],
+        on_change: Callable[[], None],
         on_finished: Callable[[str, Update], None],
     ) -> None:
         """Watches the components until `stop` is set.
 
-        Calls `changed` whenever a change should be reported immediately. Calls `on_finished` with the component name and each
-        finished update, including updates that finished while the agent was down.
+        Calls `on_change` whenever a change should be reported immediately. Calls `on_finished` with the component
+        name and each finished update, including updates that finished while the agent was down.
         """
         records = self._records()
         last_fingerprint, values = (
@@ -338,7 +338,7 @@ class Components:
                 continue
             last_fingerprint = fingerprint
             self._report_ended(records, on_finished)
-            changed()
+            on_change()
 
     def _report_ended(
         self, records: Mapping[str, ComponentRecord], on_finished: Callable[[str, Update], None]

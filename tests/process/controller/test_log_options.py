@@ -65,7 +65,7 @@ def test_a_file_that_the_unit_cannot_see_is_rejected(
     etcd.write_text(script_for("3.4.23"))
     etcd.symlink_to(etcd.rename(hidden / "etcd"))
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(host, "is_service", lambda _: True)
+    monkeypatch.setattr(host, "is_systemd_managed", lambda _: True)
     monkeypatch.setattr(log_options, "HIDDEN_FROM_UNIT", (hidden,))
 
     assert f"cannot access {hidden}" in init(tmp_path / "host", *options.split(), code=1)

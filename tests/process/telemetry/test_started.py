@@ -96,10 +96,10 @@ import sys
 sys.modules["opentelemetry"] = None
 sys.modules["prometheus_client"] = None
 import controller.main, souverix.node.main, souverix.cli.main
-from souverix.telemetry.port import OFF, TelemetryUnavailable
+from souverix.telemetry.port import NOOP_TELEMETRY, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.startup import start
-assert start(TelemetrySettings(), "x", {}) is OFF
+assert start(TelemetrySettings(), "x", {}) is NOOP_TELEMETRY
 try:
     start(TelemetrySettings(endpoint="http://127.0.0.1:4317"), "x", {})
 except TelemetryUnavailable as error:

@@ -66,7 +66,7 @@ func (p *dialPlan) next() (address string, notBefore time.Time) {
 // ended chooses the pause after a link, or an attempt at one.
 func (p *dialPlan) ended(address string, l *link) {
 	now := time.Now()
-	steady := l.welcome != nil && now.Sub(l.welcomed).Seconds() >= constant("STEADY_LINK_S")
+	steady := l.welcome != nil && now.Sub(l.welcomed).Seconds() >= constant("MIN_STABLE_LINK_S")
 	if l.welcome != nil {
 		p.spreadS = min(l.welcome.ReturnSpread.AsDuration().Seconds(), constant("MAX_SPREAD_S"))
 	}
@@ -78,7 +78,7 @@ func (p *dialPlan) ended(address string, l *link) {
 	roundOver := p.position%len(all) == 0
 	pauseS := constant("NEXT_ADDRESS_PAUSE_S")
 	if roundOver {
-		pauseS = min(constant("INITIAL_PAUSE_S")*math.Exp2(float64(p.failedRounds)), constant("MAX_PAUSE_S"))
+		pauseS = min(constant("INITIAL_BACKOFF_S")*math.Exp2(float64(p.failedRounds)), constant("MAX_BACKOFF_S"))
 		p.failedRounds++
 	}
 	pauseS *= rand.Float64()

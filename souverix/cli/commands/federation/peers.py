@@ -224,7 +224,8 @@ def format_storage(storage: controller_pb2.LogStorage) -> list[str]:
         usage += f" (quota {format_size(storage.store_quota_bytes)})"
     parts = [
         f"store {usage} from commit {storage.start_offset}",
-        f"archive {archive} in {format_count(storage.archive_segments, 'file')} before commit {storage.archived_offset}",
+        f"archive {archive} in {format_count(storage.archive_segments, 'file')} "
+        f"before commit {storage.archived_offset}",
     ]
     if storage.limit_gib:
         parts.append(f"{storage.limit_used_share:.0%} of the {storage.limit_gib:g} GiB limit")

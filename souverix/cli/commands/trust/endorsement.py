@@ -127,7 +127,10 @@ def import_keys(
         )
     changed_count = sum(reply.changed_count for reply in replies)
     outcome = "would be imported (--dry-run)" if option_values["validate_only"] else "imported"
-    text = f"{format_count(changed_count, 'endorsement key')} {outcome}, {len(key_list.lines) - changed_count} unchanged"
+    unchanged_count = len(key_list.lines) - changed_count
+    text = (
+        f"{format_count(changed_count, 'endorsement key')} {outcome}, {unchanged_count} unchanged"
+    )
     total = endorsement_pb2.ImportEndorsementKeysResponse(changed_count=changed_count)
     present(session, total, lambda: session.output.line(text))
 

@@ -370,7 +370,7 @@ async def test_each_domain_move_write_has_a_complete_entry(
 async def test_each_certificate_write_has_a_complete_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(renewal, "RENEWABLE_AT", 0.0)
+    monkeypatch.setattr(renewal, "EARLIEST_RENEWAL_FRACTION", 0.0)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         check, certificates = Auditor(zone.stub), zone.federation.certificates
         spec = {"kind": "ENROLLMENT_KIND_NODE", "needs_approval": True, "max_uses": 3}
