@@ -95,20 +95,22 @@ async def _run_until_signal(address: str) -> None:
 
 async def _run(directory: Path, address: str) -> None:
     """Runs the child processes until cancelled. Raises `click.ClickException` if the controller or node fails."""
-    run_node = _find_program("souverix-node", "souverix.node")
-    run_ctl = _find_program("souverixctl", "souverix.cli")
-    run_controller = _find_program("souverix-controller", "controller")
+    node_command = _find_program("souverix-node", "souverix.node")
+    cli_command = _find_program("souverixctl", "souverix.cli")
+    controller_command = _find_program("souverix-controller", "controller")
     _write_configs(directory, address)
     async with contextlib.AsyncExitStack() as stack:
 
         async def start(name: str, *command: str) -> _ChildProcess:
             return await stack.enter_async_context(_run_process(name, command, directory))
 
-        controller = await start("controller", *run_controller, "run", "--config=controller.toml")
-        console = await start("console", *run_ctl, "console", f"--server={address}")
+        controller = await start(
+            "controller", *controller_command, "run", "--config=controller.toml"
+        )
+        console = await start("console", *cli_command, "console", f"--server={address}")
         # A node that starts before the controller would back off before its next attempt.
         await first_done(controller.fail_on_exit(), _wait_for_nodes(address, 0))
-        node = await start("node", *run_node, "run", "--config=node.toml")
+        node = await start("node", *node_command, "run", "--config=node.toml")
         await first_done(
             controller.fail_on_exit(), node.fail_on_exit(), _wait_for_nodes(address, 1)
         )
@@ -133,7 +135,7 @@ async def _console_status(console: _ChildProcess) -> str:
 
 
 def _find_program(name: str, package: str) -> list[str]:
-    """Returns the command that runs a program from this installation, or else from PATH."""
+    """Returns the command line for a program, preferring the current Python environment over PATH."""
     if find_spec(package):
         return [sys.executable, "-P", "-m", f"{package}.main"]
     if path := shutil.which(name):

@@ -232,8 +232,8 @@ class Installation:
             return self.log.resolve_settings(self.domain)
 
     def check_log_files(self) -> None:
-        """Raises `LogRequestRejected` if the controller will run in a systemd sandbox that hides a file needed
-        for etcd.
+        """Raises `LogRequestRejected` if the systemd sandbox would prevent the controller from reading the etcd binary
+        or credentials.
         """
         if is_systemd_managed(self.config_file):
             self.log.check_visible_to_unit()
@@ -381,6 +381,7 @@ class Installation:
         return True
 
     def _explain_log(self) -> None:
+        """Tells the operator about the managed etcd, and about an unused system etcd service."""
         log = load_config(self.config_file).log
         if log.is_supervised_etcd:
             print_status(

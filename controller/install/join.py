@@ -174,7 +174,9 @@ def _has_joined(installation: Installation, token: Token) -> bool:
 
 
 def _already_joined_error(installation: Installation, token: Token) -> JoinRejected:
-    """Returns the error for a new token on a joined host. Using the token would discard unsynced writes."""
+    """Returns the error for using a new token on a host that has already joined. Rejoining would discard unsynced
+    writes.
+    """
     admit = admit_command(controller_id_for_domain(installation.domain))
     return JoinRejected(
         f"this host is already the controller of {installation.domain}, so the token was not used.\n"
@@ -188,7 +190,9 @@ def _already_joined_error(installation: Installation, token: Token) -> JoinRejec
 def _start_replacement(
     installation: Installation, replacement: join_pb2.Replacement, *, by_file: bool
 ) -> None:
-    """Stores the incarnation for which the new key is valid, and tells the operator what was lost."""
+    """Stores the replacement controller's incarnation number, and lists the secrets and nodes that must be
+    recovered.
+    """
     with as_service_user():
         IncarnationFile(installation.data_dir).advance(replacement.incarnation)
     print_status(

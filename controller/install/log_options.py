@@ -105,6 +105,7 @@ class LogOptions:
         )
 
     def _allow_only(self, allowed: str, reason: str) -> None:
+        """Raises `click.UsageError` if any option other than `allowed` differs from its default."""
         for name, default in asdict(LogOptions()).items():
             if name != allowed and getattr(self, name) != default:
                 raise click.UsageError(f"--{name.replace('_', '-')} {reason}")

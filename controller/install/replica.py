@@ -100,7 +100,7 @@ def join_as_replica(
         installation.create_directories()
         installation.record_token(token)
         with as_service_user():
-            key = _ensure_answer_key(installation.staging_dir)
+            key = _ensure_response_key(installation.staging_dir)
         request = join_pb2.JoinReplicaRequest(
             token=token.secret,
             recipient_public_key=key.public_key().public_bytes_raw(),
@@ -171,8 +171,8 @@ def _resolve_log_settings(
     return {"etcd_binary": binary, "member_address": join_host_port(installation.host, member_port)}
 
 
-def _ensure_answer_key(directory: Path) -> EncryptionKey:
-    """Loads or generates the key that decrypts the leader's answer. A retried join must present the same key."""
+def _ensure_response_key(directory: Path) -> EncryptionKey:
+    """Loads or generates the key that decrypts the leader's join response. A retried join must present the same key."""
     path = directory / "answer-key.pem"
     if not path.exists():
         write_file(path, to_pem(EncryptionKey.generate()), private=True)
@@ -208,7 +208,7 @@ def _install(
     if offline_recipient is not None:
         check_origin(ca, files, token)
         check_key_possession(ca, files, offline_recipient)
-    # This loads the PKCS#11 module specified in the answer, so it must come after the origin check.
+    # This loads the PKCS#11 module specified in the join response, so it must come after the origin check.
     with as_service_user():
         store = KeyStore(installation.data_dir)
         installation.write_certificate(store, ca, reader.manifest.controller)
@@ -228,9 +228,9 @@ def check_origin(ca: IssuingCa, files: dict[str, bytes], token: Token) -> None:
 
 
 def check_key_possession(ca: IssuingCa, files: dict[str, bytes], recipient: bytes) -> None:
-    """Raises `JoinRejected` unless the answer's sender has proved possession of the CA key.
+    """Raises `JoinRejected` unless the sender of the join response has proved possession of the CA key.
 
-    The proof is required when the answer contains only the key's URI, which anyone could supply.
+    The proof is required when the response contains only the key's URI, which anyone could supply.
     """
     if isinstance(ca.key, NamedKey) and not is_signed_by_tls_key(
         ca.certificate.public_key(), ORIGIN_LABEL + recipient, files.get(ORIGIN_PROOF, b"")
@@ -325,7 +325,7 @@ def write_referenced_files(
 
 
 async def _check_etcd(config: ControllerConfig, nonce: bytes) -> None:
-    """Raises `JoinRejected` if the endpoints reach a different etcd from this host, which would create a second log."""
+    """Raises `JoinRejected` unless the etcd cluster that this host reaches contains the controller's event log."""
     async with open_store(config) as store:
         if not (await store.exists() and (await store.head()).nonce == nonce):
             raise JoinRejected(

@@ -57,7 +57,7 @@ def _configured_file(config: ControllerConfig) -> CaFile | None:
 
 
 def unpublished_file(config: ControllerConfig, state: FederationState) -> CaFile | None:
-    """Returns the configured CA file while the log has no CA. After that, the file need not exist."""
+    """Returns the configured CA file, or None if the event log already contains the domain's CA."""
     return None if read_domain_trust(state, config.controller.domain) else _configured_file(config)
 
 
@@ -82,7 +82,7 @@ def find_ca_mismatches(
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
 def _read_key_hashes(file: CaFile, _stamp: object) -> frozenset[bytes]:
-    """Returns the key hashes of the CAs in a file. The file is optional by now, so errors yield an empty set."""
+    """Returns the key hashes of the CAs in a file, or an empty set if the file is missing or invalid."""
     try:
         certificates = map(parse_der, read_ca_file(file, None))
     except ConfigError:

@@ -48,7 +48,9 @@ class CertificateInventory:
         self._renewal = renewal
 
     def current(self) -> list[CertificateSignal]:
-        """Returns the certificates in use. If one is being replaced, only the longer-lived of the two is included."""
+        """Returns the certificates in use. If a client has several certificates, only the last to expire is
+        included.
+        """
         if self._authenticator is None:
             return []
         return [
@@ -59,18 +61,20 @@ class CertificateInventory:
 
     def _own_certificates(self, credentials: ReloadedCredentials) -> Iterator[CertificateSignal]:
         controller = self._config.controller
-        inspect = f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
+        inspect_command = (
+            f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
+        )
         leaf = credentials.current.leaf
         yield CertificateSignal(
             controller.domain,
             f"controllers/{controller.id}",
             issue_time(leaf),
             leaf.not_valid_after_utc,
-            inspect,
+            inspect_command,
             "" if self._renewal is None else self._renewal.blocker(),
         )
         for certificate in credentials.current.ca_chain:
-            yield _describe_ca(certificate, inspect)
+            yield _describe_ca(certificate, inspect_command)
 
     def _child_cas(self, authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
         for domain in self._children().values():
@@ -82,16 +86,16 @@ class CertificateInventory:
 
 
 def _client_certificates(authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
-    newest: dict[tuple[Kind, str], ClientIdentity] = {}
+    latest_by_machine: dict[tuple[Kind, str], ClientIdentity] = {}
     for client in authenticator.active_clients():
         identity = client.identity
-        known = newest.get((identity.kind, identity.name))
+        latest_so_far = latest_by_machine.get((identity.kind, identity.name))
         if identity.kind in MACHINE_COLLECTIONS and (
-            known is None or known.not_after < client.not_after
+            latest_so_far is None or latest_so_far.not_after < client.not_after
         ):
-            newest[identity.kind, identity.name] = client
+            latest_by_machine[identity.kind, identity.name] = client
     for client in heapq.nsmallest(
-        MAX_CLIENT_CERTIFICATES, newest.values(), key=lambda identity: identity.not_after
+        MAX_CLIENT_CERTIFICATES, latest_by_machine.values(), key=lambda identity: identity.not_after
     ):
         yield CertificateSignal(
             client.domain,

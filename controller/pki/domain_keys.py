@@ -68,10 +68,10 @@ class DomainKeys:
         return bool(self.seeds) and self._store.get(self.seed_entry) is None
 
     def derive_public_key(self, domain: str) -> SecretKey:
-        """Derives the public key that a domain should currently use, as yet unconfirmed. `seed_entry` must exist.
+        """Derives the current public key for a domain's secrets. The key store must contain `seed_entry`.
 
-        The key depends on the set of excluded controllers, so no excluded controller has ever had it. A restored log
-        may be missing an exclusion, so keys that are known to have been replaced are never reused.
+        The key is derived from the set of excluded controllers, so it changes whenever a controller is excluded. A
+        restored log may be missing an exclusion, so keys that have been rotated out are never reused.
         """
         seed, state = self._store.shared.entries[self.seed_entry], self._state
         excluded, epoch = count_exclusions(state, domain), key_epoch(state, domain)
@@ -113,6 +113,9 @@ class DomainKeys:
         )
 
     def _candidates(self, name: str) -> Iterator[X25519PrivateKey]:
+        """Yields the private keys that may match `name`: keys derived from local seeds, and keys wrapped for
+        this controller.
+        """
         for seed in self.seeds:
             yield _derive_key(seed, _DOMAIN_KEY + name.rpartition("/")[0])
             for write in self._state.siblings(wrapped_key(self._identity.domain, name)):

@@ -135,21 +135,27 @@ class Issuer:
         submit: Callable[[Callable[[Proposal], T]], Awaitable[R]],
         decide: Callable[[Proposal], T],
     ) -> R:
-        """Submits a journal decision that calls `issue` or `sign_in_decision`. The decision may run several times."""
+        """Submits a write whose `decide` callback calls `issue` or `sign_in_decision`. The callback may run several
+        times.
+        """
         return await self.queue.submit(submit, decide)
 
     def sign_in_decision(self, sign: Callable[..., T], *arguments: object) -> T:
-        """Like `sign`, but for use inside a decision passed to `submit`. Every run must pass equal arguments."""
+        """Like `sign`, but for use in the `decide` callback of `submit`. The callback must pass the same arguments each
+        time it runs.
+        """
         return self.queue.get_signature(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     def issue(self, public_key: object, kind: Kind, name: str) -> x509.Certificate:
-        """Issues a machine or user certificate inside a decision passed to `submit`. Raises `CaUnavailable`."""
+        """Issues a machine or user certificate. Must be called from the `decide` callback of `submit`. Raises
+        `CaUnavailable`.
+        """
         leaf = self.sign_in_decision(self._issue_leaf, self.current_ca(), public_key, kind, name)
         self._check_trusted(leaf)
         return leaf
 
     async def renew(
-        self, public_key: object, current: x509.Certificate, user_life: timedelta | None
+        self, public_key: object, current: x509.Certificate, user_lifetime: timedelta | None
     ) -> x509.Certificate:
         """Renews a machine or user certificate. Raises `CaUnavailable`."""
         owner = certificate_identity(current)
@@ -160,7 +166,7 @@ class Issuer:
             owner.kind,
             owner.name,
             current,
-            user_life,
+            user_lifetime,
         )
         self._check_trusted(leaf)
         return leaf
@@ -172,7 +178,7 @@ class Issuer:
         kind: Kind,
         name: str,
         renewed_from: x509.Certificate | None = None,
-        user_life: timedelta | None = None,
+        user_lifetime: timedelta | None = None,
     ) -> x509.Certificate:
         try:
             return ca.issue(
@@ -180,7 +186,7 @@ class Issuer:
                 kind,
                 name,
                 self.now(),
-                life=user_life if kind is Kind.USER else self.machine_lifetime,
+                life=user_lifetime if kind is Kind.USER else self.machine_lifetime,
                 renewed_from=renewed_from,
             )
         except (CertificateRejected, NameInvalid) as error:
@@ -239,7 +245,9 @@ class Issuer:
     def to_message(self, leaf: x509.Certificate) -> join_pb2.IssuedCertificate:
         """Builds the API message for an issued certificate and its intermediates. Raises `CaUnavailable`."""
         issued = join_pb2.IssuedCertificate(
-            certificates=[to_der(c) for c in (leaf, *self.current_ca().intermediates)]
+            certificates=[
+                to_der(certificate) for certificate in (leaf, *self.current_ca().intermediates)
+            ]
         )
         issued.expire_time.FromDatetime(leaf.not_valid_after_utc)
         return issued

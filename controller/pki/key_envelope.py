@@ -32,24 +32,28 @@ _NONCE = bytes(12)
 
 def seal(shared: SharedKeys) -> bytes:
     """Encrypts the shared keys into an envelope. Raises `KeyUnreadable` if they are too large."""
-    key = AESGCM.generate_key(256)
-    readers = [signer for signer in (shared.next_signing_key, *shared.signing_keys[::-1]) if signer]
-    slots = [aes_key_wrap(reader.derive_key(_PURPOSE), key) for reader in readers]
+    data_key = AESGCM.generate_key(256)
+    signing_keys = [
+        signer for signer in (shared.next_signing_key, *shared.signing_keys[::-1]) if signer
+    ]
+    slots = [
+        aes_key_wrap(signing_key.derive_key(_PURPOSE), data_key) for signing_key in signing_keys
+    ]
     header = bytes([_FORMAT, len(slots)]) + b"".join(slots)
-    return header + AESGCM(key).encrypt(_NONCE, shared.encode(), header)
+    return header + AESGCM(data_key).encrypt(_NONCE, shared.encode(), header)
 
 
-def unseal(envelope: bytes, readers: Iterable[Ed25519Signer]) -> SharedKeys:
-    """Decrypts an envelope. Raises `KeyUnreadable` if none of the `readers` keys can decrypt it."""
+def unseal(envelope: bytes, signing_keys: Iterable[Ed25519Signer]) -> SharedKeys:
+    """Decrypts an envelope. Raises `KeyUnreadable` if none of `signing_keys` can decrypt it."""
     if len(envelope) < 2 or envelope[0] != _FORMAT:
         raise KeyUnreadable("the shared keys use a format that this version does not support")
-    end = 2 + envelope[1] * _SLOT_BYTES
-    for reader in readers:
-        wrapping_key = reader.derive_key(_PURPOSE)
-        for start in range(2, end, _SLOT_BYTES):
+    header_end = 2 + envelope[1] * _SLOT_BYTES
+    for signing_key in signing_keys:
+        wrapping_key = signing_key.derive_key(_PURPOSE)
+        for start in range(2, header_end, _SLOT_BYTES):
             with suppress(InvalidUnwrap, InvalidTag):
-                key = aes_key_unwrap(wrapping_key, envelope[start : start + _SLOT_BYTES])
+                data_key = aes_key_unwrap(wrapping_key, envelope[start : start + _SLOT_BYTES])
                 return SharedKeys.decode(
-                    AESGCM(key).decrypt(_NONCE, envelope[end:], envelope[:end])
+                    AESGCM(data_key).decrypt(_NONCE, envelope[header_end:], envelope[:header_end])
                 )
     raise KeyUnreadable("none of this replica's signing keys can decrypt the shared keys")

@@ -93,7 +93,9 @@ class KeySharing:
         self._signer.select_active_key(self._state, self._origin(), self._domain)
 
     async def fetch(self) -> None:
-        """Reads the record and stores its keys if they are newer. Raises `LogUnavailable`; other errors are logged."""
+        """Fetches the shared keys from the log backend, and stores them if they are newer than the local keys. Raises
+        `LogUnavailable`; other errors are logged.
+        """
         async with self._lock:
             record = await self._log.get_record(RECORD_NAME)
             # If the parent has granted a new key, only that key can decrypt the record.
@@ -159,6 +161,7 @@ class KeySharing:
                 await self._write_record(journal, self.store.shared)
 
     async def _import_record(self, record: bytes) -> None:
+        """Decrypts the shared keys in `record`, and stores them if they are newer than the local keys."""
         local_keys = self.store.shared
         self._record, self._record_version = b"", 0
         if record:

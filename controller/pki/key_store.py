@@ -100,7 +100,7 @@ class SharedKeys:
         return int(self.entries.get(ROTATION_INCARNATION, 0))
 
     def has_signed_with(self, key: Ed25519Signer) -> bool:
-        """Returns whether a key is among the signing keys."""
+        """Returns whether `key` is a current or former signing key."""
         return any(signer.key_id == key.key_id for signer in self.signing_keys)
 
     def with_changes(

@@ -41,12 +41,12 @@ class MembershipCipher:
         self._digest_label = f"souverix.{purpose}.digest.v1".encode()
 
     def digests(self, name: bytes) -> Iterator[str]:
-        """See `Cipher.digests`."""
+        """Yields the HMAC of `name` under each signing key, starting with the active key."""
         for key in self._signing_keys():
             yield hmac.digest(key.derive_key(self._digest_label), name, "sha256")[:16].hex()
 
     def encrypt(self, plaintext: bytes) -> bytes:
-        """See `Cipher.encrypt`."""
+        """Pads and encrypts `plaintext` with a key derived from the active signing key."""
         padded = plaintext + _PADDING_START
         padded += bytes(-len(padded) % _PADDED_BYTES)
         return AESSIV(self._signing_keys()[0].derive_key(self._encryption_label)).encrypt(
@@ -54,7 +54,7 @@ class MembershipCipher:
         )
 
     def decrypt(self, ciphertext: bytes) -> bytes | None:
-        """See `Cipher.decrypt`."""
+        """Decrypts `ciphertext` by trying each signing key. Returns None if no key matches."""
         for key in self._signing_keys():
             with suppress(InvalidTag):
                 padded = AESSIV(key.derive_key(self._encryption_label)).decrypt(ciphertext, None)

@@ -50,11 +50,11 @@ class SecretDelivery:
         # Cached because many nodes receive the same secrets.
         self._decrypt_cached = lru_cache(MAX_SECRETS)(self._decrypt)
 
-    def add_to(self, apply: ResolvedConfig, link: SecretRecipient) -> None:
-        """Populates `apply.secrets` and `apply.withheld_secrets` for the node on `link`."""
+    def add_to(self, config: ResolvedConfig, link: SecretRecipient) -> None:
+        """Populates `config.secrets` and `config.withheld_secrets` for the node on `link`."""
         secrets = [
-            (names, ciphertext)
-            for names, ciphertext in declared_secrets(apply)
+            (secret_path, ciphertext)
+            for secret_path, ciphertext in declared_secrets(config)
             if parse_key_name(ciphertext)
         ]
         if (
@@ -62,18 +62,20 @@ class SecretDelivery:
             or sum(len(ciphertext) for _, ciphertext in secrets) > MAX_SECRET_BYTES
         ):
             return
-        for names, ciphertext in secrets:
+        for secret_path, ciphertext in secrets:
             try:
-                apply.secrets[compute_secret_id(ciphertext)] = self._reencrypt_for_node(
-                    ciphertext, names, link
+                config.secrets[compute_secret_id(ciphertext)] = self._reencrypt_for_node(
+                    ciphertext, secret_path, link
                 )
             except SecretUnreadable as error:
-                apply.withheld_secrets[compute_secret_id(ciphertext)] = str(error)[
+                config.withheld_secrets[compute_secret_id(ciphertext)] = str(error)[
                     -MAX_REASON_CHARS:
                 ]
 
-    def _reencrypt_for_node(self, ciphertext: str, names: SecretPath, link: SecretRecipient) -> str:
-        domain, field_path = parse_key_domain(parse_key_name(ciphertext)), ".".join(names)
+    def _reencrypt_for_node(
+        self, ciphertext: str, secret_path: SecretPath, link: SecretRecipient
+    ) -> str:
+        domain, field_path = parse_key_domain(parse_key_name(ciphertext)), ".".join(secret_path)
         if not (
             self._state.authority.is_within(link.domain, domain) or domain in self._former_domains
         ):
@@ -81,22 +83,22 @@ class SecretDelivery:
                 f"secret {field_path} is encrypted for domain {domain}, but this node is in domain "
                 f"{link.domain}; set the secret again for the node's domain"
             )
-        value = self._decrypt_cached(ciphertext, names)
+        value = self._decrypt_cached(ciphertext, secret_path)
         try:
-            return encrypt_secret(value, decode_public_key(link.encryption_key), names)
+            return encrypt_secret(value, decode_public_key(link.encryption_key), secret_path)
         except ValueError as error:
             raise SecretUnreadable(
                 f"cannot encrypt secret {field_path} for this node because its agent has no usable "
                 "encryption key; check the agent's logs"
             ) from error
 
-    def _decrypt(self, ciphertext: str, names: SecretPath) -> Json:
-        name = parse_key_name(ciphertext)
-        key = self._keys.find_private_key(name)
+    def _decrypt(self, ciphertext: str, secret_path: SecretPath) -> Json:
+        key_name = parse_key_name(ciphertext)
+        key = self._keys.find_private_key(key_name)
         if key is None:
             raise SecretUnreadable(
-                f"controller {self._identity.id} does not have key {name} to decrypt secret "
-                f"{'.'.join(names)}; sync it with the controller of {parse_key_domain(name)}, or set the "
+                f"controller {self._identity.id} does not have key {key_name} to decrypt secret "
+                f"{'.'.join(secret_path)}; sync it with the controller of {parse_key_domain(key_name)}, or set the "
                 "secret again if that controller has lost the key"
             )
-        return decrypt_secrets(ciphertext, key, names)
+        return decrypt_secrets(ciphertext, key, secret_path)

@@ -74,7 +74,9 @@ class SigningKeys:
         return [self.current, *(key for key in stored if key.key_id != self.key_id)]
 
     def lost_successors(self) -> tuple[Ed25519Signer, ...]:
-        """Returns the keys that had replaced the active one before the log was restored, oldest first."""
+        """Returns the stored keys that are newer than the active key, oldest first. Such keys exist if a restore has
+        undone key rotations.
+        """
         stored = self.store.shared.signing_keys
         ids = [key.key_id for key in stored]
         return stored[ids.index(self.key_id) + 1 :] if self.key_id in ids else ()
@@ -106,7 +108,7 @@ class SigningKeys:
         return None
 
     def select_active_key(self, state: FederationState, origin: Origin, domain: str) -> None:
-        """If the current key is not active according to the event log, switches to an available key that is."""
+        """Switches to the signing key that the event log marks as active, if this replica has that key."""
         if not check_signing_key(state, origin, domain, self.key_id):
             return
         shared = self.store.shared

@@ -72,7 +72,9 @@ class SigningQueue:
         submit: Callable[[Callable[[Proposal], T]], Awaitable[R]],
         decide: Callable[[Proposal], T],
     ) -> R:
-        """Submits a decision that calls `get_signature`. Raises `KeyUnavailable` or any error from `submit`."""
+        """Submits a write whose `decide` callback calls `get_signature`. Raises `KeyUnavailable` or any error from
+        `submit`.
+        """
         completed_calls: list[tuple[object, Any]] = []
 
         def with_signatures(proposal: Proposal) -> T:

@@ -72,7 +72,7 @@ class SteadyClock:
         return steady_ms + self._epoch_ms
 
     def raw_ms(self) -> int:
-        """Returns the earlier of the local time and the parent's time, on which most command deadlines are based."""
+        """Returns the earlier of the local time and the parent's time, without filtering out clock jumps."""
         parent_ms = self.parent_ms()
         return self._wall_ms() if parent_ms is None else min(self._wall_ms(), parent_ms)
 

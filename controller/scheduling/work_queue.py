@@ -86,7 +86,7 @@ class WorkQueue(Generic[K]):
         self._wake.set()
 
     def wake(self) -> None:
-        """Makes `wait` return after its pause, for work that is tracked outside this queue."""
+        """Wakes up `wait`. Use this when work arrives that is tracked outside this queue."""
         self._wake.set()
 
     def clear(self) -> None:

@@ -24,14 +24,14 @@ class CallTelemetry:
         self._rejections(1, reason)
 
     def instrument(
-        self, method: str, call: Callable[..., Any], *, spanned: bool = True
+        self, method: str, inner_handler: Callable[..., Any], *, spanned: bool = True
     ) -> Callable[..., Any]:
         """Wraps a handler to record its RPCs. Pass `spanned=False` for streams that can last for days.
 
         If telemetry is disabled, the handler is returned unchanged to avoid any overhead.
         """
         if not self._telemetry.is_on:
-            return call
+            return inner_handler
         system, name = "grpc", method.lstrip("/")
         attributes = {"rpc.system.name": system, "rpc.method": name}
 
@@ -45,7 +45,7 @@ class CallTelemetry:
             start_s = time.monotonic()
             with span:
                 try:
-                    return await call(request, context)
+                    return await inner_handler(request, context)
                 finally:
                     code = _status_code_name(context)
                     span.set("rpc.response.status_code", code)

@@ -103,9 +103,11 @@ class ControllerList(ServicePart):
                 controller.lease_ttl.FromSeconds(ttl_s)
 
     async def _fill_lags(self, reply: controller_pb2.ListControllersResponse) -> None:
-        """Sets the sync lags. Data that arrived in a bundle is as old as the bundle, however recent the import."""
+        """Fills in each controller's sync lag. For data that arrived in a bundle, the lag is measured from the bundle's
+        creation time.
+        """
         last_seen_ms = {peer.controller: peer.last_seen_ms or 0 for peer in self._links.peers()}
-        bundles = await asyncio.to_thread(
+        ledger_entries = await asyncio.to_thread(
             lambda: {peer: self._ledger.peer(peer) for peer in last_seen_ms}
         )
         lags, freshness = self._measure_lags(), current_freshness(self._replica)
@@ -114,10 +116,10 @@ class ControllerList(ServicePart):
                 continue
             lag_s = lags[controller.id].behind_s
             hops = hops_between(self._state.authority, self._own_domain, controller.domain)
-            if hops and (bundle := bundles.get(hops[0].far)) is not None:
+            if hops and (ledger_entry := ledger_entries.get(hops[0].far)) is not None:
                 down_since_ms = freshness.link_down_since_ms(hops[0])
-                if down_since_ms and down_since_ms <= bundle.import_time.ToMilliseconds():
-                    created_ms = bundle.imported_create_time.ToMilliseconds()
-                    known_ms = max(created_ms, last_seen_ms[hops[0].far])
-                    lag_s = max(lag_s, (freshness.now_ms - known_ms) // 1000)
+                if down_since_ms and down_since_ms <= ledger_entry.import_time.ToMilliseconds():
+                    created_ms = ledger_entry.imported_create_time.ToMilliseconds()
+                    data_as_of_ms = max(created_ms, last_seen_ms[hops[0].far])
+                    lag_s = max(lag_s, (freshness.now_ms - data_as_of_ms) // 1000)
             controller.sync_lag.FromSeconds(lag_s)

@@ -29,7 +29,7 @@ class KeyRotation(Reconciler[str]):
         self.queue.add(self.controller_id)
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Syncs the shared keys, and rotates the signing key if an operator has supplied a new key file."""
         replica = self.replica
         await replica.keys.reconcile(replica.journal())
         await asyncio.to_thread(replica.signer.reload)
@@ -60,6 +60,7 @@ class KeyRotation(Reconciler[str]):
             return old_key_id
 
     def _write_succession(self, proposal: Proposal, key: Ed25519Signer, caller: Caller) -> None:
+        """Writes and audits the record that activates a new signing key, unless the key is already known."""
         if proposal.state.keys.has_key(self.controller_id, key.key_id):
             return
         old_key_id = self.replica.signer.key_id

@@ -67,6 +67,7 @@ class PeerLinkRecorder:
                 await asyncio.wait_for(self._links.schedules.synced.wait(), POLL_INTERVAL_S)
 
     def _announce_sessions(self) -> None:
+        """Notifies the session listeners if a sync session has opened, closed or changed its in-sync status."""
         sessions = {
             peer: self._links.in_sync_since_s(peer) for peer in self._links.active_sessions()
         }
@@ -88,6 +89,7 @@ class PeerLinkRecorder:
                 yield Hop(own_controller, controller, domain)
 
     def _check_link(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
+        """Updates the state machine of one sync link, and returns the state change if there is one."""
         inherited_dot = self._inherited_record(hop)
         if hop.far not in peer_links or inherited_dot not in (None, self._loaded_records[hop.far]):
             self._loaded_records[hop.far] = inherited_dot
@@ -105,10 +107,10 @@ class PeerLinkRecorder:
         return peer_links.update(hop.far, contact, thresholds.autonomous_after_s, now_s)
 
     def _inherited_record(self, hop: Hop) -> Dot | None:
-        """Returns the event ID of a link's record if an earlier incarnation of this controller wrote it, otherwise
-        None.
+        """Returns the event ID of a link's state record if the record predates this controller's current incarnation,
+        or None.
 
-        After a restore, a peer can send such a record back at any time. The loaded state must then be replaced.
+        After a restore, a peer can replicate such a record back at any time, and the link state must then be reloaded.
         """
         write = self._replica.state.winner(link_key(hop))
         if write is None or write.origin.controller != hop.near:
@@ -119,7 +121,7 @@ class PeerLinkRecorder:
         """Loads a link's recorded state, using the local commit time of the peer's last event as the last contact."""
         state = self._replica.state
         link = link_key(hop).read(state)
-        heard_ms = max(
+        last_contact_ms = max(
             (
                 time_ms
                 for stream, stream_state in state.streams.items()
@@ -132,8 +134,12 @@ class PeerLinkRecorder:
         recorded_state = PeerLinkState.UP
         if link is not None and link.state == facts_pb2.PEER_LINK_STATE_DOWN:
             recorded_state = PeerLinkState.DOWN
-            heard_ms = max(heard_ms or 0, link.last_heard_time.ToMilliseconds())
-        heard_s = None if heard_ms is None else now_s - max(0, wall_clock_ms() - heard_ms) / 1000
+            last_contact_ms = max(last_contact_ms or 0, link.last_heard_time.ToMilliseconds())
+        last_contact_s = (
+            None
+            if last_contact_ms is None
+            else now_s - max(0, wall_clock_ms() - last_contact_ms) / 1000
+        )
         next_sync = None
         if link is not None and link.HasField("next_sync_time"):
             due_s = now_s + (link.next_sync_time.ToMilliseconds() - wall_clock_ms()) / 1000
@@ -141,9 +147,10 @@ class PeerLinkRecorder:
             recorded_state = PeerLinkState.SCHEDULED
             next_sync = NextSync.restore(min(due_s, now_s + interval_s), interval_s, now_s)
             self._links.schedules.next_syncs.setdefault(hop.far, next_sync)
-        peer_links.restore(hop.far, recorded_state, heard_s, now_s, next_sync)
+        peer_links.restore(hop.far, recorded_state, last_contact_s, now_s, next_sync)
 
     def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:
+        """Adds a link state record for each change to the proposed commit."""
         for hop, change in changes:
             # Derive both times from a single clock reading, so that their difference stays correct if the clock is
             # adjusted.

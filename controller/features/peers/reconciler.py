@@ -105,18 +105,20 @@ class FederationReconciler(Reconciler[str]):
             self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Runs the handler for the kind of work identified by `key`."""
         return self._handlers[key]()
 
     # Authority transfers.
 
     def _transfer(self) -> ReconcileResult:
+        """Schedules a write if an authority transfer needs action from this controller."""
         is_due = pending_releases(self.state, self.controller_id) or pending_completions(
             self.state, self.controller_id
         )
         return self._write_transfers if is_due else None
 
     def _write_transfers(self, proposal: Proposal) -> None:
+        """Writes and audits the pending authority releases and transfer completions."""
         for release in pending_releases(self.state, self.controller_id):
             proposal.write(*release_key(release.domain), release, principal=self.principal)
             details = {"term": str(release.term)}
@@ -136,12 +138,14 @@ class FederationReconciler(Reconciler[str]):
     # Timestamps in the future.
 
     def _pending_caps(self) -> list[tuple[Key, facts_pb2.Admission]]:
+        """Returns the records that must be written to cap event timestamps that lie in the future."""
         return pending_timestamp_caps(self.state, self._own_domain, self._latest_ms())
 
     def _cap_timestamps(self) -> ReconcileResult:
         return self._write_caps if self._pending_caps() else CLOCK_CHECK_INTERVAL_S
 
     def _write_caps(self, proposal: Proposal) -> None:
+        """Writes the records that cap future-dated event timestamps, until the commit is full."""
         for key, record in self._pending_caps():
             proposal.write(*key, record, principal=self.principal)
             if proposal.is_full:
@@ -153,6 +157,9 @@ class FederationReconciler(Reconciler[str]):
         return self._write_membership if self.replica.membership_copies.has_work() else None
 
     def _write_membership(self, proposal: Proposal) -> None:
+        """Writes pending redundant copies of membership changes, and audits each change that is recovered from
+        a copy.
+        """
         for key, write in self.replica.membership_copies.write_pending(proposal):
             record = audit_pb2.AuditRecord(
                 action="membership.reinstated",
@@ -163,12 +170,14 @@ class FederationReconciler(Reconciler[str]):
             self.audit(proposal, self._own_domain, record)
 
     def _record_drops(self) -> ReconcileResult:
+        """Schedules a write if the records of events dropped after a restore are out of date."""
         if any(pending_drop_records(self.state, self._own_domain)):
             return self._write_drops
         self._drops_reported = self.state.dropped.change_count
         return None
 
     def _write_drops(self, proposal: Proposal) -> None:
+        """Records and audits the events that were dropped after a restore, until the commit is full."""
         for key, dropped in pending_drop_records(self.state, self._own_domain):
             proposal.write(*key, dropped, principal=self.principal)
             self.audit(proposal, key.domain, _build_drop_audit_record(dropped))
@@ -186,6 +195,7 @@ class FederationReconciler(Reconciler[str]):
         )
 
     def _write_conflicts(self, proposal: Proposal) -> None:
+        """Writes a conflict record and an audit entry for each unrecorded conflict, up to the per-commit limit."""
         for conflict in conflicts_to_record(self.state, self.controller_id)[
             :MAX_CONFLICTS_PER_COMMIT
         ]:
@@ -208,6 +218,7 @@ class FederationReconciler(Reconciler[str]):
     # Confirmation of writes that other controllers made in place of this master-of-record.
 
     def _record_lost_changes(self) -> ReconcileResult:
+        """Schedules conflict records for changes that lost to a concurrent deletion."""
         return (
             write_deletion_conflicts
             if pending_lost_changes(self.state, self.controller_id)
@@ -215,6 +226,7 @@ class FederationReconciler(Reconciler[str]):
         )
 
     def _confirm(self) -> ReconcileResult:
+        """Schedules the confirmation of writes that other controllers made on behalf of this master-of-record."""
         return (
             write_confirmations
             if any(pending_confirmations(self.state, self.controller_id))
@@ -224,6 +236,7 @@ class FederationReconciler(Reconciler[str]):
     # Auditing of observed events.
 
     def _audit_observed(self) -> ReconcileResult:
+        """Schedules audit entries for observed events, or returns the delay until the rate limit allows more."""
         if not self._pending_audit.unaudited:
             return None
         wait_s = self._next_observed_s - time.monotonic()
@@ -280,8 +293,8 @@ def _build_conflict_audit_record(record: facts_pb2.ConflictRecord) -> audit_pb2.
     message = f"the value of {', '.join(winners)} won over {', '.join(losers)}"
     if reason := recorded_win_reason(record.siblings):
         details["why"] = WIN_EXPLANATIONS[reason]
-        is_later = reason == conflict_pb2.WIN_REASON_LATER_WRITE
-        message += " by last-write-wins" if is_later else f" because {details['why']}"
+        is_last_write_wins = reason == conflict_pb2.WIN_REASON_LATER_WRITE
+        message += " by last-write-wins" if is_last_write_wins else f" because {details['why']}"
     if omitted_count:
         details["values_omitted"] = str(omitted_count)
     return audit_pb2.AuditRecord(

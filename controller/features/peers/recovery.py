@@ -62,12 +62,15 @@ class RecoveryReconciler(Reconciler[str]):
             applied.authority_changed
             or applied.keys_for(LOG_ROLLED_BACK, CATCH_UP_TARGET)
             or published_key(self.replica.identity.domain) in applied.keys_for(SECRET_KEY)
-            or (self._is_catching_up and any(s.lane is Lane.CONTROL for s in applied.streams))
+            or (
+                self._is_catching_up
+                and any(stream.lane is Lane.CONTROL for stream in applied.streams)
+            )
         ):
             self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Writes any recovery records that are due, after pending membership copies have been written."""
         state, identity = self.state, self.replica.identity
         self._is_catching_up = (
             recovery.unfinished_recovery_record(state, identity.domain) is not None
@@ -120,11 +123,11 @@ class MembershipConfirmation(ServicePart):
         resource = f"domains/{domain}"
         reason = request.reason or "preview"
         preview = self._build_preview()
-        excluded = _find_members(preview.members, request.exclude, "exclude")
+        excluded_members = _find_members(preview.members, request.exclude, "exclude")
         for member in preview.members:
             member.excluded = any(
                 self._state.authority.is_within(member.domain, ancestor.domain)
-                for ancestor in excluded
+                for ancestor in excluded_members
             )
         for member in _find_members(preview.members, request.admit, "admit"):
             if member.excluded:
@@ -132,8 +135,10 @@ class MembershipConfirmation(ServicePart):
             member.admitted = True
         if not request.validate_only:
             _check_replacements_decided(preview.members)
-        seals = (
-            await self._build_revocations(preview, excluded, reason) if request.void_writes else []
+        revocations = (
+            await self._build_revocations(preview, excluded_members, reason)
+            if request.void_writes
+            else []
         )
 
         def decide(context: WriteContext) -> None:
@@ -142,14 +147,19 @@ class MembershipConfirmation(ServicePart):
                 self._compute_etag(self._list_members()),
                 "the membership",
             )
-            if (excluded or request.admit) and not replica.is_recovering:
+            if (excluded_members or request.admit) and not replica.is_recovering:
                 check_autonomy(context, OPERATE)
             self._restore_children(context, caller, preview.members)
-            for excluded_member in excluded:
+            for excluded_member in excluded_members:
                 write_retirement(context, excluded_member.domain, reason)
-            for seal in seals:
-                context.write(seal.domain, f"controllers/{seal.controller}", STREAM_SEALED, seal)
-            replace_key = request.replace_key or bool(excluded)
+            for revocation in revocations:
+                context.write(
+                    revocation.domain,
+                    f"controllers/{revocation.controller}",
+                    STREAM_SEALED,
+                    revocation,
+                )
+            replace_key = request.replace_key or bool(excluded_members)
             recovery.confirm(context.write, context.proposal, replace_key=replace_key)
 
         reply: controller_pb2.ConfirmMembershipResponse = await write(
@@ -200,7 +210,10 @@ class MembershipConfirmation(ServicePart):
         return preview
 
     def _compute_etag(self, members: Iterable[Member]) -> str:
-        lines = [f"{m.domain} {m.controller} {m.state} {m.grant_presented}" for m in members]
+        lines = [
+            f"{member.domain} {member.controller} {member.state} {member.grant_presented}"
+            for member in members
+        ]
         lines.append(str(lost_exclusion_count(self._state, self._own_domain)))
         return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:ETAG_DIGITS]
 
@@ -239,15 +252,16 @@ class MembershipConfirmation(ServicePart):
         write_audit(context.proposal, record, domain=self._own_domain)
 
     def _list_members(self) -> list[Member]:
+        """Returns all downstream controllers and their membership states, including children lost in a restore."""
         state, members = self._state, []
         revoked_incarnation = state.validity.restrictions.revoked_incarnation
         pending_grants = self._grants.pending()
-        replaced = {
+        replaced_controllers = {
             name
             for name, pending_grant in pending_grants.items()
             if pending_grant.revoked_incarnation > revoked_incarnation(name)
         }
-        regranted = {
+        rekeyed_controllers = {
             grant.controller
             for grant in state.keys.grants()
             if grant.first_incarnation > revoked_incarnation(grant.controller)
@@ -258,9 +272,12 @@ class MembershipConfirmation(ServicePart):
             )
             if record.domain in state.authority.retired:
                 member.state = controller_pb2.MEMBERSHIP_STATE_RETIRED
-            elif revoked_incarnation(record.controller) and record.controller not in regranted:
+            elif (
+                revoked_incarnation(record.controller)
+                and record.controller not in rekeyed_controllers
+            ):
                 member.state = controller_pb2.MEMBERSHIP_STATE_REVOKED
-            elif record.controller in replaced:
+            elif record.controller in replaced_controllers:
                 member.state = controller_pb2.MEMBERSHIP_STATE_REPLACED
             else:
                 member.state = controller_pb2.MEMBERSHIP_STATE_TRUSTED
@@ -269,9 +286,11 @@ class MembershipConfirmation(ServicePart):
             child.domain: child.controller for child in lost_children(self._replica)
         }
         lost_controllers |= {grant.domain: grant.controller for grant in pending_grants.values()}
-        missing = controller_pb2.MEMBERSHIP_STATE_MISSING
+        missing_state = controller_pb2.MEMBERSHIP_STATE_MISSING
         members += [
-            Member(controller=controller, domain=domain, parent=self._own_domain, state=missing)
+            Member(
+                controller=controller, domain=domain, parent=self._own_domain, state=missing_state
+            )
             for domain, controller in lost_controllers.items()
             if domain not in state.authority.records
         ]
@@ -293,7 +312,7 @@ class MembershipConfirmation(ServicePart):
                 "cannot invalidate writes since the restore: this controller has not detected a restore",
                 next_step="use `souverixctl federation revoke-controller --void-since TIME`",
             )
-        state, since_ms, seals = self._state, preview.restore_time.ToMilliseconds(), []
+        state, since_ms, revocations = self._state, preview.restore_time.ToMilliseconds(), []
         # A subdomain created after the restore needs no revocation, because its creation is invalidated.
         restored_domains = {
             stream.domain
@@ -307,10 +326,10 @@ class MembershipConfirmation(ServicePart):
                 positions = await find_last_valid_positions(
                     self._replica, member.controller, member.domain, since_ms
                 )
-                seals.append(
+                revocations.append(
                     build_revocation(state, member.controller, member.domain, positions, reason)
                 )
-        return seals
+        return revocations
 
 
 def _admission_error(member: Member) -> WrongState:
@@ -324,6 +343,7 @@ def _admission_error(member: Member) -> WrongState:
 
 
 def _check_replacements_decided(members: Iterable[Member]) -> None:
+    """Raises `WrongState` if a controller that was replaced after the backup is neither admitted nor excluded."""
     for member in members:
         is_decided = member.admitted or member.excluded
         if member.state == controller_pb2.MEMBERSHIP_STATE_REPLACED and not is_decided:

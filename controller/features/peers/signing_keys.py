@@ -115,10 +115,12 @@ class SigningKeyService(ServicePart):
                 _write_grant(context, grant)
 
         received_count = sum(state.streams[stream].received for stream in positions)
-        invalidated_count = received_count - sum(last for last, _ in positions.values())
+        invalidated_count = received_count - sum(
+            last_sequence for last_sequence, _ in positions.values()
+        )
 
         def fill_reply(_: Facts, reply: signing_key_pb2.RevokeControllerResponse) -> None:
-            reply.stream_count = sum(last > 0 for last, _ in positions.values())
+            reply.stream_count = sum(last_sequence > 0 for last_sequence, _ in positions.values())
             reply.voided_event_count = invalidated_count
 
         parent, resource = require_parent(state, domain), f"domains/{domain}/{subject}"
@@ -196,14 +198,14 @@ class SigningKeyService(ServicePart):
             check_chain(roots.verifier, successions)
         except InvalidRootChain as error:
             raise InvalidWrite(str(error), field="chain", why=error.rejection.value) from error
-        difference = roots.find_mismatch(successions)
-        if difference is RootChainMismatch.FORKED:
+        mismatch = roots.find_mismatch(successions)
+        if mismatch is RootChainMismatch.FORKED:
             raise WrongState(
                 "the chain diverges from the active root chain, which ends with root "
                 f"{compute_key_id(roots.current)}; published successions cannot be replaced",
                 field="chain",
             )
-        if difference is not None:
+        if mismatch is not None:
             raise InvalidWrite(
                 "the chain belongs to another federation: its genesis or root keys do not match this "
                 "controller's",

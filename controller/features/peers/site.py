@@ -13,25 +13,27 @@ from souverix.v1 import controller_pb2
 
 
 def describe_site(replica: Replica, is_visible: DomainVisibility) -> controller_pb2.GetSiteResponse:
-    """Returns the caller's home and topmost visible domains, and this controller's autonomy if it is disconnected."""
-    table, own_domain = replica.state.authority, replica.config.controller.domain
-    visible_domains = {domain for domain in table.records if is_visible(domain)}
+    """Returns the caller's default domain and topmost visible domains. If the parent is unreachable, also reports this
+    controller's autonomy permissions.
+    """
+    authority, own_domain = replica.state.authority, replica.config.controller.domain
+    visible_domains = {domain for domain in authority.records if is_visible(domain)}
     top_domains = sorted(
         domain
         for domain in visible_domains
-        if table.records[domain].parent not in visible_domains
+        if authority.records[domain].parent not in visible_domains
         and is_known_domain(replica.state, domain)
     )
-    nearest = min(
-        top_domains, key=lambda domain: not table.is_within(domain, own_domain), default=""
+    fallback_domain = min(
+        top_domains, key=lambda domain: not authority.is_within(domain, own_domain), default=""
     )
     site = controller_pb2.GetSiteResponse(
         domain=own_domain,
         visible_domains=top_domains,
-        home_domain=own_domain if own_domain in visible_domains else nearest,
+        home_domain=own_domain if own_domain in visible_domains else fallback_domain,
         recovery_mode=replica.is_recovering,
     )
-    record = table.records.get(own_domain)
+    record = authority.records.get(own_domain)
     if record is None or not record.parent:
         return site
     site.parent, freshness = record.parent, current_freshness(replica)

@@ -117,30 +117,30 @@ def _build_pending_batch(
         state = controller_pb2.BATCH_STATE_QUARANTINED
     else:
         state = controller_pb2.BATCH_STATE_PENDING
-    first = stream_state.applied + 1
+    first_sequence = stream_state.applied + 1
     return _build_batch(
         stream,
-        first,
+        first_sequence,
         stream_state.received,
         stream_state.chain_hash,
         state=state,
         reason=stream_state.quarantine_reason or stream_state.waiting_reason,
         size_bytes=stream_state.waiting_bytes,
-        receive_time=optional_timestamp(stream_state.index.commit_time_ms(first)),
-        offset=stream_state.index.find_offset(first) or 0,
+        receive_time=optional_timestamp(stream_state.index.commit_time_ms(first_sequence)),
+        offset=stream_state.index.find_offset(first_sequence) or 0,
     )
 
 
 def _build_batch(
-    stream: StreamId, first: int, last: int, chain_hash: bytes, **fields: object
+    stream: StreamId, first_sequence: int, last_sequence: int, chain_hash: bytes, **fields: object
 ) -> controller_pb2.UnappliedBatch:
-    origin, digits = stream.origin, chain_hash.hex()[:NAME_DIGITS]
+    origin, hash_prefix = stream.origin, chain_hash.hex()[:NAME_DIGITS]
     return controller_pb2.UnappliedBatch(
-        name=f"unapplied/{stream.domain}/{origin.controller}/{origin.incarnation}/{stream.lane.name.lower()}/{last}/"
-        f"{digits}",
+        name=f"unapplied/{stream.domain}/{origin.controller}/{origin.incarnation}/{stream.lane.name.lower()}/{last_sequence}/"
+        f"{hash_prefix}",
         stream=stream_to_message(stream),
-        first_sequence=first,
-        last_sequence=last,
+        first_sequence=first_sequence,
+        last_sequence=last_sequence,
         chain_hash=chain_hash.hex(),
         **fields,  # type: ignore[arg-type]
     )

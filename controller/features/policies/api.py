@@ -70,17 +70,27 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         add_revisions(resource, facts, read_policy_history(facts, resource.domain, resource.id))
 
     def subject_for_key(self, key: Key) -> str:
-        """Returns the subject that a key affects. A revision's rollout marks affect its policy."""
+        """Returns the resource that a key affects. Rollout control records, such as approvals and pauses, map to their
+        policy.
+        """
         owner, policy = policy_for_key(key) or ("", "")
         subject = self.kind.subject(policy)
-        is_mark = key.aspect == ROLLOUT_MARKS and owner == key.domain
-        return subject if is_mark and self.kind.exists(self._state, owner, subject) else key.subject
+        is_control_record = key.aspect == ROLLOUT_MARKS and owner == key.domain
+        return (
+            subject
+            if is_control_record and self.kind.exists(self._state, owner, subject)
+            else key.subject
+        )
 
     def keys(self, domain: str, subject: str) -> Sequence[Key]:
         """Returns the policy's keys, including the keys that determine its revision status."""
         revisions = read_policy_history(self._state, domain, subject.partition("/")[2]).revisions
-        marks = (revision.rollout.key_in(domain) for revision in revisions)
-        return [*super().keys(domain, subject), Key(domain, subject, POLICY_HISTORY), *marks]
+        control_record_keys = (revision.rollout.key_in(domain) for revision in revisions)
+        return [
+            *super().keys(domain, subject),
+            Key(domain, subject, POLICY_HISTORY),
+            *control_record_keys,
+        ]
 
     async def list_policy_revisions(
         self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller
@@ -90,9 +100,15 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         history = read_policy_history(self._state, domain, subject.partition("/")[2])
         if not history.revisions or is_retired(self._state, domain):
             raise self.kind.not_found_error(domain, subject)
-        by_position = {f"{n:06}": revision for n, revision in enumerate(history.revisions)}
+        revisions_by_position = {
+            f"{position:06}": revision for position, revision in enumerate(history.revisions)
+        }
         return paginate(
-            request, by_position, lambda n: revision_message(self._state, history, by_position[n])
+            request,
+            revisions_by_position,
+            lambda position: revision_message(
+                self._state, history, revisions_by_position[position]
+            ),
         )
 
     async def list(self, request: Any, caller: Caller) -> Any:
@@ -233,28 +249,32 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         domain = require_node(state, request.name).home.domain
         if len(request.policies) > MAX_ASSUMED_POLICIES:
             raise InvalidField("policies", f"has more than {MAX_ASSUMED_POLICIES} entries")
-        assumed_policies = []
+        hypothetical_policies = []
         for policy in request.policies:
             owner, subject = self.kind.parse_name(policy.name)
             if state.authority.is_within(domain, owner):
                 check_policy_spec(policy.spec)
-                assumed_policies.append(
+                hypothetical_policies.append(
                     PolicyAtRevision(owner, subject.partition("/")[2], policy.spec)
                 )
-        effective, reply = build_node_preview(state, domain, request, assumed_policies)
-        if assumed_policies or request.HasField("spec") or request.HasField("desired_state"):
+        effective, reply = build_node_preview(state, domain, request, hypothetical_policies)
+        if hypothetical_policies or request.HasField("spec") or request.HasField("desired_state"):
             # A hypothetical change can reveal values that are currently overridden. Operators may see them, because
             # they could also reveal them with a real write.
             is_operator = authorizer.allows(Role.OPERATOR, caller, domain)
             visible_policies = (
                 select_node_policies(state, domain, request.name) if is_operator else []
             )
-            for revealed in (
-                *assumed_policies,
-                *(p for p in effective.policies if p not in visible_policies),
+            for revealed_policy in (
+                *hypothetical_policies,
+                *(
+                    effective_policy
+                    for effective_policy in effective.policies
+                    if effective_policy not in visible_policies
+                ),
             ):
                 authorizer.require(
-                    Role.VIEWER, method_for_request(request), caller, revealed.domain
+                    Role.VIEWER, method_for_request(request), caller, revealed_policy.domain
                 )
         return reply
 

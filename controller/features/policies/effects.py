@@ -80,7 +80,7 @@ class _Effect(NamedTuple):
 
 
 class PolicyEffects:
-    """The effects of replacing the policy `name` with `written`, or of deleting it if `written` is None.
+    """The effects of replacing the policy `name` with `edited_policy`, or of deleting it if `edited_policy` is None.
 
     The `preceding` edits are assumed to have reached all nodes.
     """
@@ -89,15 +89,15 @@ class PolicyEffects:
         self,
         state: FederationState,
         name: str,
-        written: PolicyAtRevision | None,
+        edited_policy: PolicyAtRevision | None,
         *,
         preceding: Edits,
         candidates: CandidateNodes,
         access: PlanAccess,
     ) -> None:
         self._state, self._name, self._candidates, self._access = state, name, candidates, access
-        self._preceding, self._edits = preceding, {**preceding, name: written}
-        self._is_staged = written is not None and written.spec.HasField("strategy")
+        self._preceding, self._edits = preceding, {**preceding, name: edited_policy}
+        self._is_staged = edited_policy is not None and edited_policy.spec.HasField("strategy")
         self._policies: dict[Hashable, list[PolicyAtRevision]] = {}
         self._assignments = cache(
             partial(Assignments, state, supply_policy=AdmissionPolicy(state, 0))
@@ -167,26 +167,33 @@ class PolicyEffects:
 
     def _unknown_components(self) -> Iterator[str]:
         """Yields a blocker for each component that no node has or would install, which suggests a typo."""
-        if ignored := self._ignored_components - self._updated_components:
-            known = self._candidates.components()
-            hint = f"; installed components: {format_name_list(sorted(known))}" if known else ""
-            for name in sorted(ignored - known):
+        if ignored_components := self._ignored_components - self._updated_components:
+            installed_components = self._candidates.components()
+            hint = (
+                f"; installed components: {format_name_list(sorted(installed_components))}"
+                if installed_components
+                else ""
+            )
+            for name in sorted(ignored_components - installed_components):
                 yield (
                     f"component {name} is not installed on any selected node: check the name or declare "
                     f"an updater{hint}"
                 )
 
-    def _add_node_group(self, node: AssignedNode, rows: Rows, ids: list[str]) -> None:
-        old, new = before, after = self._merge_before_and_after(node, pinned=())
-        if behind := node.policies_behind():
-            before, after = self._merge_before_and_after(node, pinned=behind)
+    def _add_node_group(self, node: AssignedNode, rows: Rows, example_node_ids: list[str]) -> None:
+        """Evaluates the edit on `node`, and counts the results for all equivalent nodes in `rows`."""
+        old_target, new_target = before, after = self._merge_before_and_after(node, pinned=())
+        if outdated_policies := node.policies_behind():
+            before, after = self._merge_before_and_after(node, pinned=outdated_policies)
         changes = [
             _Effect(path.removeprefix("."), before, after)
-            for path, before, after in changes_between("", old.desired, new.desired)
+            for path, before, after in changes_between("", old_target.desired, new_target.desired)
         ]
         undelivered = node.undelivered_components(self._name, after) if self._is_staged else ()
         update = NodeUpdate(node, before, after, self._access.can_read, undelivered)
-        effects = dict.fromkeys((*changes, *_find_overridden_values(self._name, new)), len(rows))
+        effects = dict.fromkeys(
+            (*changes, *_find_overridden_values(self._name, new_target)), len(rows)
+        )
         warnings = dict.fromkeys(update.warnings(), len(rows))
 
         self._unexamined_count -= len(rows)
@@ -195,7 +202,9 @@ class PolicyEffects:
         self._effects.update(effects)
         self._warnings.update(warnings)
         for key in effects.keys() | warnings.keys():
-            self._examples[key] = sorted(self._examples.get(key, []) + ids)[:MAX_EXAMPLE_NODES]
+            self._examples[key] = sorted(self._examples.get(key, []) + example_node_ids)[
+                :MAX_EXAMPLE_NODES
+            ]
         self.releases.update(dict.fromkeys(release_changes(node, update.components), len(rows)))
         self._ignored_components |= update.ignored
         self._updated_components.update(component.name for component in update.components)
@@ -205,7 +214,9 @@ class PolicyEffects:
     def _merge_before_and_after(
         self, node: AssignedNode, pinned: Collection[str]
     ) -> tuple[EffectiveState, EffectiveState]:
-        """Returns a node's state before and after the edit. The `pinned` policies stay at the node's revisions."""
+        """Returns a node's desired state before and after the edit. Policies named in `pinned` use the revisions
+        currently assigned to the node.
+        """
         current = node.effective if pinned else node.desired
         pins = {name: node.pinned_revision(name) for name in pinned}
 
@@ -241,16 +252,23 @@ class PolicyEffects:
             self._policies[key] = policies
         return self._policies[key]
 
-    def _authorize_exposed_values(self, current: EffectiveState, assumed: EffectiveState) -> None:
-        """Raises `AccessDenied` if `assumed` reveals policies or values that the caller could not read otherwise."""
+    def _authorize_exposed_values(
+        self, current_state: EffectiveState, previewed_state: EffectiveState
+    ) -> None:
+        """Raises `AccessDenied` if `previewed_state` reveals policies or values that the caller could not read
+        otherwise.
+        """
         access = self._access
-        for policy in assumed.policies:
-            if policy not in current.policies and (policy.spec.tags or not access.may_write):
+        for policy in previewed_state.policies:
+            if policy not in current_state.policies and (policy.spec.tags or not access.may_write):
                 access.require_viewer(policy.domain)
         if not (
-            access.may_write or all(access.can_read(policy.domain) for policy in assumed.policies)
+            access.may_write
+            or all(access.can_read(policy.domain) for policy in previewed_state.policies)
         ):
-            for source, _, _ in sorted(_policy_values(assumed) - _policy_values(current)):
+            for source, _, _ in sorted(
+                _policy_values(previewed_state) - _policy_values(current_state)
+            ):
                 access.require_viewer(owner_domain(source))
 
 

@@ -56,14 +56,14 @@ def revision_blockers(
     state: FederationState, history: PolicyHistory, spec: policy_pb2.PolicySpec | None
 ) -> Iterator[str]:
     """Yields the blockers that need user action after an edit, or after a deletion if `spec` is None."""
-    last, latest = history.last_spec, history.latest
-    if spec and history.spec and is_same_revision(spec, last):
-        if latest and latest.is_paused:
-            status = "aborted" if latest.is_aborted else "paused"
-            yield f"the edit does not create a new revision, and revision {latest.id} remains {status}"
-        if spec.strategy == last.strategy:
+    previous_spec, latest_revision = history.last_spec, history.latest
+    if spec and history.spec and is_same_revision(spec, previous_spec):
+        if latest_revision and latest_revision.is_paused:
+            status = "aborted" if latest_revision.is_aborted else "paused"
+            yield f"the edit does not create a new revision, and revision {latest_revision.id} remains {status}"
+        if spec.strategy == previous_spec.strategy:
             return
-    if last.strategy.needs_approval or (spec and spec.strategy.needs_approval):
+    if previous_spec.strategy.needs_approval or (spec and spec.strategy.needs_approval):
         yield "the strategy requires another user's approval"
     for domain in approval_domains(state, history.owner):
         yield f"domain {domain} requires another user's approval"
@@ -93,12 +93,12 @@ def order_warnings(spec: policy_pb2.PolicySpec) -> Iterator[str]:
 
 def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iterator[str]:
     """Yields a warning if an edit, such as an undo or a revert, restores secrets that were replaced."""
-    added = set(iter_spec_secrets(spec)).difference(
+    added_secrets = set(iter_spec_secrets(spec)).difference(
         iter_spec_secrets(history.spec) if history.spec else ()
     )
-    if restored := find_replaced_secrets(history, added):
+    if restored_secrets := find_replaced_secrets(history, added_secrets):
         yield (
-            f"the edit restores a replaced secret: {format_name_list(sorted(restored))}; set a new "
+            f"the edit restores a replaced secret: {format_name_list(sorted(restored_secrets))}; set a new "
             "value if the earlier value must no longer be used"
         )
 
@@ -106,6 +106,7 @@ def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iter
 def _revision_state(
     facts: Facts, history: PolicyHistory, revision: Revision
 ) -> tuple[policy_pb2.RevisionState, str]:
+    """Returns a revision's API state and the reason for that state."""
     if revision.is_aborted:
         return policy_pb2.REVISION_STATE_ABORTED, _stop_reason(revision)
     if revision in (history.latest, history.current) and not revision.is_approved:
@@ -126,5 +127,6 @@ def _revision_state(
 
 
 def _stop_reason(revision: Revision) -> str:
+    """Describes who paused or aborted a revision, and why."""
     stop = revision.marks.stops[0]
     return f"by {stop.principal}: {stop.reason}" if stop.reason else f"by {stop.principal}"

@@ -76,6 +76,7 @@ class NodeUpdate:
                 yield from self._configuration_warnings(component.name)
 
     def _version_warnings(self, component: StepComponent) -> Iterator[str]:
+        """Yields warnings about a missing artifact, a downgrade, or a version change that cannot be rolled back."""
         supply_policy, domain = self._supply_policy, self._node.domain
         name, version = component.name, component.version
         state = self._node.report.component_state(name)
@@ -107,16 +108,18 @@ class NodeUpdate:
     def _configuration_warnings(self, name: str) -> Iterator[str]:
         state, previous = self._node.report.component_state(name), self._before.components.get(name)
         if previous and previous.HasField("configuration"):
-            old = previous.configuration
+            old_config = previous.configuration
         else:
-            old = state.configuration
+            old_config = state.configuration
             if state.config_hash and not state.HasField("configuration"):
                 yield f"the existing unmanaged configuration of {name} will be replaced entirely"
-        new = self._after.components[name].configuration
-        if removed := sorted(
-            k for k in changed_paths(new, old) if _has_value(old, k) and not _has_value(new, k)
+        new_config = self._after.components[name].configuration
+        if removed_paths := sorted(
+            key_path
+            for key_path in changed_paths(new_config, old_config)
+            if _has_value(old_config, key_path) and not _has_value(new_config, key_path)
         ):
-            yield f"configuration keys of {name} will be removed: {format_name_list(map(format_path, removed))}"
+            yield f"configuration keys of {name} will be removed: {format_name_list(map(format_path, removed_paths))}"
 
     def _known_versions(self, component: str) -> str:
         """Lists the newest versions of a component, to help the user spot a typo."""

@@ -45,10 +45,13 @@ class CandidateNodes:
         outdated = [subject.partition("/")[2] for subject in nodes.outdated_subjects() or ()]
         self._is_outdated[self._columns.ids.find_rows(outdated)] = True
 
-        selected = self._is_outdated | self._where("declared", lambda d: d[0] == history.policy)
+        selected = self._is_outdated | self._where(
+            "declared", lambda declaration: declaration[0] == history.policy
+        )
         # A node can still pin a revision that has been pruned from the history.
         selected |= self._where(
-            "standings", lambda s: parse_policy_status(s, history.name) is not None
+            "standings",
+            lambda policy_statuses: parse_policy_status(policy_statuses, history.name) is not None,
         )
         has_no_named_policy = self._where("declared", lambda declared: not declared[0])
         specs = [revision.spec for revision in history.revisions if not revision.is_deletion]
@@ -106,12 +109,13 @@ class CandidateNodes:
         return self._nodes.domain_inputs.get(domain).policies, *declaring_domains
 
     def _where(self, column: str, predicate: Callable[[Any], bool]) -> Column:
+        """Returns a mask of the nodes whose value in `column` satisfies `predicate`."""
         by_code = CachedPredicate(predicate).evaluate(self._columns.values[column])
         return by_code.take(self._columns.column(column))
 
     def _classify(self, column: str, key: Callable[[Any], Hashable]) -> Column:
-        """Returns a class number for each candidate. Candidates share a number if `key` maps their `column` values
-        alike.
+        """Returns a group number for each candidate node. Nodes are in the same group if `key` returns equal results
+        for their `column` values.
         """
         keys = map(key, self._columns.values[column].values)
         by_code = np.fromiter(map(Interner[Hashable](None).code, keys), np.uint64)
@@ -119,17 +123,25 @@ class CandidateNodes:
 
 
 def _choose_groups(rows: Rows, hashes: Column, installed: Column, limit: int) -> list[Rows]:
+    """Groups rows by hash and returns up to `limit` groups: one for each set of installed versions, then the
+    largest remaining groups.
+    """
     if not len(rows):
         return []
     order = np.argsort(hashes)
-    keys = hashes[order]
-    starts = np.flatnonzero(np.r_[True, keys[1:] != keys[:-1]])
-    sizes = np.diff(starts, append=len(rows))
+    sorted_hashes = hashes[order]
+    group_starts = np.flatnonzero(np.r_[True, sorted_hashes[1:] != sorted_hashes[:-1]])
+    sizes = np.diff(group_starts, append=len(rows))
     by_size = np.argsort(-sizes, kind="stable")
     first_per_version_set = np.sort(
-        np.unique(installed[order[starts[by_size]]], return_index=True)[1]
+        np.unique(installed[order[group_starts[by_size]]], return_index=True)[1]
     )
-    chosen = np.r_[by_size[first_per_version_set], np.delete(by_size, first_per_version_set)][
-        :limit
+    chosen_groups = np.r_[
+        by_size[first_per_version_set], np.delete(by_size, first_per_version_set)
+    ][:limit]
+    return [
+        np.sort(
+            rows[order[group_starts[group_index] : group_starts[group_index] + sizes[group_index]]]
+        )
+        for group_index in chosen_groups.tolist()
     ]
-    return [np.sort(rows[order[starts[n] : starts[n] + sizes[n]]]) for n in chosen.tolist()]

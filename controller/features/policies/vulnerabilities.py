@@ -30,7 +30,7 @@ def release_changes(
         component, running_version = expected.name, state.version
         if expected.version in ("", running_version):
             continue
-        old = new = platform = None
+        old_release = new_release = platform = None
         if state.digest:
             installed_release = find_release_by_digest(
                 supply_policy, domain, component, state.digest, running_version
@@ -39,23 +39,23 @@ def release_changes(
                 platform = (
                     installed_release.content.platform if installed_release.spec.platforms else None
                 )
-                old = ReviewedRelease.from_spec(
+                old_release = ReviewedRelease.from_spec(
                     domain,
                     installed_release.artifact,
                     _narrow_to_platform(platform, installed_release.spec),
                 )
         if (artifact := supply_policy.artifact(domain, expected.version, component)) is not None:
             coverage, spec, _ = artifact
-            new = ReviewedRelease.from_spec(
+            new_release = ReviewedRelease.from_spec(
                 domain, coverage.artifact, _narrow_to_platform(platform, spec)
             )
-        yield ReleaseChange(component, running_version, expected.version, old, new)
+        yield ReleaseChange(component, running_version, expected.version, old_release, new_release)
 
 
 def _narrow_to_platform(
     platform: release_pb2.Platform | None, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactSpec:
-    """Returns an artifact spec without the content for architectures other than that of `platform`."""
+    """Returns an artifact spec that contains only the content for the architecture of `platform`."""
     if platform is None or not platform.architecture or select_content(spec, platform) is None:
         return spec
     narrowed = artifact_pb2.ArtifactSpec()

@@ -67,19 +67,21 @@ def outstanding_slots(account: RolloutAccount) -> int:
 
 
 def has_slots(run: RolloutRun) -> bool:
-    """Returns whether a domain uses or needs any slots, or has outstanding slots with its parent or children."""
+    """Returns whether a domain uses or needs disruption budget slots, or has unreturned slot grants with its parent or
+    children.
+    """
     return bool(run.used or run.needed) or any(
         map(outstanding_slots, (*run.upstream.values(), *run.downstream.values()))
     )
 
 
 def holder_domain(holder: str) -> str:
-    """Returns the domain part of a slot holder ID."""
+    """Returns the domain part of a slot holder ID, which has the form "domain/controller/incarnation/term"."""
     return holder.partition("/")[0]
 
 
 def write_off(run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]) -> None:
-    """Writes off the accounts with replaced holders.
+    """Abandons the disruption budget slots exchanged with controllers that have since been replaced or restored.
 
     Call this only in response to a user action, because the slots may still be in use.
     """
@@ -95,8 +97,8 @@ def free_written_off(
     children: Sequence[RolloutRun],
     retired: Container[str],
 ) -> None:
-    """Frees written-off slots once the child's subtree has released them. Slots of `retired` domains are freed
-    immediately.
+    """Reclaims the budget slots abandoned by `write_off`, once the child's subtree has released them. Slots granted to
+    retired domains are reclaimed immediately.
     """
     is_child_settled = {
         holder_domain(child.holder): child.settled_epoch == run.epoch
@@ -125,7 +127,9 @@ def _unmet_demand(run: RolloutRun, child: RolloutRun) -> int:
 def _merge_totals(
     run: RolloutRun, parent: RolloutRun | None, children: Sequence[RolloutRun]
 ) -> None:
-    """Copies the parent's grants and the children's returns. Their records may be stale, so totals never decrease."""
+    """Merges the slot counters from the parent's and children's records into `run`. These records may be stale, so
+    counters never decrease.
+    """
     if parent is not None and run.holder in parent.downstream:
         account = run.upstream[parent.holder]
         account.granted = max(account.granted, parent.downstream[run.holder].granted)
@@ -140,4 +144,5 @@ def _to_account(account: RolloutAccount) -> Account:
 
 
 def _replaced_grantors(run: RolloutRun, parent: RolloutRun | None) -> set[str]:
+    """Returns the holder IDs of former parent controllers from which this domain received budget slots."""
     return set(run.upstream) - {parent.holder if parent is not None else ""}

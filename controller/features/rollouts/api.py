@@ -64,16 +64,21 @@ class RolloutMethods(ServicePart):
         runs = _owned_runs(state, DomainScope(self._replica, request))
         if request.include_shares:
             runs += (run for run in runs_in(state, request.domain) if not run.is_owner)
-        by_key = {}
+        statuses_by_sort_key = {}
         for run in runs:
             if (status := _status_with_freshness(state, run, freshness)) is not None and (
                 not status.complete
                 or (status.HasField("strategy") and exists(state, run.owner, run.subject))
             ):
-                by_key[_active_first_key(status) if request.active_first else status.name] = status
+                statuses_by_sort_key[
+                    _active_first_key(status) if request.active_first else status.name
+                ] = status
             await asyncio.sleep(0)
         reply: rollout_pb2.ListRolloutsResponse = paginate(
-            request, sorted(by_key), by_key.get, total_size=len(by_key)
+            request,
+            sorted(statuses_by_sort_key),
+            statuses_by_sort_key.get,
+            total_size=len(statuses_by_sort_key),
         )
         return reply
 
@@ -83,14 +88,14 @@ class RolloutMethods(ServicePart):
         """Yields all rollouts, and then every change."""
         replica = self._replica
         view = _RolloutWatchView(self._state, DomainScope(replica, request))
-        async for step in Watch(
+        async for watch_event in Watch(
             self._state, replica.changes, view, request, replica.log_nonce
         ).events(request.resume_token):
-            yield to_watch_response(step, rollout_pb2.WatchRolloutsResponse)
+            yield to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
 
 
 async def require_rollout_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
-    """Returns the rollout status of the named policy, job or share. Raises `InvalidField` or `NotFound`."""
+    """Returns the rollout status of a policy or job, overall or for one domain. Raises `InvalidField` or `NotFound`."""
     run = parse_run_name(name)
     if (status := _status_with_freshness(replica.state, run, current_freshness(replica))) is None:
         raise NotFound(f"{name} not found on this controller", subject=name, domain=run.domain)
@@ -123,6 +128,7 @@ def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> N
 def _status_with_freshness(
     state: FederationState, run: DomainRun, freshness: Freshness
 ) -> rollout_pb2.Rollout | None:
+    """Returns a rollout's status, including since when its domain has been unreachable, or None if not found."""
     if run.domain not in state.authority.records:
         return None
     status = build_rollout_status(
@@ -134,6 +140,7 @@ def _status_with_freshness(
 
 
 def _owned_runs(state: FederationState, scope: DomainScope) -> list[DomainRun]:
+    """Returns the top-level rollout run of every policy and job declared in the domains of `scope`."""
     return [
         DomainRun(domain, domain, subject)
         for domain in scope.domains()

@@ -89,6 +89,7 @@ class RolloutControl(ServicePart):
         request: ControlRolloutRequest,
         caller: Caller,
     ) -> str:
+        """Authorizes and records a user action on a policy's rollout. Returns the ID of the affected revision."""
         facts, override_domain = context.proposal, ""
         if request.action not in _STOP_ACTIONS:
             check_autonomy(context, permissions_to_roll_out(history), history.owner)
@@ -121,6 +122,7 @@ def _validate(request: ControlRolloutRequest, *, is_job: bool) -> None:
 
 
 def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest) -> None:
+    """Validates and records a pause, abort, approval, resume or retry of a job."""
     facts, principal = context.proposal, context.principal
     if request.revision not in ("", job.revision):
         raise WrongState(f"{job.name} is now at revision {job.revision}", subject=job.name)

@@ -112,7 +112,9 @@ class Engine:
         self._changed: set[str] | None = None
 
     def runs(self) -> list[DomainRun]:
-        """Returns all runs that this controller drives or was driving. Re-evaluate them when the roles change."""
+        """Returns all rollout runs that this controller manages or was managing. The caller must re-evaluate them when
+        `roles` changes.
+        """
         self._changed = None
         domains = filter(self.roles.drives, self._state.authority.records)
         return [
@@ -124,7 +126,7 @@ class Engine:
         return list(self._active.get(domain, ()))
 
     def note(self, applied: AppliedCommit) -> list[DomainRun]:
-        """Returns the runs that a commit affects."""
+        """Returns the rollout runs that a commit affects, and queues the changed nodes for a read model refresh."""
         if applied.authority_changed or applied.keys_for(*_DOMAIN_ASPECTS):
             return self.runs()
         runs = [run for key in applied.non_node_keys() for run in self._runs_depending_on(key)]
@@ -144,35 +146,41 @@ class Engine:
             return []
         columns, runs = self._live.columns, []
         codes = (columns.column(name, rows).tolist() for name in ("domain", "standings"))
-        for domain_code, standings_code in sorted(set(zip(*codes, strict=True))):
+        for domain_code, policy_statuses_code in sorted(set(zip(*codes, strict=True))):
             domain = columns.values["domain"].values[domain_code]
             runs += [
                 run
-                for run, active in self._active.get(domain, {}).items()
-                if change & active.wakes_on
+                for run, active_run in self._active.get(domain, {}).items()
+                if change & active_run.wakes_on
             ]
             if (
-                standings_code
+                policy_statuses_code
                 and change is not NodeChange.MEASUREMENTS
                 and self.roles.drives(domain)
             ):
-                behind = policies_behind(columns.values["standings"].values[standings_code])
-                runs += [DomainRun(domain, *policy) for policy in behind]
+                outdated_policies = policies_behind(
+                    columns.values["standings"].values[policy_statuses_code]
+                )
+                runs += [DomainRun(domain, *policy) for policy in outdated_policies]
         return runs
 
     def refresh(self, limit: int) -> bool:
-        """Refreshes about `limit` rows that decisions depend on. Returns whether all of them are up to date."""
-        live = self._live
-        if live.has_stale_rows():
-            live.refresh_slice(limit)
+        """Refreshes about `limit` outdated rows of the node read model. Returns True once all rows needed by `decide`
+        are up to date.
+        """
+        read_model = self._live
+        if read_model.has_stale_rows():
+            read_model.refresh_slice(limit)
             return False
         if self._changed is None:
-            self._changed = set(live.outdated_subjects() or ())
-        live.update_now([self._changed.pop() for _ in range(min(limit, len(self._changed)))])
+            self._changed = set(read_model.outdated_subjects() or ())
+        read_model.update_now([self._changed.pop() for _ in range(min(limit, len(self._changed)))])
         return not self._changed
 
     def is_needed(self, run: DomainRun) -> bool:
-        """Returns whether a run may have work to do. Unstaged policies and ended jobs normally have none."""
+        """Returns whether a rollout run may have work to do. Finished jobs and policies without a rollout strategy
+        normally do not.
+        """
         return self._rollout_with_work(run) is not None
 
     def decide(
@@ -190,23 +198,23 @@ class Engine:
             InvalidWrite: If one of the rollout's node filters is invalid.
         """
         state, rollout = self._state, self._rollout_with_work(run)
-        active = self._active.get(run.domain, {}).pop(run, None)
+        active_run = self._active.get(run.domain, {}).pop(run, None)
         if rollout is None:
             return None
         previous_record = read_run_record(state, run, run.domain)
-        stands_in = self.roles.stands_in(run.domain)
-        holder = (
+        is_acting_master = self.roles.stands_in(run.domain)
+        slot_holder = (
             previous_record.holder
-            if stands_in
+            if is_acting_master
             else slot_holder_id(previous_record, state, run.domain, origin)
         )
         if rollout.job and rollout.job.has_expired(now_ms):
             return (
-                _expire_job(rollout, previous_record, holder)
-                if run.is_owner and not stands_in
+                _expire_job(rollout, previous_record, slot_holder)
+                if run.is_owner and not is_acting_master
                 else None
             )
-        nodes = active.nodes if active else None
+        nodes = active_run.nodes if active_run else None
         if (
             nodes is None
             or nodes.rollout != rollout
@@ -227,15 +235,15 @@ class Engine:
         if not (can_deliver := self.roles.can_deliver(run.domain)):
             local_nodes = local_nodes._replace(demand=0)
 
-        # Adopt a child's pause or abort in the same commit as the failure counts that caused it.
-        adopts_stop = (
+        # Propagate a child's pause or abort in the same commit as the failure counts that caused it.
+        propagates_child_stop = (
             rollout.id is not None
             and marks.draft_adoption(state, rollout.id, run.domain) is not None
         )
         update = next_run(
             previous_record,
-            holder,
-            replace(rollout, is_paused=True) if adopts_stop else rollout,
+            slot_holder,
+            replace(rollout, is_paused=True) if propagates_child_stop else rollout,
             tree_view,
             local_nodes,
         )
@@ -243,13 +251,15 @@ class Engine:
             self._active.setdefault(run.domain, {})[run] = _ActiveRun(
                 nodes, _wake_triggers(rollout, selection)
             )
-        starts = selection.starts(update.slots, is_covered=update.is_covered) if can_deliver else []
-        if stands_in:
-            update, starts = self._decide_as_stand_in(
+        steps_to_start = (
+            selection.starts(update.slots, is_covered=update.is_covered) if can_deliver else []
+        )
+        if is_acting_master:
+            update, steps_to_start = self._decide_as_stand_in(
                 rollout, previous_record, update.stop, selection
             )
-        if adopts_stop or update.stop:
-            return RolloutDecision(rollout, update, unconfirmed=stands_in)
+        if propagates_child_stop or update.stop:
+            return RolloutDecision(rollout, update, unconfirmed=is_acting_master)
         deadlines_ms = (
             nodes.deadline_ms(selection),
             rollout.job.expire_ms if rollout.job else None,
@@ -257,13 +267,15 @@ class Engine:
         return RolloutDecision(
             rollout,
             update if update.record != previous_record or update.promotes else None,
-            starts,
+            steps_to_start,
             min(filter(None, deadlines_ms), default=None),
-            stands_in,
+            is_acting_master,
         )
 
     def write(self, proposal: Proposal, decision: RolloutDecision) -> RolloutDecision | None:
-        """Drafts a decision's writes, and returns the part left for the next commit. Re-evaluate the run afterwards."""
+        """Adds a decision's writes to the proposed commit, and returns any remainder for the next commit. The caller
+        must then re-evaluate the run.
+        """
         rollout, update, starts, _, unconfirmed = decision
         run, roles = rollout.run, self.roles
         # The write may have been delayed, for example by low disk space, and the role or policy may have changed since.
@@ -285,22 +297,24 @@ class Engine:
     def _decide_as_stand_in(
         self,
         rollout: Rollout,
-        before: RolloutRun,
+        previous_record: RolloutRun,
         stop: AutomaticStop | None,
         selection: RolloutSelection,
     ) -> tuple[NextRun, list[StepStart]]:
-        """Returns the actions allowed without the master-of-record: stopping, and starting steps that need no
-        new slot.
+        """Returns the actions allowed while the master-of-record is unreachable: pausing or aborting the rollout, and
+        starting node updates that need no new budget slot.
         """
-        # A stand-in does not update the run record, so only the marks show whether these failures were already handled.
+        # Only the master-of-record updates the run record, so check the recorded pauses and aborts to avoid handling
+        # the same failures twice.
         if stop and not self._draft_stop(self._state, rollout, stop, selection.snapshot.now_ms):
             stop = None
-        starts = selection.starts_without_budget(may_pin=self.roles.may_operate_isolated())
-        return NextRun(before, stop=stop), starts
+        steps_to_start = selection.starts_without_budget(may_pin=self.roles.may_operate_isolated())
+        return NextRun(previous_record, stop=stop), steps_to_start
 
     def _draft_stop(
         self, facts: Facts, rollout: Rollout, stop: AutomaticStop, now_ms: int
     ) -> marks.MarksDraft | None:
+        """Builds the record for an automatic pause or abort. Returns None if there is nothing new to record."""
         if rollout.id is None:
             return None
         domain, principal = rollout.run.domain, f"controller:{self._controller}"
@@ -311,6 +325,7 @@ class Engine:
     def _write_update(
         self, proposal: Proposal, rollout: Rollout, update: NextRun, *, unconfirmed: bool
     ) -> None:
+        """Writes the updated run record, along with any pause, abort or promotion to stable."""
         run, record, now_ms = rollout.run, update.record, proposal.wall_ms
         principal = f"controller:{self._controller}"
 
@@ -321,13 +336,17 @@ class Engine:
         if rollout.id is not None:
             if stop := update.stop:
                 write_marks(self._draft_stop(proposal, rollout, stop, now_ms))
-            write_marks(adopted := marks.draft_adoption(proposal, rollout.id, run.domain))
-            if update.promotes and adopted is None:
+            write_marks(child_stop_draft := marks.draft_adoption(proposal, rollout.id, run.domain))
+            if update.promotes and child_stop_draft is None:
                 write_marks(marks.draft_promotion(proposal, rollout.id, now_ms))
-            if (stop or adopted) and run.is_owner and (stopped := read_rollout(proposal, run)):
-                state = record.state
-                set_state(record, stopped)
-                if record.state != state:
+            if (
+                (stop or child_stop_draft)
+                and run.is_owner
+                and (stopped_rollout := read_rollout(proposal, run))
+            ):
+                previous_state = record.state
+                set_state(record, stopped_rollout)
+                if record.state != previous_state:
                     record.ClearField("state_time")
         if record.state and not record.HasField("state_time"):
             set_time(record.state_time, now_ms)
@@ -374,17 +393,21 @@ class Engine:
             run := parse_run_subject(key.domain, key.subject)
         ):
             parent = (tree.path_of(run.domain) or ())[-2:-1]
-            readers = (
+            affected_domains = (
                 tree.subtree_of(run.owner)
                 if run.is_owner
                 else (*parent, run.domain, *tree.children_of(run.domain))
             )
-            return [run._replace(domain=domain) for domain in readers if self.roles.drives(domain)]
-        if source := owner_run_for_key(key):
+            return [
+                run._replace(domain=domain)
+                for domain in affected_domains
+                if self.roles.drives(domain)
+            ]
+        if owner_run := owner_run_for_key(key):
             self._changed = None
             return [
-                source._replace(domain=domain)
-                for domain in tree.subtree_of(source.owner)
+                owner_run._replace(domain=domain)
+                for domain in tree.subtree_of(owner_run.owner)
                 if self.roles.drives(domain)
             ]
         if _is_release_key(key):
@@ -398,8 +421,8 @@ class Engine:
         tree_view: RolloutTreeView,
         snapshot: Snapshot,
     ) -> LocalNodeSummary:
-        """Counts the nodes of child domains that have not reported yet as deferred, so that the totals include all
-        nodes.
+        """Adds the nodes of child domains that have not reported yet to the summary. These nodes are counted as
+        deferred.
         """
         if not tree_view.silent_children:
             return local_nodes
@@ -415,7 +438,7 @@ class Engine:
 
 
 def affects_assignments(key: Key) -> bool:
-    """Returns whether a key belongs to a policy, job, release or domain setting that steps depend on."""
+    """Returns whether a key belongs to a policy, job, release or domain setting that affects node assignments."""
     return (
         key.aspect in _DOMAIN_ASPECTS or _is_release_key(key) or owner_run_for_key(key) is not None
     )
@@ -432,14 +455,18 @@ def _describe_failure(state: FederationState, run: DomainRun, node: str) -> str:
     return ": ".join(filter(None, (f"{node} failed", step.reason)))
 
 
-def _expire_job(rollout: Rollout, before: RolloutRun, holder: str) -> RolloutDecision:
-    """Ends a job at its deadline and keeps its last counts. Marking it stable stops the tracking of
-    successful steps.
+def _expire_job(rollout: Rollout, previous_record: RolloutRun, holder: str) -> RolloutDecision:
+    """Returns the decision that expires a job and preserves its node counts. The job is also marked stable, so that
+    nodes that completed it are no longer tracked.
     """
     record = RolloutRun()
-    record.CopyFrom(before)
+    record.CopyFrom(previous_record)
     record.MergeFrom(
-        RolloutRun(holder=before.holder or holder, revision=rollout.revision, target=rollout.target)
+        RolloutRun(
+            holder=previous_record.holder or holder,
+            revision=rollout.revision,
+            target=rollout.target,
+        )
     )
     record.state, record.reason = derive_state(RolloutConditions(rollout, is_expired=True))
     record.is_stalled = False
@@ -463,8 +490,10 @@ def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
 
 
 @lru_cache(256)
-def policies_behind(standings: bytes) -> list[tuple[str, str]]:
+def policies_behind(serialized_statuses: bytes) -> list[tuple[str, str]]:
     """Returns the domain and subject of each policy whose target revision is not yet assigned to a node."""
-    policies = sorted(Standings.FromString(standings).policies.items())
-    names = (name.split("/", 2) for name, standing in policies if not standing.holds_target)
+    policies = sorted(Standings.FromString(serialized_statuses).policies.items())
+    names = (
+        name.split("/", 2) for name, policy_status in policies if not policy_status.holds_target
+    )
     return [(owner, subject) for _, owner, subject in names]

@@ -110,7 +110,7 @@ class LocalNodeSummary(NamedTuple):
 
     @property
     def failures_checksum(self) -> int:
-        """See `RolloutRun.failures_checksum`."""
+        """A checksum of the failed node IDs, used to detect changes to the set of failed nodes."""
         return zlib.crc32(" ".join(self.failed).encode())
 
 
@@ -175,10 +175,10 @@ class RolloutSelection(NamedTuple):
         return self.in_state("ready") & self.flag("may_step")
 
     def starts(self, slots: int, *, is_covered: bool) -> list[StepStart]:
-        """Returns the steps to start: first the steps that need no new slot, then up to `slots` steps that do.
+        """Returns the node updates to start. At most `slots` of them need a new disruption budget slot.
 
-        If `is_covered` is false, the domain is over budget, and only repairs and rollbacks may reuse an earlier step's
-        slot.
+        If `is_covered` is false, the domain is over budget, and only repairs and rollbacks may reuse a slot that the
+        node already holds.
         """
         if not any(node_class.may_step for node_class in self.classes):
             return []
@@ -191,9 +191,10 @@ class RolloutSelection(NamedTuple):
         ]
 
     def starts_without_budget(self, *, may_pin: bool) -> list[StepStart]:
-        """Returns the steps that need no budget.
+        """Returns the steps that can start without a new disruption budget slot.
 
-        These are rollbacks of nodes that already have a slot and, if `may_pin` is true, steps that only change a pin.
+        These are rollbacks of nodes that already hold a slot. If `may_pin` is true, steps that assign a revision
+        without changing the node are also included.
         """
         is_free = self.flag("is_rollback") & self.flag("has_slot")
         if may_pin:
@@ -204,6 +205,7 @@ class RolloutSelection(NamedTuple):
         return self.flag("needs_update") & ~self.flag("has_slot")
 
     def _earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
+        """Returns the steps for up to `limit` nodes in `mask`, earliest wave first."""
         indexes = np.flatnonzero(mask)
         indexes = indexes[np.argsort(self.waves[indexes], kind="stable")][:limit]
         return [
@@ -267,16 +269,18 @@ class RolloutNodes:
         ]
         is_canary = is_one_of(rows, canaries)
         waves = np.where(is_canary, 0, self._waves.assign(snapshot, rows))
-        is_open = (
+        is_wave_open = (
             (waves < max(1, owner_record.released_waves)) | rollout.skips_waves | rollout.is_stable
         )
         classes, indexes = self._group_into_classes(
-            snapshot, rows, is_open, changes_nothing=owner_record.changes_nothing
+            snapshot, rows, is_wave_open, changes_nothing=owner_record.changes_nothing
         )
 
         start_waves = np.array([node_class.wave for node_class in classes], np.int64)[indexes]
-        if (by_id := (start_waves == _BY_ID) & ~is_canary).any():
-            waves[by_id] = self._waves.assign(snapshot, rows, uses_filters=False)[by_id]
+        if (is_wave_by_id := (start_waves == _BY_ID) & ~is_canary).any():
+            waves[is_wave_by_id] = self._waves.assign(snapshot, rows, uses_filters=False)[
+                is_wave_by_id
+            ]
         waves = np.where(start_waves < 0, waves, np.minimum(start_waves, self.wave_count - 1))
         states = np.array(
             [
@@ -318,6 +322,9 @@ class RolloutNodes:
         return bool(verdict.reasons and verdict.until_ms)
 
     def _constraint_levels(self, snapshot: Snapshot, rows: Rows) -> list[ConstraintLevel]:
+        """Returns the domain's inherited change constraints, followed by the distinct constraints of the given
+        nodes.
+        """
         values = snapshot.columns.values["constraints"].values
         return inherited_constraints(self._facts, self.rollout.run.domain) + [
             ConstraintLevel("", node_pb2.Constraints.FromString(values[code]))
@@ -327,6 +334,9 @@ class RolloutNodes:
     def _can_step(
         self, selection: RolloutSelection, group: Rows, *, is_rollback: bool, obeys_windows: bool
     ) -> Mask:
+        """Returns a mask of the nodes in `group` whose connectivity and change constraints allow their next
+        rollout step.
+        """
         snapshot, rows = selection.snapshot, selection.rows[group]
         levels, is_emergency = step_restrictions(self._facts, self.rollout, is_rollback=is_rollback)
         can_update = is_reachable(snapshot, rows)
@@ -335,13 +345,13 @@ class RolloutNodes:
         )
         if not is_rollback:
             can_update &= self._condition(snapshot, rows) | selection.flag("is_broken")[group]
-        can_pin = not check_levels(without_windows(levels), snapshot.now_ms).reasons
-        return np.where(selection.flag("needs_update")[group], can_update, can_pin)
+        can_assign_revision = not check_levels(without_windows(levels), snapshot.now_ms).reasons
+        return np.where(selection.flag("needs_update")[group], can_update, can_assign_revision)
 
     def _group_into_classes(
         self, snapshot: Snapshot, rows: Rows, is_open: Mask, *, changes_nothing: bool
     ) -> tuple[list[NodeClass], Rows]:
-        """Returns the distinct classes, and the index of each node's class."""
+        """Groups nodes that have the same rollout status. Returns the distinct groups and each node's group index."""
         rollout, values = self.rollout, snapshot.columns.values
         if job := rollout.job:
             inputs = self._job_filter(snapshot, rows) & (
@@ -350,36 +360,40 @@ class RolloutNodes:
         else:
             inputs = snapshot.column("standings", rows)
         steps = snapshot.column("steps", rows)
-        packed = inputs.astype(np.int64) << 32 | steps.astype(np.int64) << 1 | is_open
-        keys, first_indexes, indexes = np.unique(packed, return_index=True, return_inverse=True)
+        group_keys = inputs.astype(np.int64) << 32 | steps.astype(np.int64) << 1 | is_open
+        keys, first_indexes, indexes = np.unique(group_keys, return_index=True, return_inverse=True)
 
-        def evaluate(first: int) -> NodeClass:
-            outline = Assignment.FromString(values["steps"].values[steps[first]])
+        def evaluate(node_index: int) -> NodeClass:
+            assignment = Assignment.FromString(values["steps"].values[steps[node_index]])
             if rollout.history is None:
                 return _classify_for_job(
-                    rollout, outline, is_selected=bool(inputs[first]), is_open=bool(is_open[first])
+                    rollout,
+                    assignment,
+                    is_selected=bool(inputs[node_index]),
+                    is_open=bool(is_open[node_index]),
                 )
             policy_status = parse_policy_status(
-                values["standings"].values[inputs[first]], rollout.run.name
+                values["standings"].values[inputs[node_index]], rollout.run.name
             )
             # The policy status is based on the last report, which an update in progress is about to invalidate.
             may_change = (
                 policy_status is None
                 or policy_status.changes
-                or step_in_progress(outline) is not None
+                or step_in_progress(assignment) is not None
             )
-            is_harmless = changes_nothing and not may_change
+            is_no_op = changes_nothing and not may_change
             return _classify_for_policy(
                 self._facts,
                 rollout.history,
                 policy_status,
-                outline,
-                is_open=bool(is_open[first]) or is_harmless,
+                assignment,
+                is_open=bool(is_open[node_index]) or is_no_op,
             )
 
         self._classes = {
-            (key, changes_nothing): self._classes.get((key, changes_nothing)) or evaluate(first)
-            for key, first in zip(keys.tolist(), first_indexes.tolist(), strict=True)
+            (key, changes_nothing): self._classes.get((key, changes_nothing))
+            or evaluate(node_index)
+            for key, node_index in zip(keys.tolist(), first_indexes.tolist(), strict=True)
         }
         return list(self._classes.values()), indexes
 
@@ -389,20 +403,23 @@ def _state_mask(states: tuple[str, ...]) -> Mask:
     return np.array([state in states for state in NODE_STATES])
 
 
-def parse_policy_status(standings: bytes, policy: str) -> Standing | None:
-    """Extracts one policy's status from a node's serialized `Standings`. Returns None if the policy does not apply."""
-    return Standings.FromString(standings).policies.get(policy)
+def parse_policy_status(serialized_statuses: bytes, policy: str) -> Standing | None:
+    """Extracts one policy's status from a node's serialized policy statuses. Returns None if the policy does
+    not apply.
+    """
+    return Standings.FromString(serialized_statuses).policies.get(policy)
 
 
 def _classify_for_policy(
     facts: Facts,
     history: PolicyHistory,
     policy_status: Standing | None,
-    outline: Assignment,
+    assignment: Assignment,
     *,
     is_open: bool,
 ) -> NodeClass:
-    step, target = find_step(outline, history.name) or Step(), id_or_empty(history.target)
+    """Determines a node's state and next step in a policy rollout. `is_open` is whether the node's wave has started."""
+    step, target = find_step(assignment, history.name) or Step(), id_or_empty(history.target)
     has_slot = step.state in UNAVAILABLE
     if policy_status is not None and policy_status.target != target:
         # The row is stale, or the node's domain has not approved this target.
@@ -410,8 +427,10 @@ def _classify_for_policy(
     if policy_status is None or policy_status.holds_target:
         return _classify_at_target(policy_status, step, target)
     is_broken = step.state in BROKEN
-    pinned = read_revision(facts, history, policy_status.pinned) if policy_status.pinned else None
-    is_aborted = pinned is not None and pinned.is_aborted
+    assigned_revision = (
+        read_revision(facts, history, policy_status.pinned) if policy_status.pinned else None
+    )
+    is_aborted = assigned_revision is not None and assigned_revision.is_aborted
     revision = choose_revision(
         history,
         policy_status.pinned,
@@ -420,7 +439,7 @@ def _classify_for_policy(
         needs_repair=is_broken,
     )
     is_rollback = is_aborted and revision == id_or_empty(history.stable)
-    is_busy = step_in_progress(outline) not in (None, step)
+    is_busy = step_in_progress(assignment) not in (None, step)
     is_blocked = is_busy or (policy_status.blocker and (revision == target or not is_rollback))
     return NodeClass(
         "deferred" if is_blocked else "ready",
@@ -438,7 +457,9 @@ def _classify_for_policy(
 
 
 def _classify_at_target(policy_status: Standing | None, step: Step, target: str) -> NodeClass:
-    """Classifies a node that needs no further step. Only a step to the target counts as a success or a failure."""
+    """Classifies a node that needs no further update. Only an update to the target revision counts as a success or a
+    failure.
+    """
     has_slot = step.state in UNAVAILABLE
     if step.state and step.revision == target and step.state not in NO_VERDICT:
         return _classify_by_step(step)
@@ -454,9 +475,10 @@ def _classify_at_target(policy_status: Standing | None, step: Step, target: str)
 
 
 def _classify_for_job(
-    rollout: Rollout, outline: Assignment, *, is_selected: bool, is_open: bool
+    rollout: Rollout, assignment: Assignment, *, is_selected: bool, is_open: bool
 ) -> NodeClass:
-    step = find_step(outline, rollout.run.name) or Step()
+    """Determines a node's state and next step in a job rollout. `is_open` is whether the node's wave has started."""
+    step = find_step(assignment, rollout.run.name) or Step()
     # Compare deadlines to distinguish this job from a deleted job with the same name.
     has_started = (
         rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
@@ -467,7 +489,7 @@ def _classify_for_job(
         return NodeClass()
     has_slot = step.state in UNAVAILABLE
     return NodeClass(
-        "deferred" if step_in_progress(outline) else "ready",
+        "deferred" if step_in_progress(assignment) else "ready",
         has_slot=has_slot,
         is_behind=True,
         changes=True,
@@ -475,7 +497,7 @@ def _classify_for_job(
         revision=rollout.target,
         needs_update=True,
         is_broken=step.state in BROKEN,
-        is_busy=step_in_progress(outline) is not None,
+        is_busy=step_in_progress(assignment) is not None,
     )
 
 

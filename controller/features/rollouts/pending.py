@@ -37,10 +37,10 @@ def pending_rollouts(
         now_ms: The time at which filters are evaluated, in milliseconds since the epoch.
     """
     codes, indexes = np.unique(columns.column("standings", rows), return_inverse=True)
-    standings = columns.values["standings"].values
-    counts: Column = np.array([len(policies_behind(standings[code])) for code in codes], np.int32)[
-        indexes
-    ]
+    policy_statuses = columns.values["standings"].values
+    counts: Column = np.array(
+        [len(policies_behind(policy_statuses[code])) for code in codes], np.int32
+    )[indexes]
     jobs: dict[DomainRun, set[str]] = defaultdict(set)
     for code in np.unique(columns.column("domain", rows)):
         domain = columns.values["domain"].values[code]

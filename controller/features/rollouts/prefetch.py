@@ -133,24 +133,25 @@ class ReleasePrefetcher:
                     plan.cached_rows = None
 
     async def run_pass(self) -> None:
-        """Runs one pass: determines the required payloads, and notifies nodes of payloads that are ready to
-        download.
-        """
+        """Determines which payloads to prefetch, and notifies nodes of the payloads that are ready to download."""
         state, ids = self._state, self._replica.nodes.columns.ids
         if not self._has_scanned:
             domains = filter(self._is_master_of_record, state.authority.records)
             self._plans = dict.fromkeys(run for domain in domains for run in runs_in(state, domain))
             self._has_scanned = True
-        changed, self._changed = self._changed, set()
-        self._unreported -= changed
+        changed_nodes, self._changed = self._changed, set()
+        self._unreported -= changed_nodes
         rows = [
             row
-            for subject in changed
+            for subject in changed_nodes
             if (row := ids.find_row(subject.partition("/")[2])) is not None
         ]
         for node in [node_id for node_id in self._withheld if self._links.get(node_id) is None]:
             del self._withheld[node]
-        by_node, contents = defaultdict(bytes, self._withheld), set(self._withheld.values())
+        releases_by_node, contents = (
+            defaultdict(bytes, self._withheld),
+            set(self._withheld.values()),
+        )
         for run in list(self._plans):
             if (plan := self._get_plan(run)) is None:
                 continue
@@ -165,13 +166,13 @@ class ReleasePrefetcher:
                 waiting_rows.tolist(), plan.codes[waiting_rows].tolist(), strict=True
             ):
                 # Concatenating protobuf messages merges them.
-                by_node[ids.id_at(row)] += values[code]
+                releases_by_node[ids.id_at(row)] += values[code]
         self._due_s = {
             digest: self._due_s.get(digest, 0.0)
             for content in contents
             for digest in _digests_in(content)
         }
-        self._notify(by_node)
+        self._notify(releases_by_node)
 
     def _is_master_of_record(self, domain: str) -> bool:
         return self._state.authority.is_master_of_record(self._state.controller, domain)
@@ -191,20 +192,20 @@ class ReleasePrefetcher:
         return plan if has_artifacts and not (job and rollout.approval_blocker) else None
 
     async def _find_recipients(self, plan: _PrefetchPlan) -> tuple[Rows, Rows]:
-        """Returns the rows of the nodes that will receive a release, and the subset waiting only for a window or a
-        slot.
+        """Returns the rows of the nodes that will receive a release, and the subset that is waiting only for a
+        maintenance window or a budget slot.
         """
         columns, rollout = self._replica.nodes.columns, plan.nodes.rollout
         selection = plan.nodes.select(Snapshot(columns, wall_clock_ms(), {}), obeys_windows=False)
-        added = np.full(len(columns) - len(plan.codes), _UNKNOWN)
-        codes = plan.codes = np.concatenate([plan.codes, added])
+        new_row_codes = np.full(len(columns) - len(plan.codes), _UNKNOWN)
+        codes = plan.codes = np.concatenate([plan.codes, new_row_codes])
         rows, is_recipient = selection.rows, selection.flag("changes")
-        if len(unknown := rows[is_recipient & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
+        if len(unevaluated_rows := rows[is_recipient & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
             assignments, desired = (
                 Assignments(self._state, rollout.run.domain),
                 DesiredStates(self._state),
             )
-            for row in unknown.tolist():
+            for row in unevaluated_rows.tolist():
                 node = assignments.read_node(f"nodes/{(node_id := columns.ids.id_at(row))}")
                 if not node.report.actual.ByteSize():
                     self._unreported.add(node.subject)
@@ -216,7 +217,9 @@ class ReleasePrefetcher:
         may_start = is_reachable(
             selection.snapshot, rows[is_recipient & selection.flag("may_step")]
         )
-        is_active = len(unknown) or may_start.any() or self._replica.nodes.freshness().pending
+        is_active = (
+            len(unevaluated_rows) or may_start.any() or self._replica.nodes.freshness().pending
+        )
         plan.cached_rows = None if is_active else rows[is_recipient]
         return rows[is_recipient], rows[is_recipient & selection.startable()]
 
@@ -233,11 +236,11 @@ class ReleasePrefetcher:
                 pause_s = RETRY_S if isinstance(error, PayloadUnavailable) else SLOW_RETRY_S
                 self._due_s[digest] = time.monotonic() + pause_s
 
-    def _notify(self, by_node: dict[str, bytes]) -> None:
-        """Tells nodes which releases to prefetch, up to the download limit. Withdrawals are always sent."""
+    def _notify(self, releases_by_node: dict[str, bytes]) -> None:
+        """Tells nodes which releases to prefetch, up to the download limit. Prefetch cancellations are always sent."""
         capacity = MAX_DOWNLOADS - self._payloads.downloads
-        for node in [*by_node, *self._notified.difference(by_node)]:
-            link, content = self._links.get(node), by_node.get(node, b"")
+        for node in [*releases_by_node, *self._notified.difference(releases_by_node)]:
+            link, content = self._links.get(node), releases_by_node.get(node, b"")
             if link is None or link.upcoming is None or link.session.state is not SessionState.LIVE:
                 self._notified.discard(node)
                 continue

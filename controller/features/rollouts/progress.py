@@ -67,6 +67,9 @@ def has_successful_canary(run: RolloutRun) -> bool:
 
 
 def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
+    """Picks a canary for a rollout that has not successfully updated any node yet. Returns True if the revision
+    is stable because it changes no nodes.
+    """
     waves, candidate = rollout.strategy.waves, run.candidate
     if candidate.node:
         if candidate.wave >= run.released_waves and candidate.node not in run.canaries:
@@ -125,7 +128,7 @@ def set_state(
 
 
 def _why_starved(run: RolloutRun, rollout: Rollout) -> str:
-    """Returns why nodes are waiting for slots that will not become free on their own, or an empty string."""
+    """Explains why the rollout cannot obtain disruption budget slots without user action, or returns "" if it can."""
     # Descendants stop requesting slots while the budget is exceeded, so check for ready nodes as well.
     needs_slots = run.needed or (run.uncovered and count_nodes(run.waves, "ready"))
     if not needs_slots or count_nodes(run.waves, *IN_PROGRESS):

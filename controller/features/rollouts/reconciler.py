@@ -88,7 +88,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         links.session_listeners.append(partial(self.queue.add, _LINKS))
 
     async def run(self, journal: Journal) -> None:
-        """See `Reconciler.run`."""
+        """Runs the reconciler and listens for node read model changes until cancelled."""
         with self.replica.nodes.listen(self._note_rows):
             await super().run(journal)
 
@@ -102,7 +102,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         self.queue.add(_ALL_NODES)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Queues the rollout runs and nodes that a commit affects."""
         if applied.authority_changed or applied.keys_for(aspects.PEER_LINK):
             self.queue.add(_LINKS)
         self.queue.add_all(self._engine.note(applied))
@@ -136,7 +136,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         self.queue.add_all(self._engine.note_rows(rows, change))
 
     async def reconcile(self, key: DomainRun | str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Processes one queue key: a rollout run, a node, a connectivity change or a scan of all nodes."""
         if isinstance(key, DomainRun):
             return await self._reconcile_run(key)
         if key == _LINKS:
@@ -171,7 +171,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             self._check_links(domain)
 
     def _check_links(self, domain: str) -> list[str]:
-        """Returns a domain's unreachable children, and queues its runs if they have changed."""
+        """Returns a domain's unreachable children. If that list has changed, also queues the domain's rollout runs."""
         children, freshness = (
             self.state.authority.children_of(domain),
             current_freshness(self.replica),
@@ -184,7 +184,9 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         return unreachable
 
     def _write(self, proposal: Proposal, decision: RolloutDecision) -> PendingWrite | None:
-        """Drafts a decision, with an audit entry if the rollout changes its state or opens a wave."""
+        """Adds a decision's writes to the proposed commit, with an audit entry if the rollout changes state or starts a
+        wave.
+        """
         run = decision.rollout.run
         before = read_run_record(proposal, run, run.domain)
         remainder = self._engine.write(proposal, decision)
@@ -206,12 +208,15 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     def _queue_nodes_with_steps(self) -> ReconcileResult:
         """Queues the nodes that a previous leader or master-of-record was tracking."""
-        if (outdated := self.replica.nodes.outdated_subjects()) is None:
+        if (outdated_nodes := self.replica.nodes.outdated_subjects()) is None:
             return self.commit_interval_s
-        self.queue.scan(partial(self._nodes_with_steps, outdated))
+        self.queue.scan(partial(self._nodes_with_steps, outdated_nodes))
         return None
 
-    def _nodes_with_steps(self, outdated: list[str]) -> Iterator[str | None]:
+    def _nodes_with_steps(self, outdated_nodes: list[str]) -> Iterator[str | None]:
+        """Yields the nodes with active rollout steps, then the nodes with outdated read model rows. Yields None
+        to let the queue pause.
+        """
         columns = self.replica.nodes.columns
         for domain in list(filter(self._engine.roles.tracks_steps, self.state.authority.records)):
             rows = np.flatnonzero(columns.in_domains({domain}))
@@ -222,24 +227,25 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
                 ):
                     yield from columns.subjects(rows[codes == code])
                 yield None
-        yield from outdated
+        yield from outdated_nodes
 
     def _review_tracked_nodes(self) -> None:
         """After a policy or job has changed, queues nodes with unfinished steps and stops tracking finished nodes."""
         groups = defaultdict(list)
         for subject, group in self._tracked_nodes.items():
             groups[group].append(subject)
-        for (domain, outline), subjects in groups.items():
-            record = Assignment.FromString(outline)
+        for (domain, assignment_summary), node_names in groups.items():
+            record = Assignment.FromString(assignment_summary)
             if record.pending_components or any(
                 step.state != STEP_STATE_SUCCEEDED for step in record.steps
             ):
-                self.queue.add_all(subjects)
-            elif not needs_tracking(outline, self._assignments_in(domain)):
-                for subject in subjects:
+                self.queue.add_all(node_names)
+            elif not needs_tracking(assignment_summary, self._assignments_in(domain)):
+                for subject in node_names:
                     del self._tracked_nodes[subject]
 
     def _reconcile_node(self, subject: str) -> ReconcileResult:
+        """Advances a node's rollout steps. Returns the write to commit, or the delay until the node's next deadline."""
         self._tracked_nodes.pop(subject, None)
         node = find_node(self.state, subject)
         if node is None or not self._engine.roles.tracks_steps(domain := node.home.domain):
@@ -251,9 +257,9 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         record, is_changed, deadline_ms = advance_steps(
             self.state, domain, subject, wall_clock_ms(), has_recent_heartbeat, assignments
         )
-        outline = serialize_outline(record)
-        if deadline_ms or is_changed or needs_tracking(outline, assignments):
-            self._tracked_nodes[subject] = domain, outline
+        assignment_summary = serialize_outline(record)
+        if deadline_ms or is_changed or needs_tracking(assignment_summary, assignments):
+            self._tracked_nodes[subject] = domain, assignment_summary
         if not is_changed:
             return _requeue_delay_s(deadline_ms)
         keys = [Key(domain, subject, aspect) for aspect in _STEP_INPUTS]
@@ -285,11 +291,11 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
     def _has_recent_heartbeat(self, subject: str) -> bool:
         """Returns whether a node's last heartbeat is recent. In a large zone, a dead node stays LIVE for a while."""
         now_s = time.monotonic()
-        measured = self.replica.connectivity.get_measurements(subject.partition("/")[2], now_s)
-        if measured is None or measured.last_seen_s is None:
+        measurements = self.replica.connectivity.get_measurements(subject.partition("/")[2], now_s)
+        if measurements is None or measurements.last_seen_s is None:
             return True
         interval_s = self.replica.config.agents.heartbeat_interval_s
-        return now_s - measured.last_seen_s <= (1 + MIN_GRACE_INTERVALS) * interval_s
+        return now_s - measurements.last_seen_s <= (1 + MIN_GRACE_INTERVALS) * interval_s
 
 
 def _requeue_delay_s(deadline_ms: int | None) -> float | None:

@@ -76,29 +76,31 @@ class RolloutReports(ServicePart):
         ]
         if run.is_owner:
             stale_reasons = freshness.explain_unreachable(subtree)
-            if silent_count := read_run_record(state, run, run.owner).silent_domains:
+            if unreported_domain_count := read_run_record(state, run, run.owner).silent_domains:
                 stale_reasons.append(
-                    f"no report on this revision yet from {format_count(silent_count, 'domain')}"
+                    f"no report on this revision yet from {format_count(unreported_domain_count, 'domain')}"
                 )
             reply.advice, reasons = advise(status, stale_reasons)
             reply.reasons.extend(reasons)
-        unreachable, domains = set(freshness.unexpectedly_unreachable(subtree)), []
+        unreachable, domain_reports = set(freshness.unexpectedly_unreachable(subtree)), []
         for name in subtree:
             if rollout := read_rollout(state, run._replace(domain=name)):
                 selection = RolloutNodes(state, rollout).select(
                     take_node_snapshot(self._replica, freshness, [name])
                 )
-                domains.append(_DomainReport(state, rollout, selection, name in unreachable))
-                reply.domains.extend(domains[-1].budget_usage())
+                domain_reports.append(_DomainReport(state, rollout, selection, name in unreachable))
+                reply.domains.extend(domain_reports[-1].budget_usage())
                 await asyncio.sleep(0)
-        if not domains:
+        if not domain_reports:
             return reply
         if run.is_owner:
-            reply.warnings.extend(_missing_components(domains))
-        failures = [failure for domain in domains if (failure := domain.failure_before_abort())]
+            reply.warnings.extend(_missing_components(domain_reports))
+        failures = [
+            failure for domain in domain_reports if (failure := domain.failure_before_abort())
+        ]
         reply.warnings.extend(failures[:MAX_EXAMPLES])
 
-        tables = [domain.remaining_nodes(index) for index, domain in enumerate(domains)]
+        tables = [domain.remaining_nodes(index) for index, domain in enumerate(domain_reports)]
         states, waves, rows, domain_indexes, indexes = np.concatenate(tables, axis=1)
         ids = self._replica.nodes.columns.ids
         order, reply.node_count = np.lexsort((ids.column(rows), waves, states)), len(rows)
@@ -112,7 +114,7 @@ class RolloutReports(ServicePart):
             reply.next_page_token = page.token(sort_key(page_positions[-1]))
         desired = DesiredStates(state)
         reply.nodes.extend(
-            domains[domain_indexes[position]].describe_node(
+            domain_reports[domain_indexes[position]].describe_node(
                 indexes[position], NODE_STATES[states[position]], desired
             )
             for position in page_positions
@@ -226,10 +228,10 @@ class _DomainReport(NamedTuple):
             selection.snapshot.columns,
             selection.classes[selection.class_indexes[index]],
         )
-        standings = columns.values["standings"].values[
+        policy_statuses = columns.values["standings"].values[
             columns.column("standings")[selection.rows[index]]
         ]
-        policy_status = parse_policy_status(standings, run.name) or Standing()
+        policy_status = parse_policy_status(policy_statuses, run.name) or Standing()
         match state:
             case "deferred" if self.is_unreachable:
                 node.reason = f"domain {run.domain} is disconnected, so the node's state is unknown"
@@ -262,6 +264,7 @@ class _DomainReport(NamedTuple):
         return "waiting for its wave"
 
     def _why_deferred(self, index: int, node_class: NodeClass, desired: DesiredStates) -> str:
+        """Explains why the node at `index` cannot be updated now."""
         rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.run.domain
         node, row = self.selection.node(index), self.selection.rows[index : index + 1]
         levels, is_emergency = step_restrictions(
@@ -282,6 +285,7 @@ class _DomainReport(NamedTuple):
         return "; ".join(dict.fromkeys(reasons))
 
     def _step_reason(self, node: rollout_pb2.RolloutNode) -> str:
+        """Returns the reason for the state of a node's rollout step, with any details that the node reported."""
         state, subject, detail = self.state, f"nodes/{node.node}", ""
         step = (
             find_step(read_assignment(state, node.domain, subject), self.rollout.run.name) or Step()

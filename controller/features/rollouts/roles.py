@@ -27,7 +27,7 @@ class RolloutRoles:
 
         `is_disconnected` returns whether the controller that serves a given domain is unreachable.
         """
-        tree, before, self._partitioned_domains = (
+        tree, previously_partitioned, self._partitioned_domains = (
             self._state.authority,
             self._partitioned_domains,
             set(),
@@ -39,10 +39,12 @@ class RolloutRoles:
                     peer_domain := authority_domain if self._serves(domain) else domain
                 ) and is_disconnected(peer_domain):
                     self._partitioned_domains.add(domain)
-        return self._partitioned_domains != before
+        return self._partitioned_domains != previously_partitioned
 
     def stands_in(self, domain: str) -> bool:
-        """Returns whether this controller acts for the domain's master-of-record. Its writes are then unconfirmed."""
+        """Returns whether this controller acts on behalf of the domain's unreachable master-of-record. Writes made in
+        this role are unconfirmed.
+        """
         record = (
             self._state.authority.records.get(domain)
             if domain in self._partitioned_domains
@@ -51,12 +53,16 @@ class RolloutRoles:
         return bool(record and record.master_of_record != self._controller and self._serves(domain))
 
     def drives(self, domain: str) -> bool:
-        """Returns whether this controller is the domain's master-of-record or stands in for it."""
+        """Returns whether this controller manages the domain's rollouts, either as the master-of-record or on its
+        behalf.
+        """
         is_master_of_record = self._state.authority.is_master_of_record(self._controller, domain)
         return is_master_of_record or self.stands_in(domain)
 
     def tracks_steps(self, domain: str) -> bool:
-        """Returns whether this controller advances the steps of the domain's nodes, which needs current reports."""
+        """Returns whether this controller tracks the update progress of the domain's nodes. Tracking requires current
+        node reports.
+        """
         return self.drives(domain) and (
             domain not in self._partitioned_domains or self._serves(domain)
         )
@@ -70,7 +76,7 @@ class RolloutRoles:
         return not all(is_continuous_link(tree, hop) for hop in hops)
 
     def may_operate_isolated(self) -> bool:
-        """Returns whether this controller's autonomy lets it change nodes while it stands in."""
+        """Returns whether this controller may change nodes while the master-of-record is unreachable."""
         tree = self._state.authority
         record = tree.records.get(tree.domain_served_by(self._controller) or "")
         return record is not None and record.autonomy.can_operate_isolated

@@ -46,7 +46,7 @@ class Rollout:
 
     @property
     def is_approved(self) -> bool:
-        """Whether the job or the target revision may proceed. A later edit can still be `approval_blocker`."""
+        """Whether the job or the target revision is approved. A later edit may still be awaiting approval."""
         if self.history is None:
             return not self.approval_blocker
         return self.history.target is None or self.history.target.is_approved
@@ -86,12 +86,14 @@ def owner_run_for_key(key: Key) -> DomainRun | None:
 
 
 def read_run_record(facts: Facts, run: DomainRun, domain: str) -> RolloutRun:
-    """Returns a copy of a domain's record for the run's policy or job, which is empty if none was written."""
+    """Returns a copy of a domain's progress record for a rollout, or an empty record if the domain has not
+    written one.
+    """
     return run.key_in(domain).read(facts) or RolloutRun()
 
 
 def step_restrictions(facts: Facts, rollout: Rollout, *, is_rollback: bool = False) -> Restrictions:
-    """Returns the restrictions on a step to the target, or on a rollback to the stable revision."""
+    """Returns the freezes and constraints that apply to a node's update to the target revision, or to its rollback."""
     domain, history = rollout.run.domain, rollout.history
     if job := rollout.job:
         return Restrictions(jobs.job_constraints(facts, job, domain), job.emergency is not None)
@@ -117,14 +119,14 @@ def why_unapproved_downstream(facts: Facts, run: DomainRun) -> str:
 
 def _build_policy_rollout(facts: Facts, run: DomainRun, history: PolicyHistory) -> Rollout:
     current, target = history.current, history.target
-    unapproved = gates.why_unapproved(facts, history)
+    approval_blocker = gates.why_unapproved(facts, history)
     if current is None:
         return Rollout(
             run,
             history.strategy,
             is_staged=False,
             is_stable=True,
-            approval_blocker=unapproved,
+            approval_blocker=approval_blocker,
             history=history,
         )
     return Rollout(
@@ -138,7 +140,7 @@ def _build_policy_rollout(facts: Facts, run: DomainRun, history: PolicyHistory) 
         is_paused=current.is_paused,
         is_aborted=current.is_aborted,
         stop_reason=_stop_reason(current.marks),
-        approval_blocker=unapproved,
+        approval_blocker=approval_blocker,
         skips_waves=current.skips_waves,
         epoch=f"{current.id}/{(target or current).marks.resumes}",
         history=history,

@@ -119,7 +119,9 @@ def slot_holder_id(
 def read_tree_view(
     state: FederationState, rollout: Rollout, unreachable: Collection[str]
 ) -> RolloutTreeView:
-    """Reads the records of a run's neighbors. `unreachable` lists the child domains that are disconnected."""
+    """Reads the rollout records of the owner, parent and child domains. `unreachable` lists the disconnected child
+    domains.
+    """
     run, tree = rollout.run, state.authority
     children = {child: read_run_record(state, run, child) for child in tree.children_of(run.domain)}
     for child, record in children.items():
@@ -127,12 +129,16 @@ def read_tree_view(
             record.Clear()  # Otherwise, a child could return the slots of a sibling.
         if rollout.is_aborted and record.revision == rollout.revision:
             # A child that has not approved the stable revision rolls back to an earlier one. Accept its report anyway.
-            view = read_rollout(state, run._replace(domain=child))
-            if view is not None and view.is_aborted and view.matches_record(record):
+            child_rollout = read_rollout(state, run._replace(domain=child))
+            if (
+                child_rollout is not None
+                and child_rollout.is_aborted
+                and child_rollout.matches_record(record)
+            ):
                 record.target = rollout.target
         if child in unreachable:
             mark_unreachable(record, rollout)
-    silent = [
+    unreported_children = [
         name
         for name, child_record in children.items()
         if rollout.is_staged
@@ -140,8 +146,10 @@ def read_tree_view(
         and not is_hidden_by_collision(state, name)
     ]
     # A child that has not approved the revision will not report on it.
-    views = (
-        read_rollout(state, run._replace(domain=name)) for name in silent if name not in unreachable
+    child_rollouts = (
+        read_rollout(state, run._replace(domain=name))
+        for name in unreported_children
+        if name not in unreachable
     )
     target = rollout.history.target if rollout.history and run.is_owner else None
     return RolloutTreeView(
@@ -150,8 +158,11 @@ def read_tree_view(
         if run.is_owner
         else read_run_record(state, run, tree.records[run.domain].parent),
         children=[child_record for child_record in children.values() if child_record.holder],
-        silent_children=silent,
-        awaited_count=sum(view is not None and view.revision == rollout.revision for view in views),
+        silent_children=unreported_children,
+        awaited_count=sum(
+            child_rollout is not None and child_rollout.revision == rollout.revision
+            for child_rollout in child_rollouts
+        ),
         unreachable=unreachable,
         retired=tree.retired,
         is_hidden_by_collision=_is_hidden_by_collision(state, run),
@@ -195,7 +206,7 @@ def next_run(
     if previous.holder != holder and previous.state in UPDATING and rollout.is_staged:
         stop = stop or AutomaticStop(holder, _HOLDER_REPLACED)
     # After a budget reduction, descendants return their slots and then receive fewer.
-    may_spend = not (
+    may_use_slots = not (
         stop
         or tree_view.is_hidden_by_collision
         or (tree_view.owner_record is not None and tree_view.owner_record.uncovered)
@@ -205,7 +216,7 @@ def next_run(
         run,
         rollout,
         tree_view,
-        local_nodes if may_spend else local_nodes._replace(demand=0),
+        local_nodes if may_use_slots else local_nodes._replace(demand=0),
     )
     owner_record = tree_view.owner_record if rollout.is_staged else None
     is_finished = _is_idle(run) and (owner_record is None or _is_idle(owner_record))
@@ -213,14 +224,16 @@ def next_run(
         # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
         del run.waves[:]
         run.waves.extend(previous.waves)
-    promotes = rollout.run.is_owner and _update_owner_fields(
+    should_promote = rollout.run.is_owner and _update_owner_fields(
         previous, run, rollout, tree_view, is_stopping=stop is not None
     )
     if rollout.run.is_owner:
         run.has_completed = is_complete(run) or (
             previous.has_completed and previous.target == run.target
         )
-    return NextRun(run, slots, may_spend and not run.uncovered, promotes, stop, is_finished)
+    return NextRun(
+        run, slots, may_use_slots and not run.uncovered, should_promote, stop, is_finished
+    )
 
 
 def _is_idle(run: RolloutRun) -> bool:
@@ -271,7 +284,9 @@ def _aggregate_counts(
 
 
 def _sample_failure(previous: RolloutRun, run: RolloutRun, local_nodes: LocalNodeSummary) -> str:
-    """Returns the example failure to record. It changes only when other fields do, so it causes no extra write."""
+    """Returns the example failure to record. To avoid extra writes, the example changes only with the revision or the
+    set of failed nodes.
+    """
     if previous.revision != run.revision:
         return local_nodes.sample_failure
     if local_nodes.sample_failure and previous.failures_checksum != run.failures_checksum:
@@ -283,12 +298,12 @@ def _stop_for_failures(
     previous: RolloutRun, run: RolloutRun, rollout: Rollout, local_nodes: LocalNodeSummary
 ) -> AutomaticStop | None:
     """Applies `on_failure` if a new failure exceeds a limit. Known failures do not stop a resumed rollout again."""
-    known = previous if rollout.matches_record(previous) else RolloutRun()
-    is_new = run.failures > known.failures or (
-        run.failures == known.failures and run.failures_checksum != known.failures_checksum
+    baseline = previous if rollout.matches_record(previous) else RolloutRun()
+    has_new_failure = run.failures > baseline.failures or (
+        run.failures == baseline.failures and run.failures_checksum != baseline.failures_checksum
     )
     reason = why_unsafe(rollout.strategy, run.waves, is_whole=rollout.run.is_owner)
-    if rollout.is_aborted or not (is_new and reason):
+    if rollout.is_aborted or not (has_new_failure and reason):
         return None
     if local_nodes.failed:
         reason += f" ({summarize_names(local_nodes.failed, MAX_EXAMPLES)} in {rollout.run.domain})"
@@ -328,13 +343,13 @@ def _update_slot_accounts(
         for child in children
         if holder_domain(child.holder) not in tree_view.unreachable
     }
-    withholding = {
+    unreachable_slot_holders = {
         holder_domain(holder)
         for holder, account in run.downstream.items()
         if outstanding_slots(account) and holder not in reachable_holders
     }
-    withholding.update(*(child.withholding_domains for child in children))
-    run.withholding_domains.extend(sorted(withholding)[:MAX_EXAMPLES])
+    unreachable_slot_holders.update(*(child.withholding_domains for child in children))
+    run.withholding_domains.extend(sorted(unreachable_slot_holders)[:MAX_EXAMPLES])
     return slots
 
 
@@ -357,11 +372,11 @@ def _update_owner_fields(
     is_blocked = (
         is_stopping or rollout.is_paused or tree_view.changed_release or not rollout.is_approved
     )
-    promotes = not (is_blocked or rollout.is_stable) and advance_waves(run, rollout)
+    should_promote = not (is_blocked or rollout.is_stable) and advance_waves(run, rollout)
     set_state(run, rollout, tree_view.blocker, tree_view.changed_release)
     if (run.state, run.revision) == (previous.state, previous.revision):
         run.state_time.CopyFrom(previous.state_time)
-    return promotes
+    return should_promote
 
 
 def _is_hidden_by_collision(state: FederationState, run: DomainRun) -> bool:

@@ -93,7 +93,7 @@ UPDATING: Final = (ROLLOUT_STATE_RUNNING, ROLLOUT_STATE_TAIL)
 AWAITING_USER: Final = (ROLLOUT_STATE_WAITING, ROLLOUT_STATE_PAUSED, ROLLOUT_STATE_ABORTED)
 
 
-def derive_state(situation: RolloutConditions) -> tuple[RolloutState, str]:
+def derive_state(conditions: RolloutConditions) -> tuple[RolloutState, str]:
     """Returns the state of a rollout and the reason for it, which may be empty."""
-    rule = next(rule for rule in RULES if rule.applies(situation))
-    return rule.state, rule.reason(situation)
+    rule = next(rule for rule in RULES if rule.applies(conditions))
+    return rule.state, rule.reason(conditions)

@@ -34,7 +34,7 @@ _NOT_PROCESSED: Final = "the master-of-record has not processed the latest chang
 
 
 def parse_run_name(name: str) -> DomainRun:
-    """Parses the resource name of a policy, job or share into a run. Raises `InvalidField`."""
+    """Parses the resource name of a rollout, or of one domain's part of a rollout. Raises `InvalidField`."""
     match name.split("/"):
         case ["domains", domain, collection, last] if collection in RUN_COLLECTIONS:
             owner, source_id = last.split(".", 1) if "." in last else (domain, last)
@@ -46,16 +46,17 @@ def parse_run_name(name: str) -> DomainRun:
 
 
 def rollout_message(facts: Facts, name: str) -> rollout_pb2.Rollout | None:
-    """Returns the rollout status of the named policy, job or share, or None if not found. Raises `InvalidField`."""
+    """Returns the status of the rollout with the given resource name, or None if not found. Raises `InvalidField`."""
     return build_rollout_status(facts, parse_run_name(name))
 
 
 def build_rollout_status(
     facts: Facts, run: DomainRun, *, is_unreachable: bool = False
 ) -> rollout_pb2.Rollout | None:
-    """Returns the status of a rollout, or of its share in `run.domain`, or None if there is no such rollout or share.
+    """Returns a rollout's status as seen from `run.domain`, or None if the rollout does not exist or does not involve
+    that domain.
 
-    Set `is_unreachable` if the share's domain is disconnected.
+    Set `is_unreachable` if the domain is disconnected.
     """
     tree = get_authority_table(facts)
     is_known = run.domain in tree.records and tree.is_within(run.domain, run.owner)
@@ -72,6 +73,7 @@ def build_rollout_status(
 
 
 def _build_owner_status(facts: Facts, rollout: Rollout) -> rollout_pb2.Rollout:
+    """Builds the overall status of a rollout from the record of the domain that owns it."""
     run, status = rollout.run, _build_base_status(rollout)
     owner_record = read_run_record(facts, run, run.owner)
     approval_blocker = rollout.approval_blocker or why_unapproved_downstream(facts, run)
@@ -122,6 +124,7 @@ def _current_state(
 
 
 def _build_share_status(facts: Facts, rollout: Rollout, record: RolloutRun) -> rollout_pb2.Rollout:
+    """Builds the status of one descendant domain's part of a rollout, without revealing other domains' data."""
     run, share = rollout.run, _build_base_status(rollout)
     share.name = f"domains/{run.domain}/{run.subject.partition('/')[0]}/{run.owner}.{run.id}"
     share.share_domain, share.awaits_approval, share.approver = (

@@ -36,7 +36,7 @@ def start_policy_steps(
     *,
     unconfirmed: bool,
 ) -> Sequence[StepStart]:
-    """Drafts up to `STEPS_PER_COMMIT` of `starts`, and returns the rest for the next commit."""
+    """Adds up to `STEPS_PER_COMMIT` node updates to the proposed commit, and returns the rest for the next commit."""
     domain, principal = rollout.run.domain, f"controller:{controller}"
     assignments = Assignments(proposal, domain)
     for start in starts[:STEPS_PER_COMMIT]:
@@ -120,7 +120,8 @@ def start_job_steps(
 def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
     """Advances the node to the stable revisions of other policies, if doing so does not update any component.
 
-    Otherwise, a step of `policy` could expose an outdated value that it was overriding, such as a rotated password.
+    Otherwise, if `policy` stops overriding a value, the node could receive an outdated value from another policy, such
+    as an old password.
     """
     skipped = {policy, *(step.source for step in node.record.steps if step.state in UNAVAILABLE)}
     for name, history in node.assignments.staged.items():
@@ -138,6 +139,7 @@ def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
 
 
 def _is_wave_by_id(rollout: Rollout, start: StepStart) -> bool:
+    """Returns whether the node's wave is determined by its ID alone, without a node filter."""
     waves = rollout.strategy.waves
     return start.wave >= len(waves) or not waves[start.wave].node_filter
 

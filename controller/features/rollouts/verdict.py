@@ -22,7 +22,7 @@ def why_unsafe(
         waves: The counts for each wave of the strategy, followed by the counts for the implicit final wave.
         is_whole: Whether the counts cover the whole rollout. For a subtree, percentage limits are not checked.
     """
-    without_limit = list(waves[len(strategy.waves) :])
+    waves_without_limit = list(waves[len(strategy.waves) :])
     for index, (wave, counts) in enumerate(zip(strategy.waves, waves, strict=False)):
         failed = count_nodes([counts], *FAILED)
         started = failed + count_nodes([counts], *IN_PROGRESS, "succeeded")
@@ -34,10 +34,10 @@ def why_unsafe(
             if failed > wave.max_failed:
                 return f"{summary}, and the limit is {wave.max_failed}"
         elif not has_percentage:
-            without_limit.append(counts)
+            waves_without_limit.append(counts)
         if is_whole and has_percentage and failed * 100 > wave.max_failed_percent * started:
             return f"{summary}, and the limit is {wave.max_failed_percent} %"
-    if (failed := count_nodes(without_limit, *FAILED)) > strategy.max_failures:
+    if (failed := count_nodes(waves_without_limit, *FAILED)) > strategy.max_failures:
         return f"{format_count(failed, 'node')} failed, and the limit is {strategy.max_failures}"
     return ""
 
@@ -56,14 +56,14 @@ def why_wave_unfinished(wave: rollout_pb2.RolloutWave, counts: Counts) -> str:
 def advise(
     status: rollout_pb2.Rollout, stale_reasons: Sequence[str]
 ) -> tuple[advice_pb2.Advice, list[str]]:
-    """Returns whether it is safe to continue a rollout, and why. `stale_reasons` describes domains with stale
+    """Returns advice on whether to continue a rollout, and the reasons. `stale_reasons` describes domains with stale
     counts.
     """
     waves = status.waves
     if not status.state:
         return advice_pb2.ADVICE_UNKNOWN, [status.reason]
-    if unsafe := why_unsafe(status.strategy, waves):
-        return advice_pb2.ADVICE_UNSAFE, [unsafe, *stale_reasons]
+    if unsafe_reason := why_unsafe(status.strategy, waves):
+        return advice_pb2.ADVICE_UNSAFE, [unsafe_reason, *stale_reasons]
     if status.state in (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED):
         state = f"the rollout is {enum_field_name(status, 'state').lower()}"
         is_aborted = status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
@@ -73,10 +73,10 @@ def advise(
         return advice_pb2.ADVICE_WAIT, [status.reason, *stale_reasons]
     if stale_reasons:
         return advice_pb2.ADVICE_UNKNOWN, list(stale_reasons)
-    updated = count_nodes(waves, "succeeded")
-    is_unproven = status.state == rollout_pb2.ROLLOUT_STATE_RUNNING and not updated
-    advice = advice_pb2.ADVICE_WAIT if is_unproven else advice_pb2.ADVICE_SAFE
-    return advice, [f"{format_count(updated, 'node')} updated{format_other_counts(waves)}"]
+    updated_count = count_nodes(waves, "succeeded")
+    awaits_first_success = status.state == rollout_pb2.ROLLOUT_STATE_RUNNING and not updated_count
+    advice = advice_pb2.ADVICE_WAIT if awaits_first_success else advice_pb2.ADVICE_SAFE
+    return advice, [f"{format_count(updated_count, 'node')} updated{format_other_counts(waves)}"]
 
 
 def format_other_counts(waves: Sequence[Counts]) -> str:
