@@ -31,9 +31,9 @@ class Requirement(NamedTuple):
 
     def as_filter(self) -> str:
         """Converts the requirement to a node filter."""
-        tests = [f'labels."{self.key}" = "{value}"' for value in self.values]
-        test = " OR ".join(tests) or f'labels:"{self.key}"'
-        return f"{'NOT ' if self.negated else ''}({test})"
+        comparisons = [f'labels."{self.key}" = "{value}"' for value in self.values]
+        expression = " OR ".join(comparisons) or f'labels:"{self.key}"'
+        return f"{'NOT ' if self.negated else ''}({expression})"
 
 
 class Selector(NamedTuple):

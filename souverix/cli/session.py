@@ -105,7 +105,7 @@ class Session:
         return self._span.context
 
     def check_durability(self) -> None:
-        """Raises WaitedTooLong if a write did not become durable at the domain of --wait-durable in time."""
+        """Raises WaitedTooLong if a write was not replicated to the --wait-durable domain before the timeout."""
         if "connection" in self.__dict__ and self.connection.late_write:
             raise self.connection.late_write
 
@@ -157,10 +157,10 @@ class Verb(click.Command):
         self, session: Session, ctx: click.Context, client: Literal["command-line", "console"]
     ) -> None:
         """Invokes the command's callback. `client` is recorded in the audit log. Raises `ClientError`."""
-        verb: Any = self.callback
+        callback: Any = self.callback
         try:
             with audit_reason(self._get_reason(ctx), client):
-                verb(session, **ctx.params)
+                callback(session, **ctx.params)
         except ApiError as error:
             field = error.metadata.get("field", "").rpartition(".")[2]
             if error.outcome_unknown:

@@ -71,7 +71,7 @@ def hint_for(error: click.ClickException) -> str:
     if isinstance(error, click.NoSuchOption):
         if error.option_name == "--target-version":  # The field's name in files and in the API.
             return "Use --version NAME=VERSION."
-        return _OPTIONS.get(error.option_name, "") if _may_list_domains(error.ctx) else ""
+        return _OPTIONS.get(error.option_name, "") if _accepts_domain_hint(error.ctx) else ""
     context = getattr(error, "ctx", None)
     if context is None or "unexpected extra argument" not in error.message:
         return ""
@@ -87,8 +87,8 @@ def hint_for(error: click.ClickException) -> str:
     return ""
 
 
-def _may_list_domains(context: click.Context | None) -> bool:
-    """Returns whether the command is a list command with --domain, or has not been parsed yet."""
+def _accepts_domain_hint(context: click.Context | None) -> bool:
+    """Returns whether a hint about --domain applies: the command is a `get` with that option, or is not known yet."""
     if context is None or context.parent is None:
         return True
     has_domain = any("--domain" in parameter.opts for parameter in context.command.params)
@@ -102,30 +102,32 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
     """
     arguments = [*context.command_path.split()[1:], *rest]
     words = list(takewhile(lambda word: not word.startswith("-"), arguments))
-    for guess, spelling in EQUIVALENTS.items():
+    for guess, equivalent in EQUIVALENTS.items():
         length = len(guess.split())
         if words[:length] == guess.split():
             name = words[-1] if len(words) > length else "NODE"
             remaining_arguments = shlex.join(arguments[length:]) or "--help"
-            return f"Use: souverixctl {spelling.replace('NAME', name).replace('WORDS', remaining_arguments)}"
+            return f"Use: souverixctl {equivalent.replace('NAME', name).replace('WORDS', remaining_arguments)}"
     first, second = [*words, ""][:2]
     if first in ("create", "set", "edit", "delete") and second in KINDS["rollout"]:
         return _NO_ROLLOUT_WRITES
     # Keep the options, because dropping --dry-run or --domain would change the command's effect.
-    tail = arguments[len(words[:2]) :]
+    trailing_arguments = arguments[len(words[:2]) :]
     kind, _, name = second.partition("/")
     if name and first in _verbs_for(context, kind):
-        return _format_suggestion(first, KINDS[kind][0], name, *tail)
+        return _format_suggestion(first, KINDS[kind][0], name, *trailing_arguments)
     # Handles the forms "list nodes", "rollout list" and "nodes", in that order.
     for verb, kind in ((first, second), (second or "get", first)):
-        if (spelling := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
-            kind = KINDS[kind][-1] if spelling == "get" and not words[2:] else kind
-            return _format_suggestion(spelling, kind, *tail, *(["-w"] if verb == "watch" else []))
+        if (equivalent := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
+            kind = KINDS[kind][-1] if equivalent == "get" and not words[2:] else kind
+            return _format_suggestion(
+                equivalent, kind, *trailing_arguments, *(["-w"] if verb == "watch" else [])
+            )
         singular = KINDS.get(kind, [kind])[0]
         if action := ACTIONS.get((verb, singular)):
-            return _format_suggestion(*action.split(), *tail)
-        if _find_command(context, singular, verb):  # "pause rollout"
-            return _format_suggestion(singular, verb, *tail)
+            return _format_suggestion(*action.split(), *trailing_arguments)
+        if _find_command(context, singular, verb):  # For example, "pause rollout".
+            return _format_suggestion(singular, verb, *trailing_arguments)
     for kind in (first, second):
         if commands := _commands_for(context, kind):
             return f"Commands for this kind: {', '.join(commands)}."

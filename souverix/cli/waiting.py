@@ -31,15 +31,15 @@ _TRANSIENT_CODES = (
     StatusCode.RESOURCE_EXHAUSTED,
 )
 
-#: A function of (client, full name, conditions) that explains why the conditions are not met, or returns an empty
-#: string if they are. Raises `ApiError`.
+#: A function that takes the client, the full resource name and the conditions. It returns the reason to keep waiting,
+#: or an empty string if all conditions are met. Raises `ApiError`.
 ConditionCheck = Callable[[Client, str, Sequence[str]], str]
 
 
 def check_fields(kind: Resource, client: Client, name: str, conditions: Sequence[str]) -> str:
-    """Compares the resource's fields with `conditions`. With `kind` bound, this is the default `ConditionCheck`.
+    """Fetches a resource and describes the fields that do not meet `conditions`.
 
-    Raises `BadInput` and `ApiError`.
+    Returns an empty string if all conditions are met. Raises `BadInput` or `ApiError`.
     """
     comparisons = [_Comparison(kind.message.DESCRIPTOR, text) for text in conditions]
     resource = kind.extract_resource(client.call(kind.get_request(name)))
@@ -198,9 +198,9 @@ class _Comparison:
                 value.name: enum_name(enum, value.number) for value in enum.values if value.number
             }
             choices = {
-                options.to_kebab_case(form): short
-                for full, short in names.items()
-                for form in (full, short)
+                options.to_kebab_case(spelling): short_name
+                for full_name, short_name in names.items()
+                for spelling in (full_name, short_name)
             }
         if options.to_kebab_case(self._value) not in choices:
             valid_values = ", ".join(dict.fromkeys(choices.values()))

@@ -39,11 +39,11 @@ MAX_EMPTY_STREAMS = 5
 # The largest page that a controller returns.
 MAX_PAGE_SIZE = 1000
 # Repeated fields that every page contains in full, and that must not be concatenated.
-_ON_EACH_PAGE = {"souverix.v1.FindVulnerableNodesResponse.vulnerabilities"}
+_FIELDS_REPEATED_ON_EVERY_PAGE = {"souverix.v1.FindVulnerableNodesResponse.vulnerabilities"}
 # The first page size is this number divided by the handshake duration in seconds.
 FIRST_PAGE_SIZE_S = 250
 # Target time per page, in addition to the handshake duration. Kept short because a disconnect loses the whole page.
-PAGE_S = 5.0
+TARGET_PAGE_DURATION_S = 5.0
 # Maximum payload chunk size.
 MAX_CHUNK_BYTES = 512 * 1024
 # Timeout for a reply whose headers have arrived. It matters only if a controller sends its staleness header and then
@@ -126,9 +126,9 @@ class AsyncClient:
     async def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
         """Sends a request and returns the reply. Raises ApiError.
 
-        If an address is unreachable or is not the leader, the next one is tried. A write without a request ID is
-        assigned one, so that it is applied at most once. For a client-streaming RPC, pass a function that returns the
-        requests. The function is called for each attempt, and no timeout applies.
+        If a replica is unreachable or is not the leader, the next address is tried. Writes get a request ID
+        automatically, so that a retried write is applied at most once. For a client-streaming RPC, pass a function that
+        returns the requests. The function is called for each attempt, and no timeout applies.
         """
         replies: list[T] = [
             reply async for reply in self._call_with_retries(request, None, is_unary=True)
@@ -221,7 +221,12 @@ class AsyncClient:
                 )
             ]
             elapsed_s = max(time.monotonic() - start_s, 0.001)
-            size = int(size * min(max((PAGE_S + self.handshake_s) / elapsed_s, 0.5), 2)) + 1
+            size = (
+                int(
+                    size * min(max((TARGET_PAGE_DURATION_S + self.handshake_s) / elapsed_s, 0.5), 2)
+                )
+                + 1
+            )
             if page.next_page_token and page.next_page_token == page_request.page_token:
                 raise ClientError(
                     "failed to fetch the complete list: the controller returned the same page token twice"
@@ -252,19 +257,20 @@ class AsyncClient:
     ) -> AsyncGenerator[Any, None]:
         """Sends a request or request stream with retries and failover, and yields the replies. Raises ApiError.
 
-        `fit` is called with the handshake duration before each attempt, to adapt the request to the link speed.
+        `adapt_request` is called with the handshake duration before each attempt, to size the request for the link
+        speed.
         """
-        sample: Message = request
+        first_request: Message = request
         if callable(request):
             async with aclosing(_iterate(request())) as requests:
-                sample = await anext(requests)
-        method, _ = _find_method(sample.DESCRIPTOR)
+                first_request = await anext(requests)
+        method, _ = _find_method(first_request.DESCRIPTOR)
         if getattr(request, "request_id", None) == "":
             request = _copy(request)
             request.request_id = uuid.uuid4().hex
         request_id = getattr(request, "request_id", "")
         deadline_s = time.monotonic() + (math.inf if limit_s is None else limit_s)
-        first_failure_s, rounds, timed_out = math.inf, 0, False
+        first_failure_s, failed_rounds, timed_out = math.inf, 0, False
         ambiguous_error: ApiError | None = None
         failed_route: tuple[Route, str] | None = None
         while True:
@@ -279,7 +285,7 @@ class AsyncClient:
                         )
                     fit(request, connection.handshake_s)
                     attempt = self._call_once(
-                        connection, sample, request, metadata, deadline_s, is_unary
+                        connection, first_request, request, metadata, deadline_s, is_unary
                     )
                     async with aclosing(attempt):
                         async for reply in attempt:
@@ -290,7 +296,7 @@ class AsyncClient:
                 unreachable, last_error = error, ApiError.of(error, method, self.address)
             except ApiError as error:
                 last_error, is_timeout = error, error.code is StatusCode.DEADLINE_EXCEEDED
-                if last_error.outcome_unknown and _is_write(sample):
+                if last_error.outcome_unknown and _is_write(first_request):
                     ambiguous_error = last_error
                 if has_replied or not (is_timeout or last_error.is_retryable_elsewhere):
                     break
@@ -309,16 +315,17 @@ class AsyncClient:
                 first_failure_s, start_s if is_connect_timeout else time.monotonic()
             )
             if not has_other_route:
-                rounds += 1
-                if not await self._back_off(last_error, rounds, first_failure_s, deadline_s):
+                failed_rounds += 1
+                if not await self._back_off(last_error, failed_rounds, first_failure_s, deadline_s):
                     break
         if unreachable is not None and not unreachable.timed_out:
             advice = await self._connections.diagnose_failure(
                 unreachable, time.monotonic() - start_s
             )
             last_error.next_step = advice or last_error.next_step
-        # A rejected retry proves nothing about an earlier attempt: permissions and load are checked before the request
-        # ID, and a new leader does not know which writes its predecessor forwarded.
+        # An earlier attempt may have been applied even if the retry was rejected. The controller checks permissions and
+        # load before it deduplicates by request ID, and a new leader does not know which writes the previous leader
+        # forwarded.
         last_error.outcome_unknown = ambiguous_error is not None
         if ambiguous_error is not None:
             last_error = ambiguous_error if last_error.is_retryable_elsewhere else last_error
@@ -333,20 +340,22 @@ class AsyncClient:
     async def _call_once(
         self,
         connection: Connection,
-        sample: Message,
+        first_request: Message,
         request: Any,
         metadata: Any,
         deadline_s: float,
         is_unary: bool,
     ) -> AsyncGenerator[Any, None]:
-        """Makes one RPC attempt and yields its replies. The type of `sample` selects the method. Raises ApiError."""
+        """Makes one RPC attempt and yields its replies. The type of `first_request` selects the method. Raises
+        ApiError.
+        """
         address, handshake_s = connection.route.address, connection.handshake_s
-        method, reply_type = _find_method(sample.DESCRIPTOR)
+        method, reply_type = _find_method(first_request.DESCRIPTOR)
         limit_s = None if deadline_s == math.inf else deadline_s - time.monotonic()
         header_timeout_s = None
         if is_unary and not callable(request):
-            # A write's reply is about as large as its request, so the whole RPC gets a deadline, which also limits the
-            # controller's wait for durability. A read's reply can be any size, so the timeout covers only its headers.
+            # Write replies are small, so the deadline covers the whole RPC, including any wait for replication. Read
+            # replies can be arbitrarily large, so the timeout covers only the response headers.
             limit_s = self.context.timeout_s + estimate_transfer_s(
                 handshake_s, 2 * request.ByteSize()
             )
@@ -356,12 +365,12 @@ class AsyncClient:
             request = _copy(request)
             request.chunk_bytes = chunk_bytes(handshake_s, MAX_CHUNK_BYTES)
         # On the wire, a single message is a stream of length one, so all methods can be called in the same way.
-        kind = "stream_stream" if callable(request) else "unary_stream"
-        start = getattr(connection.channel, kind)(
-            method, type(sample).SerializeToString, reply_type.FromString
+        rpc_type = "stream_stream" if callable(request) else "unary_stream"
+        invoke = getattr(connection.channel, rpc_type)(
+            method, type(first_request).SerializeToString, reply_type.FromString
         )
         payload = request() if callable(request) else request
-        call = start(payload, timeout=limit_s, metadata=metadata)
+        call = invoke(payload, timeout=limit_s, metadata=metadata)
         replies, is_first = _iterate(call), True
         try:
             if header_timeout_s is not None and not await self._wait_for_headers(
@@ -389,10 +398,10 @@ class AsyncClient:
         return True
 
     async def _back_off(
-        self, error: ApiError, rounds: int, first_failure_s: float, deadline_s: float
+        self, error: ApiError, failed_rounds: int, first_failure_s: float, deadline_s: float
     ) -> bool:
         """Sleeps after all routes have failed. Returns False, without sleeping, if there is no time left to retry."""
-        backoff_s = min(INITIAL_BACKOFF_S * 2 ** min(rounds - 1, 8), MAX_BACKOFF_S)
+        backoff_s = min(INITIAL_BACKOFF_S * 2 ** min(failed_rounds - 1, 8), MAX_BACKOFF_S)
         backoff_s = max(backoff_s, min(error.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
         retry_for_s = self.context.retry_for_s
         if retry_for_s and not error.reason:
@@ -455,12 +464,15 @@ class AsyncCommand:
         """
         finished_nodes: set[str] = set()
         request = command_pb2.WatchDeliveriesRequest(name=self.state.name)
-        async with aclosing(self._client.watch(request, limit_s)) as steps:
-            async for step in steps:
-                finished_nodes.discard(step.changed.node)
-                if step.changed.state > command_pb2.DELIVERY_STATE_DISPATCHED:
-                    finished_nodes.add(step.changed.node)
-                if len(finished_nodes) >= self.state.target_count and not step.awaits_late_results:
+        async with aclosing(self._client.watch(request, limit_s)) as updates:
+            async for update in updates:
+                finished_nodes.discard(update.changed.node)
+                if update.changed.state > command_pb2.DELIVERY_STATE_DISPATCHED:
+                    finished_nodes.add(update.changed.node)
+                if (
+                    len(finished_nodes) >= self.state.target_count
+                    and not update.awaits_late_results
+                ):
                     get_request = command_pb2.GetCommandRequest(name=self.state.name)
                     self.state = (await self._client.call(get_request)).command
                     return self.state
@@ -481,7 +493,7 @@ def _find_method(descriptor: Any) -> tuple[str, type[Message]]:
 
 
 def _is_write(request: Any) -> bool:
-    """Returns whether a request can change the fleet. Exports and tunnels have side effects, but do not change it."""
+    """Returns whether a request can modify fleet state. Exports and tunnels are not considered writes."""
     if hasattr(request, "request_id"):
         return not getattr(request, "validate_only", False)
     is_check = getattr(request, "check_only", False)
@@ -495,9 +507,11 @@ def _resume_token(reply: Any) -> str:
 
 
 def _merge_page(merged: Any, page: Any) -> None:
-    """Appends a page's items to `merged`. Other fields are replaced, because merging would duplicate nested lists."""
+    """Appends a page's items to `merged`. Other fields are overwritten, because merging would duplicate
+    nested lists.
+    """
     for field, _ in page.ListFields():
-        if not field.is_repeated or field.full_name in _ON_EACH_PAGE:
+        if not field.is_repeated or field.full_name in _FIELDS_REPEATED_ON_EVERY_PAGE:
             merged.ClearField(field.name)
     merged.MergeFrom(page)
     merged.next_page_token = page.next_page_token

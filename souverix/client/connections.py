@@ -59,9 +59,9 @@ class Connections:
         self.address = self._addresses[0]
         #: The duration of the last handshake, or 0 before the first connection.
         self.handshake_s = 0.0
-        is_short = context.timeout_s < DEFAULT_TIMEOUT_S
+        has_short_timeout = context.timeout_s < DEFAULT_TIMEOUT_S
         self._timeout_s = (
-            context.timeout_s if is_short else max(context.timeout_s, CONNECT_TIMEOUT_S)
+            context.timeout_s if has_short_timeout else max(context.timeout_s, CONNECT_TIMEOUT_S)
         )
         self._is_blocking = is_blocking
         self._dialer = Dialer(_OPTIONS, is_blocking=is_blocking)
@@ -93,15 +93,15 @@ class Connections:
             if connection in self._active_calls:
                 self._active_calls[connection] -= 1
 
-    def abandon(self, connection: Connection, hint: str) -> bool:
+    def abandon(self, connection: Connection, leader_hint: str) -> bool:
         """Stops using a connection. Returns whether another route can be tried immediately.
 
-        `hint` is the leader address that the server reported, if any.
+        `leader_hint` is the leader address that the server reported, if any.
         """
         if connection is not self._current:
             return True  # Another RPC has already switched connections.
         self._current = None
-        return self._dialer.record_rejection(connection.route, hint)
+        return self._dialer.record_rejection(connection.route, leader_hint)
 
     async def close(self) -> None:
         """Closes all connections."""

@@ -151,9 +151,9 @@ class Context:
                     ssl.SSLError
                 ):  # OpenSSL reads the file twice, and a renewal may have replaced it in between.
                     ssl_context.load_cert_chain(cert, key, password="")
-            secret = _read_secret(key) if key else None
-            chain = secret if cert == key else Path(cert).read_bytes()
-            return grpc.ssl_channel_credentials(Path(ca).read_bytes(), secret, chain)
+            key_pem = _read_secret(key) if key else None
+            chain = key_pem if cert == key else Path(cert).read_bytes()
+            return grpc.ssl_channel_credentials(Path(ca).read_bytes(), key_pem, chain)
         except OSError as error:
             files = ", ".join(dict.fromkeys(file for file in (cert, key, ca) if file))
             raise BadInput(
@@ -233,22 +233,25 @@ class ContextsFile(NamedTuple):
 def active_context_name(name: str = "") -> str:
     """Returns `name` if set, otherwise the context selected by the environment or the contexts file.
 
-    Returns an empty string if there is none, or if SOUVERIX_SERVER overrides the default context. Raises `BadInput` if
-    the file is invalid.
+    Returns an empty string if no context is selected, or if SOUVERIX_SERVER overrides the default context. Raises
+    `BadInput` if the file is invalid.
     """
-    name = name or _read_variable("context")
-    return name or ("" if _read_variable("server") else ContextsFile.read().default)
+    name = name or _read_env_variable("context")
+    return name or ("" if _read_env_variable("server") else ContextsFile.read().default)
 
 
 def resolve_context(name: str, overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the effective context fields. Raises `BadInput` like `Context.load`.
+    """Returns the effective context fields. Raises `BadInput` if the configuration is invalid or has no server.
 
-    `overrides` have the highest precedence. If `name` or SOUVERIX_CONTEXT selects a context, the other environment
-    variables are ignored. Otherwise they override the default context. If the environment or `overrides` set a server,
-    the default context is ignored entirely, so that its credentials are never sent to a different server.
+    The precedence rules are:
+
+    1. `overrides` always take precedence.
+    2. If `name` or SOUVERIX_CONTEXT selects a context, other SOUVERIX_* variables are ignored.
+    3. Otherwise, environment variables override the default context.
+    4. An explicit server disables the default context, so that its credentials are never sent to another server.
     """
     values = {"traceparent": os.environ.get("TRACEPARENT", "")}
-    if name or _read_variable("context"):
+    if name or _read_env_variable("context"):
         return values | ContextsFile.read().get_fields(active_context_name(name)) | dict(overrides)
     values |= _read_environment() | dict(overrides)
     if values.get("server"):
@@ -263,16 +266,18 @@ def resolve_context(name: str, overrides: Mapping[str, Any]) -> dict[str, Any]:
     return file.get_fields(file.default) | values
 
 
-def _read_variable(field: str) -> str:
+def _read_env_variable(field: str) -> str:
     return os.environ.get(f"SOUVERIX_{field.upper()}", "")
 
 
 def _read_environment() -> dict[str, Any]:
     """Returns the fields that environment variables set. Raises `BadInput`."""
     values: dict[str, Any] = {
-        field: _read_variable(field) for field in _ENVIRONMENT_FIELDS if _read_variable(field)
+        field: _read_env_variable(field)
+        for field in _ENVIRONMENT_FIELDS
+        if _read_env_variable(field)
     }
-    if timeout := _read_variable("timeout"):
+    if timeout := _read_env_variable("timeout"):
         milliseconds = parse_duration_ms(timeout.strip().lower())
         if milliseconds is None:
             raise BadInput(

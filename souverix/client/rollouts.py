@@ -23,7 +23,7 @@ def is_job(rollout: rollout_pb2.Rollout) -> bool:
     return rollout.name.split("/")[2] == "jobs"
 
 
-def is_at_rest(rollout: rollout_pb2.Rollout) -> bool:
+def is_rollout_idle(rollout: rollout_pb2.Rollout) -> bool:
     """Returns whether a rollout has finished, is paused, or has rolled back all available nodes."""
     if rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not is_job(rollout):
         return bool(rollout.waves) and not any(
@@ -37,14 +37,19 @@ def is_at_rest(rollout: rollout_pb2.Rollout) -> bool:
     )
 
 
-def prune_blockers(components: Set[str], others: Iterable[tuple[str, Set[str], bool]]) -> list[str]:
-    """Returns the policies that must finish rolling out before a policy that declares `components` can be pruned.
+def prune_blockers(
+    components: Set[str], other_policies: Iterable[tuple[str, Set[str], bool]]
+) -> list[str]:
+    """Returns the policies that must finish rolling out before a policy can be pruned.
 
-    `others` lists (name, components, is_complete) for each remaining policy in the same domain. Without this wait, a
-    node could lose a renamed policy before it has received the replacement.
+    `components` are the components of the policy to prune. `other_policies` lists (name, components, is_complete) for
+    the remaining policies in its domain. Waiting ensures that nodes receive a replacement policy before the old policy
+    is deleted.
     """
     return sorted(
-        name for name, declared, is_complete in others if declared & components and not is_complete
+        name
+        for name, declared, is_complete in other_policies
+        if declared & components and not is_complete
     )
 
 
@@ -87,13 +92,15 @@ def vulnerability_lines(change: plan_pb2.VulnerabilityChange) -> list[str]:
         "does not fix": change.remaining,
     }
     lines = [
-        f"{verb} {describe_sample(sample)}" for verb, sample in samples.items() if sample.count
+        f"{verb} {describe_vulnerabilities(sample)}"
+        for verb, sample in samples.items()
+        if sample.count
     ]
     lines += [f"unknown: {reason}" for reason in change.unknown]
     return lines or ["no known vulnerabilities before or after the update"]
 
 
-def describe_sample(sample: plan_pb2.VulnerabilitySample) -> str:
+def describe_vulnerabilities(sample: plan_pb2.VulnerabilitySample) -> str:
     """Summarizes a list of vulnerabilities, such as "CVE-2021-44228 (critical) and 3 more"."""
     severities = supply_chain_pb2.VulnerabilitySeverity.DESCRIPTOR
     listing = ", ".join(

@@ -57,12 +57,12 @@ def build_software_rows(node: node_pb2.Node) -> list[SoftwareRow]:
 
 
 def declared_versions(spec: policy_pb2.PolicySpec | node_pb2.DesiredState) -> dict[str, str]:
-    """Returns the version of each declared component, or an empty string if it declares none."""
+    """Maps each declared component to its target version, which is empty if unset."""
     return {name: component.target_version for name, component in spec.components.items()}
 
 
 def reported_versions(actual: node_pb2.ActualState) -> dict[str, str]:
-    """Returns the version of each component that reports one."""
+    """Maps component names to their reported versions, omitting components without a version."""
     return {
         component.name: component.version
         for component in actual.components
@@ -93,7 +93,7 @@ def _describe_origin(component: supply_chain_pb2.InstalledComponent) -> str:
 
 
 def describe_step_targets(step: node_pb2.NodeStep) -> str:
-    """Describes the targets of a step, such as "sip 2.0, modem 1.1 and configuration"."""
+    """Describes the changes that a rollout applies to one node, such as "sip 2.0, modem 1.1 and configuration"."""
     parts = []
     for component in step.components:
         change = " and ".join(

@@ -196,7 +196,7 @@ class Renderer:
             "humanize_message": display.humanize_message,
             "suggest_filter_field": display.suggest_filter_field,
             "short_name": display.short_name,
-            "tone": display.state_tone,
+            "tone": display.state_css_class,
             "live_view_url": live_view_url,
             "number": display.format_number,
             "query": urlencode,
@@ -213,7 +213,7 @@ class Renderer:
         view: PageView,
         status: int = 200,
         content: str = "",
-        live: str = "",
+        live_url: str = "",
         console: Console | None = None,
         navigation: Navigation | None = None,
     ) -> Response:
@@ -224,18 +224,18 @@ class Renderer:
             view: The view to render.
             status: The HTTP status code.
             content: The view's HTML, if the caller has already rendered it.
-            live: The URL of the page to poll for updates, or empty for a static page.
+            live_url: The URL of the page to poll for updates, or empty for a static page.
             console: The user's console, or None before sign-in.
             navigation: The data for the domain picker, breadcrumb and menu, or None before sign-in.
         """
-        at = request.query_params.get("at", "")
+        as_of = request.query_params.get("at", "")
         values = {
             "content": content or self.render(view),
             "view": view,
-            "live": live,
+            "live": live_url,
             "page_url": relative_url(request),
             "entry": frame.menu_entry(request.url.path),
-            "at": at,
+            "at": as_of,
             "navigation": navigation or Navigation(),
             "has_history": any(
                 route.path in POINT_IN_TIME_PAGES and route.path_regex.match(request.url.path)
@@ -247,7 +247,7 @@ class Renderer:
             "notice": console.form_handler.pop_notice() if console else "",
         }
         html = self.render(PageView("base", view.title, values))
-        return HTMLResponse(apply_point_in_time(html, at) if at else html, status)
+        return HTMLResponse(apply_point_in_time(html, as_of) if as_of else html, status)
 
 
 class Console:
@@ -336,7 +336,9 @@ class Console:
         return content
 
     async def _respond(self, request: Request, loading: Awaitable[_Page | Response]) -> Response:
-        """Loads a page and its navigation concurrently, and renders them. Other responses are passed through."""
+        """Loads a page and its navigation concurrently, and renders them. Redirects and downloads are returned
+        unchanged.
+        """
         page, navigation = await asyncio.gather(loading, self._load_navigation(request))
         if isinstance(page, Response):
             return page

@@ -36,7 +36,7 @@ MODES: dict[int, ModeStyle] = {
     ConnectivityMode.CONNECTIVITY_MODE_UNSPECIFIED: ModeStyle("unknown", "?"),
 }
 
-_TONES = {
+_STATES_BY_CSS_CLASS = {
     "good": {"ok", "up", "healthy", "in spec", "succeeded", "completed", "approved"},
     "warn": {"degraded", "drifting", "paused", "pending", "unusual", "medium"},
     "bad": {
@@ -138,9 +138,11 @@ def short_name(name: str) -> str:
     return name.rpartition("/")[2]
 
 
-def state_tone(word: str) -> str:
+def state_css_class(label: str) -> str:
     """Returns the CSS class for a state label: "good", "warn", "bad", or an empty string."""
-    return next((style for style, states in _TONES.items() if word.lower() in states), "")
+    return next(
+        (style for style, states in _STATES_BY_CSS_CLASS.items() if label.lower() in states), ""
+    )
 
 
 def format_age(time: Timestamp, now: datetime | None = None) -> str:

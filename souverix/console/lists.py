@@ -54,7 +54,9 @@ class Listing:
 
 
 def _first_repeated_field(reply: Any) -> Sequence[Any]:
-    return list(getattr(reply, next(f.name for f in reply.DESCRIPTOR.fields if f.is_repeated)))
+    return list(
+        getattr(reply, next(field.name for field in reply.DESCRIPTOR.fields if field.is_repeated))
+    )
 
 
 async def fetch_page(
@@ -97,10 +99,10 @@ async def fetch_page(
             page = await read(page.next_page_token, EXPORT_PAGE_SIZE)
             yield rows(page)
 
-    skipped, token = _parse_page(query.get(key, ""))
+    offset, token = _parse_page(query.get(key, ""))
     reply = await read(token, size or PAGE_SIZE)
     page_rows, reported_total = rows(reply), total(reply)
-    seen_count = skipped + len(page_rows)
+    seen_count = offset + len(page_rows)
     if reply.next_page_token:
         count, next_page = (
             reported_total if reported_total > seen_count else None,
@@ -108,13 +110,13 @@ async def fetch_page(
         )
     else:
         count, next_page = (reported_total or seen_count) if token else seen_count, ""
-    return Listing(page_rows, skipped, count, next_page, key, query, columns, read_all, reply)
+    return Listing(page_rows, offset, count, next_page, key, query, columns, read_all, reply)
 
 
 def paginate(
     rows: Sequence[Any], query: Mapping[str, str], columns: Columns, *, key: str = "page"
 ) -> Listing:
-    """Returns the page of the in-memory list `rows` that the `key` parameter in `query` selects.
+    """Returns one page of the in-memory list `rows`. `query[key]` selects the page.
 
     Raises:
         BadInput: If the page parameter is invalid.
@@ -123,20 +125,20 @@ def paginate(
     async def read_all() -> AsyncIterator[Sequence[Any]]:
         yield rows
 
-    skipped, _ = _parse_page(query.get(key, ""))
-    if skipped >= len(rows):  # The list has shrunk, so show its last page.
-        skipped = max(len(rows) - 1, 0) // PAGE_SIZE * PAGE_SIZE
-    end = skipped + PAGE_SIZE
+    offset, _ = _parse_page(query.get(key, ""))
+    if offset >= len(rows):  # The list has shrunk, so show its last page.
+        offset = max(len(rows) - 1, 0) // PAGE_SIZE * PAGE_SIZE
+    end = offset + PAGE_SIZE
     next_page = str(end) if end < len(rows) else ""
-    return Listing(rows[skipped:end], skipped, len(rows), next_page, key, query, columns, read_all)
+    return Listing(rows[offset:end], offset, len(rows), next_page, key, query, columns, read_all)
 
 
 def _parse_page(page: str) -> tuple[int, str]:
     """Parses a page parameter into the row offset and the API page token."""
-    skipped, _, token = (page or "0").partition(".")
-    if not skipped.isdecimal():
+    offset, _, token = (page or "0").partition(".")
+    if not offset.isdecimal():
         raise BadInput("invalid page parameter; reopen the list from the menu")
-    return int(skipped), token
+    return int(offset), token
 
 
 def export_csv(view: PageView, key: str, name: str) -> Response:

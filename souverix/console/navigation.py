@@ -50,7 +50,7 @@ class Navigation:
 
 
 async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
-    """Loads the navigation for a page. Selects the user's home domain unless the cookie names a visible domain.
+    """Loads the navigation for a page. The selected domain comes from a cookie, and defaults to the user's home domain.
 
     Raises:
         ClientError: If the domains cannot be listed.
@@ -69,9 +69,12 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
 
 
 async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
-    """Returns the formatted non-zero counts for a domain's subtree by menu entry, or no counts if an RPC fails."""
+    """Returns the badge count for each menu entry in a domain's subtree.
+
+    Zero counts are omitted. Returns an empty dictionary if an RPC fails.
+    """
     with suppress(ClientError):
-        # Open pages poll the counts. Check access first, so that they do not fill the audit log with denials.
+        # Check access first, so that polling does not fill the audit log with denied requests.
         if not await get_denial_reason(client, "DomainService/GetDomain", domain):
             return await _fetch_counts(client, domain)
     return {}
@@ -118,8 +121,8 @@ async def select_domain(request: Request) -> Response:
     query = request.query_params
     domain, entry = quote(query.get("select", ""), safe=""), query.get("entry", "")
     url = f"/domains/{domain}{entry if any(entry in group for group in MENU) else ''}"
-    if at := query.get("at"):
-        url += "?" + urlencode({"at": at})
+    if as_of := query.get("at"):
+        url += "?" + urlencode({"at": as_of})
     response = RedirectResponse(url, 303)
     response.set_cookie(_cookie_name(request), domain, httponly=True, samesite="lax")
     return response

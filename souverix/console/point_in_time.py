@@ -18,7 +18,7 @@ _SEARCH_FORM = re.compile(r'<form(?! class="look-back")(?![^>]*method="post")[^>
 
 
 def apply_point_in_time(html: str, at: str) -> str:
-    """Adds the `at` parameter to a page's links and search forms, and disables its action buttons."""
+    """Adds the selected time to a page's links and search forms, and disables its action buttons."""
     query = urlencode({"at": at})
 
     def add_time(match: re.Match[str]) -> str:

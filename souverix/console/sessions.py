@@ -121,7 +121,9 @@ class SessionStore:
         self._use_newest_token(session.console)
 
     def _use_newest_token(self, console: Console) -> bool:
-        """Switches a console to its user's token that expires last. Returns False if the user has no sessions left."""
+        """Switches a console to the user's token with the latest expiry. Returns False if the user has no sessions
+        left.
+        """
         user_tokens = [
             session.tokens for session in self._sessions.values() if session.console is console
         ]

@@ -102,9 +102,7 @@ class SignInAuthenticator:
             return PlainTextResponse(str(error), 403)
 
     async def _redeem_code(self, request: Request) -> Response:
-        """Redeems a login code after the user confirms, so that another site cannot sign the user in to its own
-        account.
-        """
+        """Redeems a login code after the user confirms. The confirmation step prevents login CSRF."""
         if request.method == "POST":
             tokens = self._login_codes.redeem(request.cookies.get(self._attempt_cookie, ""))
             if tokens is not None:
@@ -121,9 +119,11 @@ class SignInAuthenticator:
 
     # Sessions.
 
-    async def _start_session(self, request: Request, tokens: UserTokens, back: str) -> Response:
+    async def _start_session(
+        self, request: Request, tokens: UserTokens, return_url: str
+    ) -> Response:
         await self._sessions.end(self._session_key(request))
-        response = RedirectResponse(back, 303)
+        response = RedirectResponse(return_url, 303)
         self._set_cookie(response, self._session_cookie, await self._sessions.create(tokens))
         self._set_cookie(response, self._attempt_cookie, "", 0)
         return response
@@ -145,9 +145,9 @@ class SignInAuthenticator:
             name, value, max_age_s, secure=self._is_https, httponly=True, samesite="lax"
         )
 
-    def _sign_in_page(self, request: Request, back: str, message: str = "") -> Response:
+    def _sign_in_page(self, request: Request, return_url: str, message: str = "") -> Response:
         values = {
-            "back": back,
+            "back": return_url,
             "error": message,
             "has_provider": self._provider is not None,
             "url": self._url,

@@ -66,7 +66,7 @@ class FormOutcome:
 
     @property
     def conflict_notices(self) -> list[str]:
-        """A sentence for each open conflict that the writes close as a side effect."""
+        """A notice for each open conflict that the writes resolve as a side effect."""
         return [
             f"{humanize_message(notice.capitalize())}."
             for write in self.writes

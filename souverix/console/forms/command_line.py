@@ -51,9 +51,9 @@ def is_safe(parameter: click.Parameter) -> bool:
     )
 
 
-def safe_options(verb: click.Command) -> dict[str, click.Option]:
+def safe_options(command: click.Command) -> dict[str, click.Option]:
     """Returns the command options that a form may set, by field name."""
-    options = (parameter for parameter in verb.params if isinstance(parameter, click.Option))
+    options = (parameter for parameter in command.params if isinstance(parameter, click.Option))
     return {option.opts[-1].removeprefix("--"): option for option in options if is_safe(option)}
 
 
@@ -127,7 +127,9 @@ class CommandLine:
             if (placeholder := PLACEHOLDER.fullmatch(word)) and not previous.startswith("--"):
                 arguments += values.get(placeholder[1], ())
             else:
-                arguments.append(PLACEHOLDER.sub(lambda m: " ".join(values.get(m[1], ())), word))
+                arguments.append(
+                    PLACEHOLDER.sub(lambda match: " ".join(values.get(match[1], ())), word)
+                )
         for name in self.fields:
             if name in self.options and (field_values := values.get(name)):
                 for value in (
@@ -154,5 +156,5 @@ class CommandLine:
 def abbreviate_name(name: str) -> str:
     """Abbreviates a full resource name, such as `domains/d1/policies/p1` to `d1/p1`. Other names are unchanged."""
     segments = name.split("/")
-    is_full = segments[0] in ("attention", "commands", "conflicts", "domains", "nodes")
-    return "/".join(segments[1::2]) if is_full and len(segments) > 1 else name
+    is_full_name = segments[0] in ("attention", "commands", "conflicts", "domains", "nodes")
+    return "/".join(segments[1::2]) if is_full_name and len(segments) > 1 else name

@@ -19,11 +19,11 @@ _FIELD_BEFORE_VALUE = re.compile(r"^((\w+\.)?spec\.\S+|\w+_id) (?=')")
 _IRRELEVANT_HINT = re.compile("souverixctl|`|^correct ")
 
 
-def format_message(line: CommandLine, text: str) -> str:
+def format_message(command_line: CommandLine, text: str) -> str:
     """Formats a message as a sentence, replacing option names with field labels and dropping CLI hints."""
 
     def replace_flag(match: re.Match[str]) -> str:
-        field = line.fields.get(match[1])
+        field = command_line.fields.get(match[1])
         return f"“{field.label if field and field.label else match[1].replace('-', ' ')}”"
 
     first_clause, *other_clauses = _API_SUBJECT.sub(
@@ -38,7 +38,7 @@ def format_message(line: CommandLine, text: str) -> str:
     return f"{text.removesuffix('.')}."
 
 
-def format_error(line: CommandLine, error: ClientError) -> str:
+def format_error(command_line: CommandLine, error: ClientError) -> str:
     """Formats an error and its suggested remedy for display in a form."""
     if error.outcome_unknown:
         return "The controller did not confirm the change, so its outcome is unknown. It is safe to retry."
@@ -48,10 +48,10 @@ def format_error(line: CommandLine, error: ClientError) -> str:
     if isinstance(error, ApiError) and error.code in no_response_codes and not error.reason:
         return "The controller did not respond. It is safe to retry."
     message = display.suggest_filter_field(error.message)
-    return format_message(line, "; ".join(filter(None, [message, error.next_step])))
+    return format_message(command_line, "; ".join(filter(None, [message, error.next_step])))
 
 
-def find_error_field(line: CommandLine, form: Form, error: ClientError) -> str:
+def find_error_field(command_line: CommandLine, form: Form, error: ClientError) -> str:
     """Returns the name of the visible field that caused an error, or an empty string if there is none."""
     candidates = [error.field] if isinstance(error, InvalidFieldValue) else []
     flags = _FLAG.findall(f"{error.message} {error.next_step}")
@@ -60,10 +60,10 @@ def find_error_field(line: CommandLine, form: Form, error: ClientError) -> str:
         path = re.findall(r"\w+", error.metadata.get("field", ""))
         candidates += [
             name
-            for name, option in line.options.items()
+            for name, option in command_line.options.items()
             if str(option.name).split("__")[-1] in path
         ]
-        # The error does not identify the invalid filter, so attribute it only if the form has exactly one.
+        # The error does not identify the invalid filter, so blame a filter field only if exactly one is filled in.
         filters = [name for name in ("filter", "wave", "condition") if form.get(name)]
         if path == ["filter"] and len(filters) == 1:
             candidates += filters
@@ -76,24 +76,35 @@ def find_error_field(line: CommandLine, form: Form, error: ClientError) -> str:
     if not isinstance(error, ApiError) or error.code is StatusCode.INVALID_ARGUMENT:
         candidates += [
             name
-            for name in line.fields
+            for name in command_line.fields
             if any(repr(value) in error.message for value in split_lines(form.get(name, "")))
         ]
     if key := re.match(r"the value of (\S+?),? ", error.message):
         candidates += [
-            name for name in line.fields if f"{key[1]}=" in form.get(name, "").replace(" ", "")
+            name
+            for name in command_line.fields
+            if f"{key[1]}=" in form.get(name, "").replace(" ", "")
         ]
     return next(
-        (name for name in candidates if name in line.fields and line.fields[name].label), ""
+        (
+            name
+            for name in candidates
+            if name in command_line.fields and command_line.fields[name].label
+        ),
+        "",
     )
 
 
-def format_default_notice(action: FormAction, line: CommandLine, outcome: FormOutcome) -> str:
+def format_default_notice(
+    action: FormAction, command_line: CommandLine, outcome: FormOutcome
+) -> str:
     """Returns the success message for an action that does not define its own."""
     count = len(outcome.writes)
-    # Avoid the word "done", because nodes and other controllers apply a write asynchronously, and may never do so.
+    # Avoid the word "done", because nodes and other controllers apply the write asynchronously and may fail.
     summary = f"Request accepted: {action.title}{f' ({count:,} resources)' if count > 1 else ''}."
-    return " ".join([summary, *(format_message(line, warning) for warning in outcome.warnings)])
+    return " ".join(
+        [summary, *(format_message(command_line, warning) for warning in outcome.warnings)]
+    )
 
 
 def format_caveats(outcome: FormOutcome) -> str:
@@ -106,7 +117,11 @@ def format_caveats(outcome: FormOutcome) -> str:
         ),
         "arrival_pending": " The change will appear once it has been replicated to this controller.",
     }
-    notes = [text for flag, text in caveats.items() if any(getattr(r, flag) for r in receipts)]
+    notes = [
+        text
+        for flag, text in caveats.items()
+        if any(getattr(receipt, flag) for receipt in receipts)
+    ]
     if closed_conflicts := outcome.conflict_notices:
         notes.append(
             f" {closed_conflicts[0]}"

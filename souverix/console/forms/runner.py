@@ -30,8 +30,8 @@ _THREAD_POOL = ThreadPoolExecutor(8, "form")
 
 async def run_command(
     client: AsyncClient,
-    line: CommandLine,
-    runs: Mapping[str, Sequence[str]],
+    command_line: CommandLine,
+    arguments_by_target: Mapping[str, Sequence[str]],
     form: Form,
     write_id: str = "",
 ) -> FormOutcome:
@@ -39,8 +39,8 @@ async def run_command(
 
     Args:
         client: The user's API client.
-        line: The command to run.
-        runs: The command arguments, by target name.
+        command_line: The command to run.
+        arguments_by_target: The command arguments, by target name.
         form: The submitted form, which is included in the outcome.
         write_id: The idempotency key from which request IDs are derived, or empty for a dry run.
 
@@ -49,13 +49,15 @@ async def run_command(
     """
     outcome = FormOutcome(form, is_done=bool(write_id))
     session = _FormSession(_BlockingClient(client, outcome, write_id), outcome)
-    flags = [*line.flags & {"--yes"}, *([] if write_id else ["--dry-run"])]
+    flags = [*command_line.flags & {"--yes"}, *([] if write_id else ["--dry-run"])]
 
     def run_all() -> None:
-        for name, arguments in runs.items():
+        for name, arguments in arguments_by_target.items():
             try:
-                with line.verb.make_context(line.verb.name, [*flags, *arguments]) as context:
-                    line.verb.run(session, context, "console")
+                with command_line.verb.make_context(
+                    command_line.verb.name, [*flags, *arguments]
+                ) as context:
+                    command_line.verb.run(session, context, "console")
             except click.UsageError as error:
                 raise BadInput(error.format_message()) from error
             except ValueError as error:  # A number is out of range for its protobuf field.
@@ -88,6 +90,7 @@ class _BlockingClient:
         self._end_s = time.monotonic() + MAX_RUN_S
 
     def call(self, request: Any) -> Any:
+        """Sends a request, and records write results and rollout plans in the form's outcome."""
         if not hasattr(request, "request_id") or (self._write_id and request.validate_only):
             if isinstance(request, policy_pb2.PreviewPolicyRequest):
                 request.thorough = True  # The user confirms the exact number of changed nodes.
@@ -125,6 +128,7 @@ class _BlockingClient:
         return reply
 
     def _wait(self, call: Coroutine[Any, Any, Any], *, is_write: bool = False) -> Any:
+        """Runs an RPC on the event loop and blocks until it completes. Raises `WaitedTooLong` on timeout."""
         remaining_s = self._end_s - time.monotonic()
         timeout_error = WaitedTooLong(
             "the operation timed out", "submit the form again to process the remaining resources"
@@ -156,9 +160,9 @@ class _WarningCollector(Output):
 
 
 class _FormSession(Session):
-    def __init__(self, calls: Any, outcome: FormOutcome) -> None:
+    def __init__(self, client: Any, outcome: FormOutcome) -> None:
         super().__init__(ChainMap())
-        self.connection = calls
+        self.connection = client
         self.output = _WarningCollector(outcome)
 
     @property

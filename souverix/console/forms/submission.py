@@ -79,7 +79,7 @@ class FormSubmission:
         Raises:
             ClientError: If the target resource cannot be read.
         """
-        action, line = self._action, self._line
+        action, command_line = self._action, self._line
         draft = FormDraft.from_form(self._form)
         if action.prepare:
             draft = await action.prepare(self._client, self._form)
@@ -87,11 +87,11 @@ class FormSubmission:
         self._page |= {"alert": draft.alert, "changes": draft.changes}
         missing_fields = {
             field_name
-            for field_name in line.fields
-            if line.is_required(field_name) and not self._form[field_name].strip()
+            for field_name in command_line.fields
+            if command_line.is_required(field_name) and not self._form[field_name].strip()
         }
         for name in missing_fields:
-            if not line.fields[name].label:
+            if not command_line.fields[name].label:
                 self._errors[""] = "Nothing is selected. Go back and select at least one resource."
             elif is_submitted:
                 self._errors[name] = "This field is required."
@@ -99,25 +99,31 @@ class FormSubmission:
             if draft.values is None:
                 self._page["alert"] = draft.alert or is_submitted * "No changes to save."
                 self._page["lines"] = list(
-                    map(line.format_command, line.build_runs({"name": self._names}).values())
+                    map(
+                        command_line.format_command,
+                        command_line.build_runs({"name": self._names}).values(),
+                    )
                 )
             else:
                 placeholders = {
-                    name: [name.upper()] for name in missing_fields - line.options.keys()
+                    name: [name.upper()] for name in missing_fields - command_line.options.keys()
                 }
-                runs = line.build_runs({**draft.values, **placeholders})
-                self._page["lines"] = list(map(line.format_command, runs.values()))
+                arguments_by_target = command_line.build_runs({**draft.values, **placeholders})
+                self._page["lines"] = list(
+                    map(command_line.format_command, arguments_by_target.values())
+                )
                 if missing_fields <= {"reason"}:
                     await self._preview(draft.values)
                     if is_submitted and not missing_fields and self._is_confirmed():
                         return await self._write(draft.values)
         except ClientError as error:
-            name = messages.find_error_field(line, self._form, error)
-            self._errors[name] = messages.format_error(line, error)
+            name = messages.find_error_field(command_line, self._form, error)
+            self._errors[name] = messages.format_error(command_line, error)
             self._page |= {"outcome": "", "panel": "", "previewed": ""}
         return FormResponse(await self._build_view())
 
     def _are_targets_visible(self) -> bool:
+        """Returns whether the form will display every resource that it would change."""
         names, form = self._names, self._form
         if not names:
             return bool(form.get("domain") or not form.get("filter"))
@@ -128,19 +134,22 @@ class FormSubmission:
         )
 
     async def _preview(self, values: FormValues) -> None:
-        line, action = self._line, self._action
+        """Performs a dry run, and stores its result and digest for the confirmation page."""
+        command_line, action = self._line, self._action
         # The user enters the reason when confirming, so the dry run uses a placeholder.
-        if line.is_required("reason") and not values.get("reason"):
+        if command_line.is_required("reason") and not values.get("reason"):
             values = {**values, "reason": ["not confirmed yet"]}
-        outcome = await run_command(self._client, line, line.build_runs(values), self._form)
+        outcome = await run_command(
+            self._client, command_line, command_line.build_runs(values), self._form
+        )
         await self._display_outcome(outcome, action.preview)
-        # The user confirms a digest of the previewed values. A generic preview lists only the targets, so editing a
-        # visible field does not require another preview.
+        # Confirmation is tied to a digest of the previewed values. The default preview shows only the targets, so in
+        # that case the digest omits the visible fields, and editing them does not require a new preview.
         previewed_values = {
             name: values.get(name)
-            for name in line.fields
+            for name in command_line.fields
             if name != "reason"
-            and (action.preview or self._page["changes"] or not line.fields[name].label)
+            and (action.preview or self._page["changes"] or not command_line.fields[name].label)
         }
         targets = [getattr(write.request, "name", "") for write in outcome.writes]
         self._page["previewed"] = _digest(
@@ -152,6 +161,7 @@ class FormSubmission:
         )
 
     def _is_confirmed(self) -> bool:
+        """Returns whether the user confirmed the current preview. Sets an alert if the preview has changed."""
         confirmed_digest = self._form.get("previewed")
         if (
             confirmed_digest
@@ -165,9 +175,11 @@ class FormSubmission:
         return bool(confirmed_digest == self._page["previewed"])
 
     async def _write(self, values: FormValues) -> FormResponse:
-        action, runs = self._action, self._line.build_runs(values)
-        write_id = _digest(self._form["form_id"], action.command, runs)
-        outcome = await run_command(self._client, self._line, runs, self._form, write_id)
+        action, arguments_by_target = self._action, self._line.build_runs(values)
+        write_id = _digest(self._form["form_id"], action.command, arguments_by_target)
+        outcome = await run_command(
+            self._client, self._line, arguments_by_target, self._form, write_id
+        )
         notice = messages.format_default_notice(action, self._line, outcome)
         # The write has already succeeded, so a failed follow-up read must not be reported as an error.
         with suppress(ClientError):
@@ -208,15 +220,17 @@ class FormSubmission:
         fields, form = self._line.fields, self._form
         hidden_fields = [name for name in fields if not fields[name].label]
         # These IDs are opaque, so omit them and let the preview describe the resource.
-        is_opaque = self._line.verb.name in ("attention", "conflict")
+        has_opaque_id = self._line.verb.name in ("attention", "conflict")
         page = {
             **self._page,
             "errors": self._errors,
             "inputs": [await self._build_input(field) for field in fields.values() if field.label],
             "hidden": [
-                n for n in (*hidden_fields, "before", "back", "token", "form_id") if form.get(n)
+                field_name
+                for field_name in (*hidden_fields, "before", "back", "token", "form_id")
+                if form.get(field_name)
             ],
-            "names": [] if is_opaque else list(map(abbreviate_name, self._names)),
+            "names": [] if has_opaque_id else list(map(abbreviate_name, self._names)),
         }
         values = {"action": self._action, "outcome": page["outcome"], "back": form["back"]}
         values |= {"form": form, **page.get("loaded", {}), "sheet": page}

@@ -122,15 +122,16 @@ def format_cause(item: attention_pb2.AttentionItem) -> str:
     cause = re.sub(r"(policy of )?\bpolicies/", "policy ", cause)
     return re.sub(
         r"(?<!\S)[a-z]+(_[a-z]+)+(?=[,; ]|$)",
-        lambda m: humanize_name(m[0]),
+        lambda match: humanize_name(match[0]),
         humanize_message(cause),
     )
 
 
 def next_step_link(item: attention_pb2.AttentionItem, back: str) -> NextStepLink:
-    """Returns the link to an item's next step.
+    """Returns the link to an attention item's suggested next step.
 
-    `back` is the URL to return to after an action. If it is empty, the link leads to a page instead of an action.
+    `return_url` is the page to return to after an action. If `return_url` is empty, the link leads to a read-only page
+    instead of an action form.
     """
     kind, domain_url = enum_label(item, "kind"), f"/domains/{item.domain}/"
     if kind == "vulnerability":
@@ -183,7 +184,7 @@ def _policy_form_url(verb: str, name: str, options: list[str], back: str) -> str
 
 
 def _node_filter(item: attention_pb2.AttentionItem) -> str:
-    """Returns a filter for the nodes in a grouped item or behind a relay, or an empty string if none exists."""
+    """Returns a filter for the nodes that an attention item covers, or an empty string if no filter is available."""
     if item.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT:
         return "drift.state = DRIFTING"
     return next(iter(shlex.split(item.next_step.partition(" --filter ")[2])), "")

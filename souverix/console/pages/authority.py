@@ -88,25 +88,25 @@ async def _load_transfer_preview(client: AsyncClient, outcome: FormOutcome) -> M
 
 async def _load_cancel_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:
     """Loads the preview for cancelling a transfer. Raises `BadInput` if the command would start a new transfer."""
-    parties = await _load_transfer_preview(client, outcome)
-    if parties["current_master"] != outcome.request.to_controller:
+    preview_values = await _load_transfer_preview(client, outcome)
+    if preview_values["current_master"] != outcome.request.to_controller:
         raise BadInput(
-            f"cannot cancel the transfer, because {parties['current_master']} is already the master-of-record"
+            f"cannot cancel the transfer, because {preview_values['current_master']} is already the master-of-record"
         )
-    return parties
+    return preview_values
 
 
 async def _build_transfer_notice(client: AsyncClient, outcome: FormOutcome) -> str:
-    record, receiver = outcome.reply.domain.authority.record, outcome.request.to_controller
+    record, target_controller = outcome.reply.domain.authority.record, outcome.request.to_controller
     if record.next_master:
         _, is_complete = await poll_until(
             client,
             domain_pb2.GetDomainRequest(name=f"domains/{record.domain}"),
-            lambda reply: reply.domain.authority.record.master_of_record == receiver,
+            lambda reply: reply.domain.authority.record.master_of_record == target_controller,
         )
         if not is_complete:
-            return f"The transfer to {receiver} is pending until {record.master_of_record} releases {record.domain}."
-    return f"Transfer complete: {receiver} is the master-of-record for {record.domain}."
+            return f"The transfer to {target_controller} is pending until {record.master_of_record} releases {record.domain}."
+    return f"Transfer complete: {target_controller} is the master-of-record for {record.domain}."
 
 
 async def _build_cancel_notice(client: AsyncClient, outcome: FormOutcome) -> str:

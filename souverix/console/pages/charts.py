@@ -48,7 +48,7 @@ def draw_progress_bar(done: int, failed: int, in_progress: int, total: int) -> M
 
 
 def draw_replay_bar(applied: int, received: int, total: int) -> Markup:
-    """Draws the replay progress of a node's backlog, distinguishing applied reports from those only received."""
+    """Draws the replay progress of a node's backlog, with segments for applied, received and outstanding reports."""
     waiting = max(0, received - applied)
     remaining = max(0, total - applied - waiting)
     segments = [("done", applied), ("arrived", waiting), ("left", remaining)]

@@ -77,7 +77,7 @@ def compare(node: node_pb2.Node) -> StateComparison:
     matching_rows = [
         _with_source(row, sources)
         for row in _all_component_rows(node)
-        if not _is_listed(row.field, listed_fields)
+        if not _is_covered_by_paths(row.field, listed_fields)
         and (row.desired == row.actual or not omitted_count)
     ]
     return StateComparison(drifted_rows, waived_rows, matching_rows, omitted_count)
@@ -125,9 +125,13 @@ def _component_row(component: drift_pb2.ComponentDrift) -> DriftRow:
 
 
 def _format_actual(drift: drift_pb2.VersionDrift | drift_pb2.ComponentDrift) -> str:
-    """Formats the actual value, adding the impact if the installed content differs from the expected content."""
-    is_content = drift.impact in ("damaged", "other_content", "changed")
-    return f"{drift.actual}, {drift.impact.replace('_', ' ')}" if is_content else drift.actual
+    """Formats the actual value, appending the kind of mismatch if the installed content is corrupt or modified."""
+    has_content_mismatch = drift.impact in ("damaged", "other_content", "changed")
+    return (
+        f"{drift.actual}, {drift.impact.replace('_', ' ')}"
+        if has_content_mismatch
+        else drift.actual
+    )
 
 
 def _configuration_row(field: drift_pb2.ConfigDifference) -> DriftRow:
@@ -207,16 +211,16 @@ def _format_value(value: Any) -> str:
     return json.dumps(normalize_numbers(value), ensure_ascii=False, sort_keys=True)
 
 
-def _is_listed(field: str, paths: set[str]) -> bool:
+def _is_covered_by_paths(field: str, paths: set[str]) -> bool:
     """Returns whether `paths` contains a field or one of its parents."""
     return any(field == path or field.startswith(f"{path}.") for path in paths)
 
 
 def _with_source(row: DriftRow, sources: Mapping[str, str]) -> DriftRow:
-    """Returns the row with the source of its desired value and the path for the explanation page filled in."""
+    """Adds two details to a row: the policy or node that set the desired value, and the "why?" link's field path."""
     field = row.field
     outermost_path = min(
-        (path for path in sources if _is_listed(field, {path})), key=len, default=""
+        (path for path in sources if _is_covered_by_paths(field, {path})), key=len, default=""
     )
     if not outermost_path:
         return row

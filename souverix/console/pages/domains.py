@@ -19,7 +19,7 @@ from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 
 #: The number of entries that fit beside the heat map on a 900-pixel-high screen. Each panel links to the full list.
-SHOWN_ITEMS, SHOWN_ROLLOUTS = 5, 3
+MAX_ITEMS_SHOWN, MAX_ROLLOUTS_SHOWN = 5, 3
 
 _OFFLINE_MODES = (
     ConnectivityMode.CONNECTIVITY_MODE_AUTONOMOUS,
@@ -46,11 +46,11 @@ async def show_domain(
     request = domain_pb2.ListDomainsRequest(
         domain=name, view=domain_pb2.DOMAIN_VIEW_SUMMARY, as_of_time=past, page_size=1
     )
-    reply, subdomains, attention, rollouts, add_denial = await asyncio.gather(
+    reply, subdomains, attention, rollouts, add_node_denial = await asyncio.gather(
         client.call(request),
         heat_map.list_domains(client, name, query),
         _list_top_attention_items(client, name, past),
-        fetch_rollouts(client, name, SHOWN_ROLLOUTS) if past is None else asyncio.sleep(0),
+        fetch_rollouts(client, name, MAX_ROLLOUTS_SHOWN) if past is None else asyncio.sleep(0),
         get_denial_reason(client, "EnrollmentService/CreateJoinToken", name),
     )
     if not reply.domains:
@@ -72,8 +72,9 @@ async def show_domain(
         "past": past,
         "attention": attention,
         "rollouts": rollouts,
-        "may_add": not add_denial,
-        # A busy fleet always has a few pending nodes, so warn only above 1 %, as happens after a restart.
+        "may_add": not add_node_denial,
+        # A busy fleet always has a few unprocessed node updates. Warn only if more than 1 % of the nodes are affected,
+        # for example after a restart.
         "is_counting": 100 * reply.read_model.pending_node_count
         > domain.summary.subtree_node_count,
         "lag": lag,
@@ -123,7 +124,7 @@ async def _list_top_attention_items(
         domain=name,
         include_subtree=True,
         states=[attention_pb2.ATTENTION_STATE_OPEN],
-        page_size=SHOWN_ITEMS,
+        page_size=MAX_ITEMS_SHOWN,
         as_of_time=past,
     )
     return await client.call(request)

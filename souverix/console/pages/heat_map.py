@@ -40,7 +40,7 @@ def count_drifting(domain: domain_pb2.Domain, kind: str) -> int | None:
 
 
 def shade(part: int, whole: int) -> int:
-    """Returns the shade for the non-zero fraction `part / whole`, from 1 to `len(SHADE_THRESHOLDS_PCT)`."""
+    """Returns the heat map colour level, starting at 1, for the non-zero fraction `part / whole`."""
     return bisect_right(SHADE_THRESHOLDS_PCT, 100 * part / whole)
 
 

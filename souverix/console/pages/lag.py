@@ -69,10 +69,12 @@ class LagView(NamedTuple):
 
     def is_unusual(self, current: domain_pb2.DomainLag) -> bool:
         """Returns whether the current lag or backlog exceeds the baseline."""
-        usual = self.usual
-        is_behind = usual.HasField("behind") and current.behind.seconds > usual.behind.seconds
-        has_backlog_baseline = usual.HasField("waiting_events")
-        return is_behind or (has_backlog_baseline and current.waiting_events > usual.waiting_events)
+        baseline = self.usual
+        is_behind = baseline.HasField("behind") and current.behind.seconds > baseline.behind.seconds
+        has_backlog_baseline = baseline.HasField("waiting_events")
+        return is_behind or (
+            has_backlog_baseline and current.waiting_events > baseline.waiting_events
+        )
 
 
 async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
@@ -91,12 +93,12 @@ async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
     request.start_time.FromSeconds(start_s)
     reply = await client.call(request)
     lag_periods = list(iter_periods(reply, start_s, end_s))
-    usual = reply.usual
+    baseline = reply.usual
     lag_chart = draw_time_series(
         [(period.start, period.end, period.behind_s) for period in lag_periods],
         LAG_SCALES_S,
         format_whole_duration,
-        usual.behind.seconds,
+        baseline.behind.seconds,
     )
     backlog_chart = Markup()
     if any(period.waiting_events is not None for period in lag_periods):
@@ -104,9 +106,9 @@ async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
             (period.start, period.end, period.waiting_events) for period in lag_periods
         ]
         backlog_chart = draw_time_series(
-            backlog_points, BACKLOG_SCALES, format_number, usual.waiting_events
+            backlog_points, BACKLOG_SCALES, format_number, baseline.waiting_events
         )
-    return LagView(window, lag_periods, lag_chart, backlog_chart, usual)
+    return LagView(window, lag_periods, lag_chart, backlog_chart, baseline)
 
 
 def iter_periods(
@@ -119,8 +121,8 @@ def iter_periods(
     if buckets[-1] not in points:
         buckets.pop()  # The latest bucket has only just started.
 
-    def values_at(at_s: int) -> tuple[int | None, int | None]:
-        point = points.get(at_s)
+    def values_at(bucket_start_s: int) -> tuple[int | None, int | None]:
+        point = points.get(bucket_start_s)
         if point is None:
             return None, None
         has_backlog = point.HasField("waiting_events")
@@ -129,5 +131,5 @@ def iter_periods(
     for (behind_s, waiting_events), equal_buckets in groupby(buckets, values_at):
         starts = list(equal_buckets)
         times = starts[0], min(starts[-1] + bucket_s, end_s)
-        start, end = (datetime.fromtimestamp(at, UTC) for at in times)
+        start, end = (datetime.fromtimestamp(timestamp_s, UTC) for timestamp_s in times)
         yield LagPeriod(start, end, behind_s, waiting_events)

@@ -148,13 +148,17 @@ async def show_log(
     return PageView("logs", f"Logs for {node.id}", values, node.domain)
 
 
-def _get_or_open_log(client: AsyncClient, node: str, name: str, after: str) -> FollowedLog:
-    """Returns the user's stream for a log, opening it if necessary. Raises `BadInput` if `MAX_LOGS` are
-    already open.
+def _get_or_open_log(
+    client: AsyncClient, node: str, name: str, stale_stream_id: str
+) -> FollowedLog:
+    """Returns the user's stream for a log, opening the stream if necessary.
+
+    A stream whose ID is `stale_stream_id` is reopened. Raises `BadInput` if the user already has `MAX_LOGS` open
+    streams.
     """
     key = (client, node, name)
     if existing_log := _open_logs.get(key):
-        if existing_log.id != after:
+        if existing_log.id != stale_stream_id:
             return existing_log
         existing_log.task.cancel()
     elif sum(log_key[0] is client for log_key in _open_logs) >= MAX_LOGS:

@@ -72,8 +72,8 @@ class LiveNodeDetails(NamedTuple):
     commands: list[command_pb2.Command]
     #: The progress of replaying the node's backlog after a reconnect, if any.
     replay: reconnect_pb2.Reconnect | None
-    #: The rollouts of the node's domain and its ancestors, by name. An ancestor's rollout is limited to this domain's
-    #: share.
+    #: The rollouts of the node's domain and its ancestors, by name. For an inherited rollout, the counts cover only the
+    #: node's domain.
     rollouts: dict[str, rollout_pb2.Rollout]
 
 
@@ -165,8 +165,8 @@ def _action_buttons(reply: node_pb2.GetNodeResponse, disabled_reason: str) -> li
     )
     buttons = [ActionButton(action, disabled_reason) for action in COMMANDS]
     for action in TRANSITIONS:
-        constant = f"LIFECYCLE_TRANSITION_{action.upper().replace('-', '_')}"
-        transition = lifecycle_pb2.LifecycleTransition.Value(constant)
+        enum_name = f"LIFECYCLE_TRANSITION_{action.upper().replace('-', '_')}"
+        transition = lifecycle_pb2.LifecycleTransition.Value(enum_name)
         is_allowed = transition in reply.allowed_transitions
         buttons.append(
             ActionButton(action, disabled_reason or ("" if is_allowed else phase_reason))
@@ -181,7 +181,7 @@ async def _list_events(
     past: Timestamp | None,
     limit: int = MAX_EVENTS,
 ) -> list[history_pb2.NodeEvent]:
-    """Fetches a node's latest events for the given aspects, up to the time `past` if it is set."""
+    """Fetches a node's latest events for the given aspects (categories of state), up to `as_of_time` if set."""
     request = node_pb2.ListNodeEventsRequest(
         name=name, aspects=aspects, end_time=past, page_size=limit
     )
@@ -275,9 +275,9 @@ def _summarize_event(aspect: str, content: Mapping[str, Any]) -> str:
             return f"placed in {content.get('domain', 'another domain')}"
         case aspect_names.LIFECYCLE | aspect_names.LINK_STATE:
             name = "phase" if aspect == aspect_names.LIFECYCLE else "mode"
-            constant = str(content.get(name, "")).rpartition(f"{name.upper()}_")[2]
+            state_name = str(content.get(name, "")).rpartition(f"{name.upper()}_")[2]
             reason = str(content.get("reason", "")).replace("_", " ")
-            return f"{constant.replace('_', ' ').lower()}: {reason}"
+            return f"{state_name.replace('_', ' ').lower()}: {reason}"
         case aspect_names.LOCAL_EVENT:
             parts = (content.get(name, "") for name in ("program", "type", "text"))
             return " ".join(filter(None, parts))

@@ -33,8 +33,12 @@ SITE_COLUMNS: Columns = {
 async def show_outages(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
-    """Lists a domain's outages, and reports on the latest. The `by` parameter (a Unix time) selects an earlier one."""
-    domain, started_by = path["domain"], query.get("by", "")
+    """Lists a domain's outages and shows the details of one outage.
+
+    The latest outage is shown by default. If the query contains a Unix time, the last outage that started at or before
+    that time is shown instead.
+    """
+    domain, max_start_time = path["domain"], query.get("by", "")
     name = f"domains/{domain}"
     outages, subtree, denial = await asyncio.gather(
         fetch_page(client, outage_pb2.ListOutagesRequest(name=name), query, COLUMNS, key="outages"),
@@ -46,7 +50,7 @@ async def show_outages(
         decisions = await fetch_page(
             client,
             outage_pb2.ExplainOutageRequest(
-                name=name, time={"seconds": int(started_by)} if started_by else None
+                name=name, time={"seconds": int(max_start_time)} if max_start_time else None
             ),
             query,
             audit.COLUMNS,
@@ -63,7 +67,7 @@ async def show_outages(
     site_page = paginate(sites, query, SITE_COLUMNS, key="sites")
     values = {
         "domain": domain,
-        "by": started_by,
+        "by": max_start_time,
         "outages": outages,
         "decisions": decisions,
         "sites": site_page,

@@ -81,7 +81,7 @@ def rollouts_request(domain: str, count: int = 0) -> rollout_pb2.ListRolloutsReq
 
 
 def rollout_url(name: str) -> str:
-    """Returns the rollout page URL for the resource name of a policy, a job or a domain's share of a rollout."""
+    """Returns the rollout page URL for the resource name of a policy, a job or an inherited rollout."""
     _, domain, collection, id = name.split("/")
     return f"/domains/{domain}/{'jobs' if collection == 'jobs' else 'rollouts'}/{id}"
 
@@ -145,29 +145,31 @@ async def _list_revisions(
     return list((await client.call(request)).revisions)
 
 
-def no_effect_reason(control: str, rollout: rollout_pb2.Rollout) -> str:
-    """Returns why one of `CONTROLS` would have no effect on a rollout, or an empty string."""
+def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
+    """Returns why an action, such as "pause", would have no effect on a rollout. Returns an empty string if the action
+    applies.
+    """
     state = enum_label(rollout, "state")
-    if control == "approve":
+    if action == "approve":
         return "" if rollout.awaits_approval else "it is not awaiting approval"
-    if control in ("undo", "override") and is_job(rollout):
+    if action in ("undo", "override") and is_job(rollout):
         return "jobs do not support this action"
-    if control == "undo":
+    if action == "undo":
         return ""
     if not rollout.HasField("strategy"):
         return "the policy has no strategy"
-    if control == "abort" and not is_job(rollout) and rollout.revision == rollout.stable_revision:
+    if action == "abort" and not is_job(rollout) and rollout.revision == rollout.stable_revision:
         return "the revision is already stable, so only an undo rolls nodes back"
     has_failures = any(wave.failed or wave.stuck or wave.silent for wave in rollout.waves)
-    is_job_over = is_job(rollout) and state in ("aborted", "expired")
+    has_job_ended = is_job(rollout) and state in ("aborted", "expired")
     is_effective = {
         "pause": state in ("", "running", "tail"),
         "override": state != "aborted",
         "resume": state == "paused",
-        "retry": (has_failures or state in ("paused", "aborted")) and not is_job_over,
+        "retry": (has_failures or state in ("paused", "aborted")) and not has_job_ended,
         "abort": state in ("", "running", "paused")
         or (is_job(rollout) and state in ("waiting", "tail")),
-    }[control]
+    }[action]
     return "" if is_effective else f"it is {format_rollout_state(rollout)}"
 
 

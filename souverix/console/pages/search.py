@@ -121,10 +121,12 @@ async def _has_node(client: AsyncClient, root: str, node: str, past: Timestamp |
     return any(match.id == node for match in (await client.call(request)).nodes)
 
 
-async def _list_searchable_resources(client: AsyncClient, root: str, is_past: bool) -> list[Any]:
+async def _list_searchable_resources(
+    client: AsyncClient, root: str, is_historical: bool
+) -> list[Any]:
     scope: dict[str, Any] = {"domain": root, "include_subtree": True}
     domains = (await client.fetch_all(domain_pb2.ListDomainsRequest(**scope))).domains
-    if is_past:
+    if is_historical:
         return list(domains)
     rollouts, policies = await asyncio.gather(
         client.fetch_all(rollouts_request(root)),

@@ -45,7 +45,10 @@ class TimeAxis(NamedTuple):
 
     @classmethod
     def for_span(cls, span: str, first_s: float, now_s: float) -> TimeAxis:
-        """Creates the axis for `span`, or the shortest axis that includes `first_s` if `span` is not in `SPANS`."""
+        """Creates the axis for a named time span.
+
+        If `span` is unknown, uses the shortest span that includes the Unix time `first_s`.
+        """
         candidate_spans = (
             name for name, (length_s, *_) in SPANS.items() if now_s - first_s <= length_s
         )
@@ -62,7 +65,9 @@ class TimeAxis(NamedTuple):
                 yield self._position(at_s), datetime.fromtimestamp(at_s, UTC).strftime(label_format)
 
     def periods(self, changes: Iterable[StateChange]) -> list[StatePeriod]:
-        """Converts state changes (newest first) to periods. The shortest come last, so that they are drawn on top."""
+        """Converts state changes (newest first) to periods. Short periods are sorted last, so that they are drawn on
+        top.
+        """
         result, end_s = [], self.end_s
         for at_s, state in changes:
             start_s = min(at_s, end_s)

@@ -36,7 +36,7 @@ SECRET = "(secret)"  # noqa: S105 - A placeholder, not a secret.
 
 #: Marks a list item that cannot be represented on one line, such as a label with a newline. Lists are replaced as a
 #: whole, so saving such a list would alter the item.
-INEXACT = "(not editable here)"
+NOT_EDITABLE_MARKER = "(not editable here)"
 
 #: Options that update individual keys instead of replacing the whole value.
 _PER_KEY_OPTIONS = ("assignments", *COMPONENT_FIELDS)
@@ -61,10 +61,10 @@ class ResourceEditor:
     async def prepare(self, client: AsyncClient, form: Form) -> FormDraft:
         """Merges the user's changes with the current resource, and returns the draft to preview or write.
 
-        The hidden field `original` contains the values that the form was opened with.
+        The hidden field `before` contains the values that the form was opened with.
 
         Raises:
-            ClientError: If the resource cannot be read or `original` is invalid.
+            ClientError: If the resource cannot be read or `before` is invalid.
         """
         resource = self._kind.extract_resource(
             await client.call(self._kind.get_request(form["name"]))
@@ -74,7 +74,7 @@ class ResourceEditor:
         if form.get("before"):
             original = self._parse_original(form["before"])
             submitted = {
-                field: _with_component(resource.spec, field, split_lines(form[field]))
+                field: _add_component_prefix(resource.spec, field, split_lines(form[field]))
                 for field in current
             }
             merged = {
@@ -92,8 +92,8 @@ class ResourceEditor:
                 f"Secrets cannot be renamed or copied in the console. Leave each {SECRET} line unchanged, "
                 "or delete it."
             )
-        if any(line.endswith(INEXACT) for lines in values.values() for line in lines):
-            alert = f"Saving would alter a line marked {INEXACT}. Replace that line, or use the command line."
+        if any(line.endswith(NOT_EDITABLE_MARKER) for lines in values.values() for line in lines):
+            alert = f"Saving would alter a line marked {NOT_EDITABLE_MARKER}. Replace that line, or use the command line."
         if alert:
             values = {}
         if values:
@@ -101,12 +101,12 @@ class ResourceEditor:
             values["reason"] = split_lines(form["reason"])
         if form.get("before") and form["etag"] != resource.etag:
             author = getattr(resource, "update_principal", "") or "Another user"
-            their_fields = ", ".join(
+            concurrent_changes = ", ".join(
                 self._labels[name] for name in current if original[name] != current[name]
             )
             alert = (
                 f"{author} changed this {self._kind.noun} while you were "
-                f"editing{their_fields and f': {their_fields}'}. Your changes have not been saved yet. Review the "
+                f"editing{concurrent_changes and f': {concurrent_changes}'}. Your changes have not been saved yet. Review the "
                 "merged values and save again."
             )
         texts = {name: "\n".join(lines) for name, lines in merged.items()}
@@ -207,8 +207,11 @@ def flatten_config(document: Mapping[str, Any], prefix: str = "") -> Iterator[tu
             yield key, _format_value(value)
 
 
-def _with_component(spec: Any, name: str, lines: list[str]) -> list[str]:
-    """Adds the only component's name to lines that omit it, so that they replace the lines that were shown."""
+def _add_component_prefix(spec: Any, name: str, lines: list[str]) -> list[str]:
+    """Prefixes version and configuration lines with the component name, if the spec has exactly one component.
+
+    The prefilled lines always include the name, so edited lines must also include it to be matched.
+    """
     if len(components := list(getattr(spec, "components", ()))) != 1:
         return lines
     if name == "version":
@@ -223,14 +226,20 @@ def _format_wave_line(wave: RolloutWave) -> str:
     with suppress(BadInput):
         if parse_wave(line) == wave:
             return line
-    return f"{json.dumps(line)} {INEXACT}"
+    return f"{json.dumps(line)} {NOT_EDITABLE_MARKER}"
 
 
 def _format_item(*parts: str) -> str:
-    """Formats a list item or key-value pair as one line, marked with `INEXACT` if it would not parse back exactly."""
+    """Formats a list item or key-value pair as one line. Marks the line as not editable if it cannot be
+    round-tripped.
+    """
     line = "=".join(parts)
     is_exact = line.isprintable() and all(part == part.strip() for part in parts)
-    return line if is_exact and "=" not in "".join(parts[:-1]) else f"{json.dumps(line)} {INEXACT}"
+    return (
+        line
+        if is_exact and "=" not in "".join(parts[:-1])
+        else f"{json.dumps(line)} {NOT_EDITABLE_MARKER}"
+    )
 
 
 def _format_value(value: Any) -> str:

@@ -97,4 +97,4 @@ def adapt_help_text(help: str) -> str:
     """Returns the first paragraph of a help text, without the sentences that apply only to the command line."""
     text = display.humanize_message(" ".join(help.partition("\n\n")[0].split()))
     sentences = re.split(r"(?<=\.) ", re.sub(r"(?<!\w)'([^']*)'", r"“\1”", text))
-    return " ".join(s for s in sentences if not _CLI_SYNTAX.search(s))
+    return " ".join(sentence for sentence in sentences if not _CLI_SYNTAX.search(sentence))

@@ -29,8 +29,8 @@ from souverix.client.errors import ApiError, BadInput
 from souverix.client.rollouts import (
     describe_not_updated,
     disconnected_domain_warnings,
-    is_at_rest,
     is_job,
+    is_rollout_idle,
 )
 from souverix.settings.options import Decorator, option
 from souverix.v1 import policy_pb2, rollout_pb2
@@ -124,7 +124,7 @@ def status(session: Session, name: str, targets_job: bool, watch: bool, limit: i
         raise
     if output.is_table:
         show_rollout(session, rollout)
-    if watch and not is_at_rest(rollout):
+    if watch and not is_rollout_idle(rollout):
         rollout = _watch_rollout(session, rollout)
     report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=limit))
     if output.is_table:
@@ -147,7 +147,7 @@ def _watch_rollout(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb
             rollout = latest
             if session.output.is_table:
                 show_rollout(session, rollout)
-            if is_at_rest(rollout):
+            if is_rollout_idle(rollout):
                 break
     return rollout
 

@@ -166,8 +166,8 @@ class GraphLayout:
     def visible_vertex(self, name: str) -> str:
         """Returns the name of the shape that represents a vertex.
 
-        This is the outermost collapsed domain that contains the vertex, if there is one. A controller is always
-        represented by a domain, unless it is outside the graph.
+        A vertex inside collapsed domains is represented by the outermost collapsed domain. A controller is represented
+        by its domain, unless that domain is outside the graph.
         """
         domains = self._fleet.ancestry(name)[1:]
         for domain in reversed(domains):
@@ -252,7 +252,10 @@ class GraphLayout:
     def _route_flows(
         self, traffic: dict[tuple[str, str, int], list[graph_pb2.EdgeCount]], x: int
     ) -> int:
-        """Routes each flow through the first free lane right of `x`, shortest first. Returns the lanes' right edge."""
+        """Routes each traffic flow through the first free vertical lane to the right of `x`, shortest flow first.
+
+        Returns the x coordinate where the lanes end.
+        """
         shapes = {shape.name: shape for shape in self.shapes}
         lanes: list[list[range]] = []
         used_ports = Counter[tuple[str, bool]]()
@@ -296,6 +299,9 @@ def _curve(x: int, from_y: int, to_y: int) -> str:
 
 
 def _allocate_lane(lanes: list[list[range]], span: range) -> int:
+    """Reserves a vertical span in the first lane where it is free, adding a lane if needed. Returns the lane's
+    index.
+    """
     for number, lane in enumerate(lanes):
         if all(occupied.stop <= span.start or span.stop <= occupied.start for occupied in lane):
             lane.append(span)
