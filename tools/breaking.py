@@ -22,7 +22,7 @@ BASELINE = "proto/BASELINE"
 #: controller merges the same values and acts on the records after it is upgraded.
 VOIDING_NOTHING = frozenset({"retirement", "domain_move"})
 
-#: Facts that decide whether other events count, and for how much. If one controller does not know them, its state
+#: StateView that decide whether other events count, and for how much. If one controller does not know them, its state
 #: differs from that of the others.
 DECIDING = (
     GRANTING_ASPECTS | CLOSING_ASPECTS | ACCUMULATING_ASPECTS | {"genesis", "existence"}

@@ -21,7 +21,7 @@ from controller.auth.scope import (
     find_root_domain,
 )
 from controller.errors.exceptions import AccessDenied
-from controller.fleet.facts import forwarded_from
+from controller.fleet.state_view import forwarded_from
 from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS, RETIREMENT
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from controller.auth.roles import BINDABLE_ROLES, Role
-from controller.fleet.facts import Facts, committed_state, exists
 from controller.fleet.resource import ResourceKind
+from controller.fleet.state_view import StateView, committed_state, exists
 from federation.events import aspects
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
@@ -31,17 +31,17 @@ class Principal(NamedTuple):
     principal: str
     #: Grants apply only within the subtrees of these domains: the domain whose CA issued the certificate, and the
     #: domain of the controller that forwarded the request. If empty, grants are not confined.
-    bounds: tuple[str, ...] = ()
+    confining_domains: tuple[str, ...] = ()
     #: The caller's groups. Their role bindings also apply to the caller.
     groups: tuple[str, ...] = ()
 
 
-def read_bindings(facts: Facts) -> Iterator[tuple[str, Grant]]:
+def read_bindings(state_view: StateView) -> Iterator[tuple[str, Grant]]:
     """Yields a (member, grant) pair for every member of every active role binding."""
-    state = committed_state(facts)
+    state = committed_state(state_view)
     for domain, subject in list(state.subjects_in_all_domains("bindings")):
-        winning_write = facts.winner(Key(domain, subject, aspects.ROLE_BINDING))
-        if winning_write is None or not exists(facts, domain, subject):
+        winning_write = state_view.winner(Key(domain, subject, aspects.ROLE_BINDING))
+        if winning_write is None or not exists(state_view, domain, subject):
             continue
         spec = winning_write.body()
         if int(spec.role) not in BINDABLE_ROLES:
@@ -72,7 +72,7 @@ class Grants:
         )
         for grant in member_grants:
             domain: str | None = self._root if grant.role is Role.FLEET_ADMIN else grant.domain
-            for confining_domain in principal.bounds:
+            for confining_domain in principal.confining_domains:
                 domain = self._intersect(domain, confining_domain)
                 if domain is None:
                     break

@@ -26,8 +26,8 @@ from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.auth.key_proofs import extract_proofs, has_valid_key_proof
 from controller.config.moves import PastMove
-from controller.fleet.facts import Facts
 from controller.fleet.revocation.targets import CertificateRef, certificate_refs
+from controller.fleet.state_view import StateView
 from controller.fleet.trust import (
     WithdrawnCa,
     has_rotated,
@@ -456,12 +456,12 @@ class CertificateAuthenticator:
             listener()
 
 
-def build_trust_bundle(facts: Facts, credentials: Credentials) -> TrustBundle | None:
+def build_trust_bundle(state_view: StateView, credentials: Credentials) -> TrustBundle | None:
     """Builds the trust bundle for this domain's clients. Returns None if no CA has ever been rotated."""
     domain = credentials.identity.domain
-    if not has_rotated(facts, domain):
+    if not has_rotated(state_view, domain):
         return None
-    bundle, trust = TrustBundle(), read_domain_trust(facts, domain)
+    bundle, trust = TrustBundle(), read_domain_trust(state_view, domain)
     own_keys = [certificate_key_hash(ca) for ca in credentials.ca_chain]
     # During a rotation, the controller issues from the new CA before its own certificate has been reissued. Its own
     # chain is outdated until then and must not be distributed.
@@ -473,11 +473,11 @@ def build_trust_bundle(facts: Facts, credentials: Credentials) -> TrustBundle | 
             for certificate in credentials.certificates[1:]
             if certificate not in credentials.roots
         )
-    if (root_trust := read_root_trust(facts, domain)) is not None:
+    if (root_trust := read_root_trust(state_view, domain)) is not None:
         bundle.roots.extend(root_trust.fact.roots)
         bundle.successions.extend(root_trust.fact.successions)
     withdrawn_keys = (
-        key for domain_trust in trust_on_path(facts, domain) for key in domain_trust.withdrawn
+        key for domain_trust in trust_on_path(state_view, domain) for key in domain_trust.withdrawn
     )
     bundle.withdrawn_keys.extend(
         [key for key in withdrawn_keys if key not in own_keys][-MAX_WITHDRAWN_KEYS:]

@@ -57,19 +57,19 @@ class FetchedKeys:
         #: The error from the last fetch. Empty if it succeeded.
         self.problem = ""
         self._is_stored = bool(self.current)
-        self._reported = self.current
+        self._keys_at_last_reload = self.current
         self._fetch_requested = asyncio.Event()
-        self._is_pausing = False
+        self._is_rate_limited = False
 
     def reload(self) -> bool:
         """Returns whether `current` has changed since the last call."""
-        previous_keys, self._reported = self._reported, self.current
+        previous_keys, self._keys_at_last_reload = self._keys_at_last_reload, self.current
         return previous_keys is not self.current
 
     def request_fetch(self) -> bool:
         """Requests a fetch. Returns whether the fetch can run immediately and is likely to succeed."""
         self._fetch_requested.set()
-        return not (self._is_pausing or self.problem)
+        return not (self._is_rate_limited or self.problem)
 
     async def run(self) -> None:
         """Fetches the keys periodically until cancelled."""
@@ -77,9 +77,9 @@ class FetchedKeys:
             await self._update()
             self._fetch_requested.clear()
             due_s = time.monotonic() + (RETRY_S if self.problem else FETCH_INTERVAL_S)
-            self._is_pausing = True
+            self._is_rate_limited = True
             await asyncio.sleep(MIN_PAUSE_S)
-            self._is_pausing = False
+            self._is_rate_limited = False
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._fetch_requested.wait(), due_s - time.monotonic())
 

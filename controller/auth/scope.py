@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import MethodDescriptor
 
-from controller.fleet.facts import find_node_home
+from controller.fleet.state_view import find_node_placement
 from federation.state.state import FederationState
 from souverix.v1 import options_pb2
 
@@ -157,8 +157,8 @@ def _resource_domains(
     if kind == "domains":
         return {rest.partition("/")[0] or own_domain}
     if kind == "nodes":
-        home = find_node_home(state, name, within)
-        return {home.domain if home is not None else UNKNOWN_DOMAIN}
+        placement = find_node_placement(state, name, within)
+        return {placement.domain if placement is not None else UNKNOWN_DOMAIN}
     return set(state.domains_of_subject.get(name, ())) or {UNKNOWN_DOMAIN}
 
 

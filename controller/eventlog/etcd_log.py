@@ -98,7 +98,7 @@ class EtcdLog:
     ) -> None:
         with as_log_errors():
             self._etcd = Etcd(access)
-        self._own_directory = own_directory
+        self._embedded_data_dir = own_directory
         self._layout = KeyLayout(prefix.rstrip("/"))
         self._reader = CommitReader(self._etcd, self._layout)
         self.replicas = EtcdReplicas(self._etcd, self._layout)
@@ -236,7 +236,7 @@ class EtcdLog:
             await asyncio.sleep(delay_s)
 
     def _check_disk_space(self) -> None:
-        directory = self._own_directory
+        directory = self._embedded_data_dir
         if directory is not None and (
             reason := disk_unwritable_reason(directory, EMBEDDED_MIN_FREE_BYTES)
         ):
@@ -312,7 +312,7 @@ class EtcdLog:
         serves no requests while it defragments. The duration depends on the data in use: measured times were 0.7 s for
         130 MB and 5.3 s for 1.7 GB.
         """
-        if self._own_directory is None:
+        if self._embedded_data_dir is None:
             return ReclaimResult(0, 0.0)
         self._check_disk_space()
         with as_log_errors():
@@ -344,7 +344,7 @@ class EtcdLog:
         is_full = any("alarm:NOSPACE" in problem for problem in status.errors)
         free_bytes = max(0, status.dbSize - status.dbSizeInUse)
         reason = f"the etcd storage quota is exceeded: {QUOTA_EXCEEDED_HINT}" if is_full else ""
-        quota_bytes = QUOTA_BYTES if self._own_directory else status.dbSizeQuota
+        quota_bytes = QUOTA_BYTES if self._embedded_data_dir else status.dbSizeQuota
         return StoreUsage(
             status.dbSize,
             free_bytes,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from controller.fleet.facts import exists, resource_name
 from controller.fleet.revisions.history import PolicyHistory, histories_in
+from controller.fleet.state_view import exists, resource_name
 from federation.events.aspects import JOB
 from federation.state.state import FederationState
 from souverix.trust.documents import struct_to_document

@@ -7,58 +7,60 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from controller.fleet.facts import Facts, get_authority_table
+from controller.fleet.state_view import StateView, get_authority_table
 from federation.events.aspects import DOMAIN_SPEC, EXISTENCE
 from souverix.v1 import domain_pb2
 
 
-def effective_drift_correction(facts: Facts, domain: str) -> domain_pb2.DriftCorrection:
+def effective_drift_correction(state_view: StateView, domain: str) -> domain_pb2.DriftCorrection:
     """Returns a domain's effective drift correction mode. The default is REPORT."""
-    declared = (spec.drift_correction for spec in _iter_specs_to_root(facts, domain))
+    declared = (spec.drift_correction for spec in _iter_specs_to_root(state_view, domain))
     return next(filter(None, declared), domain_pb2.DRIFT_CORRECTION_REPORT)
 
 
-def effective_quarantine_rules(facts: Facts, domain: str) -> domain_pb2.QuarantineRules | None:
+def effective_quarantine_rules(
+    state_view: StateView, domain: str
+) -> domain_pb2.QuarantineRules | None:
     """Returns a domain's effective rules for automatic quarantine, or None if there are none."""
-    specs = _iter_specs_to_root(facts, domain)
+    specs = _iter_specs_to_root(state_view, domain)
     return next((spec.quarantine for spec in specs if spec.HasField("quarantine")), None)
 
 
-def domains_requiring_approval(facts: Facts, domains: Iterable[str]) -> list[str]:
+def domains_requiring_approval(state_view: StateView, domains: Iterable[str]) -> list[str]:
     """Filters `domains` to the domains whose own spec requires approval for software changes, preserving order."""
-    return [domain for domain in domains if _requires_approval(facts, domain)]
+    return [domain for domain in domains if _requires_approval(state_view, domain)]
 
 
-def find_approval_domain(facts: Facts, domain: str) -> str:
+def find_approval_domain(state_view: StateView, domain: str) -> str:
     """Returns the topmost domain that requires approval for software changes in `domain`, or an empty string."""
-    return next(iter(domains_requiring_approval(facts, path_to(facts, domain))), "")
+    return next(iter(domains_requiring_approval(state_view, path_to(state_view, domain))), "")
 
 
-def domain_requiring_hardware_keys(facts: Facts, domain: str) -> str:
+def domain_requiring_hardware_keys(state_view: StateView, domain: str) -> str:
     """Returns the topmost domain that requires the nodes in `domain` to use hardware keys, or an empty string."""
-    for ancestor in path_to(facts, domain):
-        spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}")
+    for ancestor in path_to(state_view, domain):
+        spec = DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}")
         if spec is not None and spec.requires_hardware_keys:
             return ancestor
     return ""
 
 
-def path_to(facts: Facts, domain: str) -> Sequence[str]:
+def path_to(state_view: StateView, domain: str) -> Sequence[str]:
     """Returns the domains from the root down to `domain`, or just `domain` if its ancestors are unknown."""
-    return get_authority_table(facts).path_of(domain) or (domain,)
+    return get_authority_table(state_view).path_of(domain) or (domain,)
 
 
-def _requires_approval(facts: Facts, domain: str) -> bool:
-    spec = DOMAIN_SPEC.read(facts, domain, f"domains/{domain}")
+def _requires_approval(state_view: StateView, domain: str) -> bool:
+    spec = DOMAIN_SPEC.read(state_view, domain, f"domains/{domain}")
     if spec is None or not spec.requires_approval:
         return False
-    existence = EXISTENCE.read(facts, domain, f"domains/{domain}")
+    existence = EXISTENCE.read(state_view, domain, f"domains/{domain}")
     return existence is None or bool(existence.exists)
 
 
-def _iter_specs_to_root(facts: Facts, domain: str) -> Iterator[domain_pb2.DomainSpec]:
+def _iter_specs_to_root(state_view: StateView, domain: str) -> Iterator[domain_pb2.DomainSpec]:
     """Yields the specs of a domain and its ancestors, nearest first."""
-    for ancestor in reversed(path_to(facts, domain)):
-        spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}")
+    for ancestor in reversed(path_to(state_view, domain)):
+        spec = DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}")
         if spec is not None:
             yield spec

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from controller.fleet.assignment.record import Assignment
-from controller.fleet.facts import effective_ms
+from controller.fleet.state_view import effective_ms
 from controller.fleet.twin.compliance import (
     find_drift_sources,
 )

@@ -14,7 +14,7 @@ from controller.fleet.configuration_drift import (
     leaf_to_value,
     value_to_leaf,
 )
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite, NotFound, WrongState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.fleet.facts import Facts, committed_state, exists, resource_name
+from controller.fleet.state_view import StateView, committed_state, exists, resource_name
 from controller.fleet.vertices import (
     DECLARABLE,
     DOMAINS,
@@ -19,13 +19,13 @@ from federation.events.aspects import RELATIONSHIP
 RELATIONSHIPS = "relationships"
 
 
-def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
+def declared_edge(state_view: StateView, domain: str, subject: str) -> Edge | None:
     """Returns the edge that a relationship declares, or None if the relationship is missing or has an
     unsupported type.
     """
-    if not exists(facts, domain, subject):
+    if not exists(state_view, domain, subject):
         return None
-    spec = RELATIONSHIP.read(facts, domain, subject)
+    spec = RELATIONSHIP.read(state_view, domain, subject)
     if spec is None or spec.type not in DECLARABLE:
         return None
     start, end = edge_endpoints(spec)
@@ -42,8 +42,8 @@ class DeclaredEdges:
 
     def __init__(self) -> None:
         self._edges: dict[str, Edge] = {}
-        self._out: dict[str, set[Edge]] = {}
-        self._into: dict[str, set[Edge]] = {}
+        self._outgoing: dict[str, set[Edge]] = {}
+        self._incoming: dict[str, set[Edge]] = {}
 
     def __len__(self) -> int:
         return len(self._edges)
@@ -52,40 +52,40 @@ class DeclaredEdges:
         """Adds or replaces the named edge, or removes it if `edge` is None."""
         previous = self._edges.pop(name, None)
         if previous is not None:
-            _remove_from_index(self._out, previous.start, previous)
-            _remove_from_index(self._into, previous.end, previous)
+            _remove_from_index(self._outgoing, previous.start, previous)
+            _remove_from_index(self._incoming, previous.end, previous)
         if edge is not None:
             self._edges[name] = edge
-            self._out.setdefault(edge.start, set()).add(edge)
-            self._into.setdefault(edge.end, set()).add(edge)
+            self._outgoing.setdefault(edge.start, set()).add(edge)
+            self._incoming.setdefault(edge.end, set()).add(edge)
 
     def out_of(self, vertex: str) -> list[Edge]:
         """Returns the edges that start at a vertex, sorted."""
-        return sorted(self._out.get(vertex, ()))
+        return sorted(self._outgoing.get(vertex, ()))
 
     def into(self, vertex: str) -> list[Edge]:
         """Returns the edges that end at a vertex, sorted."""
-        return sorted(self._into.get(vertex, ()))
+        return sorted(self._incoming.get(vertex, ()))
 
     def memberships(self, cluster: str) -> list[Edge]:
         """Returns the membership edges of the cluster with the given ID, in no particular order."""
-        edges = self._into.get(make_vertex_name(DOMAINS, cluster), ())
+        edges = self._incoming.get(make_vertex_name(DOMAINS, cluster), ())
         return [edge for edge in edges if edge.type is EdgeType.MEMBER]
 
     def vertices(self) -> set[str]:
         """Returns the vertices at which a declared edge starts or ends."""
-        return self._out.keys() | self._into.keys()
+        return self._outgoing.keys() | self._incoming.keys()
 
     def ends(self) -> Iterator[str]:
         """Yields the vertices at which a declared edge ends."""
-        return iter(self._into)
+        return iter(self._incoming)
 
 
-def load_declared_edges(facts: Facts) -> DeclaredEdges:
+def load_declared_edges(state_view: StateView) -> DeclaredEdges:
     """Builds the index of all declared edges."""
     edges = DeclaredEdges()
-    for domain, subject in committed_state(facts).subjects_in_all_domains(RELATIONSHIPS):
-        edges.put(resource_name(domain, subject), declared_edge(facts, domain, subject))
+    for domain, subject in committed_state(state_view).subjects_in_all_domains(RELATIONSHIPS):
+        edges.put(resource_name(domain, subject), declared_edge(state_view, domain, subject))
     return edges
 
 

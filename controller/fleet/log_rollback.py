@@ -10,7 +10,7 @@ from copy import deepcopy
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.fleet.facts import Facts, committed_state, get_authority_table
+from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Identity, Key, Lane
@@ -38,14 +38,16 @@ def rollback_record_key(domain: str, controller: str) -> Key[facts_pb2.LogRolled
     return Key(domain, f"controllers/{controller}", LOG_ROLLED_BACK)
 
 
-def latest_record(facts: Facts, domain: str) -> facts_pb2.LogRolledBack | None:
+def latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolledBack | None:
     """Returns the latest restore record of a domain's controller, or None.
 
     A record recovered from a peer is concurrent with the current record. The higher incarnation wins, because a
     restored host's clock may be wrong. The result carries the highest key epoch of all records.
     """
-    authority = get_authority_table(facts).records.get(domain)
-    writes = facts.siblings(rollback_record_key(domain, authority.controller)) if authority else ()
+    authority = get_authority_table(state_view).records.get(domain)
+    writes = (
+        state_view.siblings(rollback_record_key(domain, authority.controller)) if authority else ()
+    )
     if not writes:
         return None
     records = [write.body() for write in writes]
@@ -54,21 +56,21 @@ def latest_record(facts: Facts, domain: str) -> facts_pb2.LogRolledBack | None:
     return latest
 
 
-def restored_incarnation(facts: Facts, domain: str) -> int:
+def restored_incarnation(state_view: StateView, domain: str) -> int:
     """Returns the incarnation started by the latest recorded restore of a domain's controller, or 0."""
-    record = latest_record(facts, domain)
+    record = latest_record(state_view, domain)
     return record.incarnation if record is not None else 0
 
 
-def has_unrecorded_restore(facts: Facts, identity: Identity) -> bool:
+def has_unrecorded_restore(state_view: StateView, identity: Identity) -> bool:
     """Returns whether a controller has started a new incarnation after a restore, but has not yet recorded the
     restore.
     """
-    state = committed_state(facts)
+    state = committed_state(state_view)
     restore_incarnation = _last_restore(state, identity)
     if not restore_incarnation:
         return False
-    writes = facts.siblings(rollback_record_key(identity.domain, identity.controller))
+    writes = state_view.siblings(rollback_record_key(identity.domain, identity.controller))
     is_in_tree = state.authority.path_of(identity.domain) is not None
     return is_in_tree and all(write.body().incarnation < restore_incarnation for write in writes)
 
@@ -98,12 +100,12 @@ def _last_restore(state: FederationState, identity: Identity) -> int:
 
 
 def build_rollback_record(
-    facts: Facts, domain: str, incarnation: int, now_ms: int
+    state_view: StateView, domain: str, incarnation: int, now_ms: int
 ) -> facts_pb2.LogRolledBack:
     """Builds the rollback record for a controller that is starting a new incarnation.
 
     Args:
-        facts: The replicated state, which may contain a previous rollback record.
+        state_view: The replicated state, which may contain a previous rollback record.
         domain: The controller's domain.
         incarnation: The new incarnation number.
         now_ms: The current time, in milliseconds since the epoch.
@@ -111,7 +113,7 @@ def build_rollback_record(
     record = facts_pb2.LogRolledBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
     record.start_time.CopyFrom(record.time)
-    if (previous := latest_record(facts, domain)) is not None:
+    if (previous := latest_record(state_view, domain)) is not None:
         record.key_epoch = previous.key_epoch
         if not previous.HasField("end_time"):
             record.start_time.CopyFrom(previous.start_time)

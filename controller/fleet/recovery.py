@@ -34,8 +34,8 @@ from collections.abc import Iterator
 
 from controller.fleet import log_rollback
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
+from controller.fleet.state_view import StateView, get_authority_table
 from federation.errors import InRecoveryMode, InvalidWrite
 from federation.events.aspects import CATCH_UP_TARGET
 from federation.events.codec import stream_from_message, stream_to_message
@@ -91,16 +91,16 @@ def recovery_mode_error(controller: str, action: str) -> InRecoveryMode:
     )
 
 
-def unfinished_recovery_record(facts: Facts, domain: str) -> LogRolledBack | None:
+def unfinished_recovery_record(state_view: StateView, domain: str) -> LogRolledBack | None:
     """Returns the latest restore record of a domain's controller if that recovery is unfinished, otherwise None."""
-    record = log_rollback.latest_record(facts, domain)
+    record = log_rollback.latest_record(state_view, domain)
     return record if record is not None and not record.HasField("end_time") else None
 
 
-def recovering_since_ms(facts: Facts, domain: str) -> int | None:
+def recovering_since_ms(state_view: StateView, domain: str) -> int | None:
     """Returns when a domain's controller entered recovery mode, or None if it is not in recovery mode."""
-    record = unfinished_recovery_record(facts, domain)
-    if record is None or not any(descendant_controllers(get_authority_table(facts), domain)):
+    record = unfinished_recovery_record(state_view, domain)
+    if record is None or not any(descendant_controllers(get_authority_table(state_view), domain)):
         return None
     return record.start_time.ToMilliseconds()
 

@@ -12,8 +12,8 @@ from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.state_view import (
+    StateView,
     compute_resource_etag,
     effective_time,
     exists,
@@ -75,44 +75,46 @@ class ResourceKind(Generic[M]):
         """The aspects that clients write. The etag is computed from them."""
         return (EXISTENCE, self.aspect) if self.deletable else (self.aspect,)
 
-    def etag(self, facts: Facts, domain: str, subject: str) -> str:
+    def etag(self, state_view: StateView, domain: str, subject: str) -> str:
         """Returns the resource's etag, which changes with every write."""
-        return compute_resource_etag(facts, siblings_by_key(facts, domain, subject, self.aspects))
+        return compute_resource_etag(
+            state_view, siblings_by_key(state_view, domain, subject, self.aspects)
+        )
 
     def keys(self, domain: str, subject: str) -> list[Key]:
         """Returns the state keys under which a resource is stored."""
         return [Key(domain, subject, aspect) for aspect in (*self.aspects, *self.status_aspects)]
 
-    def exists(self, facts: Facts, domain: str, subject: str) -> bool:
+    def exists(self, state_view: StateView, domain: str, subject: str) -> bool:
         """Returns whether a resource exists."""
-        is_written = facts.winner(Key(domain, subject, self.aspect)) is not None
-        return is_written and (not self.deletable or exists(facts, domain, subject))
+        is_written = state_view.winner(Key(domain, subject, self.aspect)) is not None
+        return is_written and (not self.deletable or exists(state_view, domain, subject))
 
-    def read(self, facts: Facts, domain: str, subject: str) -> M | None:
+    def read(self, state_view: StateView, domain: str, subject: str) -> M | None:
         """Returns the resource, or None if it does not exist."""
-        if not self.exists(facts, domain, subject):
+        if not self.exists(state_view, domain, subject):
             return None
-        values = siblings_by_key(facts, domain, subject, self.aspects)
+        values = siblings_by_key(state_view, domain, subject, self.aspects)
         field_values: dict[str, Any] = {
             "name": self.name(domain, subject),
             "id": subject.partition("/")[2],
             "domain": domain,
-            "etag": compute_resource_etag(facts, values),
-            "conflicted_aspects": find_conflicted_aspects(facts, values),
+            "etag": compute_resource_etag(state_view, values),
+            "conflicted_aspects": find_conflicted_aspects(state_view, values),
         }
-        existence = EXISTENCE.read(facts, domain, subject) if self.deletable else None
+        existence = EXISTENCE.read(state_view, domain, subject) if self.deletable else None
         if existence is not None and existence.HasField("time"):
             field_values["create_time"] = existence.time
         key = Key(domain, subject, self.aspect)
-        winner = facts.winner(key)
+        winner = state_view.winner(key)
         fields = self.message.DESCRIPTOR.fields_by_name
         if winner is not None:
             body = winner.body()
             field_values |= {
                 "update_principal": winner.principal,
                 "last_controller": winner.origin.controller,
-                "update_time": effective_time(facts, key, winner),
-                "unconfirmed": is_unconfirmed(facts, domain, winner),
+                "update_time": effective_time(state_view, key, winner),
+                "unconfirmed": is_unconfirmed(state_view, domain, winner),
             }
             if "spec" in fields and fields["spec"].message_type == body.DESCRIPTOR:
                 field_values["spec"] = body
@@ -122,9 +124,9 @@ class ResourceKind(Generic[M]):
             **{name: value for name, value in field_values.items() if name in fields}
         )
 
-    def require(self, facts: Facts, domain: str, subject: str) -> M:
+    def require(self, state_view: StateView, domain: str, subject: str) -> M:
         """Returns the resource, or raises `NotFound` if it does not exist."""
-        resource = self.read(facts, domain, subject)
+        resource = self.read(state_view, domain, subject)
         if resource is None:
             raise self.not_found_error(domain, subject)
         return resource
@@ -168,6 +170,6 @@ class SingletonKind(ResourceKind[M]):
             raise self.invalid_name_error(name, f"domains/{{domain}}/{self.collection}")
         return domain, subject
 
-    def exists(self, facts: Facts, domain: str, subject: str) -> bool:
+    def exists(self, state_view: StateView, domain: str, subject: str) -> bool:
         """Returns whether the resource's domain exists."""
-        return is_known_domain(facts, domain)
+        return is_known_domain(state_view, domain)

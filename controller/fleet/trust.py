@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from controller.fleet.facts import Facts, get_authority_table, optional_ms
+from controller.fleet.state_view import StateView, get_authority_table, optional_ms
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.events.identifiers import Key
 from souverix.formatting import enum_field_name
@@ -141,51 +141,51 @@ def trust_key(domain: str) -> Key[facts_pb2.CertificateAuthority]:
     return Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)
 
 
-def read_domain_trust(facts: Facts, domain: str) -> DomainTrust | None:
+def read_domain_trust(state_view: StateView, domain: str) -> DomainTrust | None:
     """Returns a domain's parsed CA record, or None if there is none."""
-    write = facts.winner(trust_key(domain))
+    write = state_view.winner(trust_key(domain))
     return None if write is None else _decode_trust(write.raw)
 
 
-def trust_on_path(facts: Facts, domain: str) -> list[DomainTrust]:
+def trust_on_path(state_view: StateView, domain: str) -> list[DomainTrust]:
     """Returns the known CA records of a domain and its ancestors, from the root down."""
     records = (
-        read_domain_trust(facts, ancestor)
-        for ancestor in get_authority_table(facts).path_of(domain) or ()
+        read_domain_trust(state_view, ancestor)
+        for ancestor in get_authority_table(state_view).path_of(domain) or ()
     )
     return [trust for trust in records if trust is not None]
 
 
-def has_rotated(facts: Facts, domain: str) -> bool:
+def has_rotated(state_view: StateView, domain: str) -> bool:
     """Returns whether a domain or one of its ancestors has ever started a CA rotation."""
-    return any(trust.rotation.id for trust in trust_on_path(facts, domain))
+    return any(trust.rotation.id for trust in trust_on_path(state_view, domain))
 
 
-def read_root_trust(facts: Facts, domain: str) -> DomainTrust | None:
+def read_root_trust(state_view: StateView, domain: str) -> DomainTrust | None:
     """Returns the CA record of a domain's root, or None if the root CA has never been rotated."""
-    path = get_authority_table(facts).path_of(domain)
-    trust = read_domain_trust(facts, path[0]) if path else None
+    path = get_authority_table(state_view).path_of(domain)
+    trust = read_domain_trust(state_view, path[0]) if path else None
     return trust if trust is not None and trust.roots else None
 
 
 def resolve_issuer_chain(
-    facts: Facts, certificate: x509.Certificate, known: Sequence[x509.Certificate]
+    state_view: StateView, certificate: x509.Certificate, known: Sequence[x509.Certificate]
 ) -> tuple[x509.Certificate, ...]:
     """Returns a certificate's issuer chain, as far as it can be built from the CA records and `known`.
 
     If a key has several certificates, the active certificate is preferred. Raises `CertificateRejected`.
     """
-    records = trust_on_path(facts, certificate_identity(certificate).domain)
+    records = trust_on_path(state_view, certificate_identity(certificate).domain)
     active = [ca for trust in records for ca in (*trust.certificates, *trust.roots)]
     withdrawn = [ca.certificate for trust in records for ca in trust.withdrawn.values()]
     return tuple(iter_issuers(certificate, [*active, *withdrawn, *known]))
 
 
-def was_compromised_at(facts: Facts, domain: str, at_ms: int) -> bool:
+def was_compromised_at(state_view: StateView, domain: str, at_ms: int) -> bool:
     """Returns whether a compromised CA of the domain or an ancestor was still usable at `at_ms`."""
     return any(
         ca.compromised_ms <= at_ms and (ca.withdraw_ms is None or at_ms <= ca.withdraw_ms)
-        for trust in trust_on_path(facts, domain)
+        for trust in trust_on_path(state_view, domain)
         for ca in trust.withdrawn.values()
         if ca.compromised_ms is not None
     )

@@ -17,13 +17,13 @@ from controller.fleet.attestation.record import recorded_integrity
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.enrollment.hardware import current_tpm_evidence, expects_tpms
 from controller.fleet.enrollment.trust_chain import latest_bound_quote
-from controller.fleet.facts import Bodies, Facts, effective_ms
 from controller.fleet.lifecycle.stages import ISOLATED, get_lifecycle_stage
 from controller.fleet.revocation.nodes import (
     is_issuer_revoked,
     is_node_revoked,
     node_certificate_issuer,
 )
+from controller.fleet.state_view import Bodies, StateView, effective_ms
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware, has_serial_vanished
 from controller.fleet.supply.installed import (
@@ -135,7 +135,9 @@ class TrustEvidence(NamedTuple):
     key_storage: supply_chain_pb2.KeyStorage
 
 
-def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> TrustEvidence:
+def trust_evidence(
+    state_view: StateView, domain: str, subject: str, bodies: Bodies
+) -> TrustEvidence:
     """Collects a node's trust evidence. `bodies` contains the node's values for `TRUST_ASPECTS`, where they exist."""
     inventory, incident = bodies.get(INVENTORY), bodies.get(RECONNECT_INCIDENT)
     concerns, attestation_old_ms = TrustConcern.HARDWARE_UNKNOWN.bit, 0
@@ -168,15 +170,15 @@ def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> T
     if incident is not None and not incident.HasField("resolve_time"):
         concerns |= TrustConcern.AGENT_REJECTED.bit
     chain = bodies.get(TRUST_CHAIN)
-    issuer = node_certificate_issuer(facts, domain, subject, chain)
-    if is_node_revoked(facts, issuer.partition("/")[0] or domain, subject, chain):
+    issuer = node_certificate_issuer(state_view, domain, subject, chain)
+    if is_node_revoked(state_view, issuer.partition("/")[0] or domain, subject, chain):
         concerns |= TrustConcern.CERTIFICATE_REVOKED.bit
-    key_storage, tpm_concerns = _key_evidence(facts, domain, subject, bodies)
+    key_storage, tpm_concerns = _key_evidence(state_view, domain, subject, bodies)
     return TrustEvidence(concerns | tpm_concerns, issuer, attestation_old_ms, key_storage)
 
 
 def _key_evidence(
-    facts: Facts, domain: str, subject: str, bodies: Bodies
+    state_view: StateView, domain: str, subject: str, bodies: Bodies
 ) -> tuple[supply_chain_pb2.KeyStorage, int]:
     """Returns where a node stores its keys, and the bitmask of concerns about its TPM."""
     binding = binding_if_active(bodies.get(TPM_BINDING))
@@ -189,7 +191,7 @@ def _key_evidence(
         concerns = _BOOT_LOG_CONCERNS.get(quote.boot.log_state, concerns)
         if quote.HasField("counter_regression"):
             return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, concerns
-    if current_tpm_evidence(facts, domain, subject.partition("/")[2], binding):
+    if current_tpm_evidence(state_view, domain, subject.partition("/")[2], binding):
         return supply_chain_pb2.KEY_STORAGE_HARDWARE, concerns
     return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, concerns | TrustConcern.TPM_UNPROVED.bit
 
@@ -199,12 +201,12 @@ class ConcernEvaluator:
     request.
     """
 
-    def __init__(self, facts: Facts, now_ms: int) -> None:
-        self._facts, self._now_ms = facts, now_ms
+    def __init__(self, state_view: StateView, now_ms: int) -> None:
+        self._state_view, self._now_ms = state_view, now_ms
         self._verify_component = functools.cache(
-            functools.partial(verify_component, AdmissionPolicy(facts, now_ms))
+            functools.partial(verify_component, AdmissionPolicy(state_view, now_ms))
         )
-        self._is_revoked = functools.cache(functools.partial(is_issuer_revoked, facts))
+        self._is_revoked = functools.cache(functools.partial(is_issuer_revoked, state_view))
 
     def software_concerns(self, domain: str, installed: tuple[InstalledComponent, ...]) -> int:
         """Returns the `TrustConcern` bitmask for a node's installed components."""
@@ -224,7 +226,7 @@ class ConcernEvaluator:
 
         File-based keys lower the trust score only in domains that use TPMs, because rollouts can select nodes by score.
         """
-        return TrustConcern.KEYS_IN_FILES.bit * expects_tpms(self._facts, domain)
+        return TrustConcern.KEYS_IN_FILES.bit * expects_tpms(self._state_view, domain)
 
     def add_age_concerns(
         self, concerns: Any, old_ms: Any, attested_until_ms: Any, known_until_ms: Any
@@ -271,17 +273,17 @@ def build_trust_message(concerns: int) -> supply_chain_pb2.Trust:
     return trust
 
 
-def fill_trust(node: node_pb2.Node, facts: Facts, freshness: Freshness) -> None:
+def fill_trust(node: node_pb2.Node, state_view: StateView, freshness: Freshness) -> None:
     """Populates the trust score, its reasons and the key storage type of a node twin."""
     bodies: Any = {
         aspect: body
         for aspect in TRUST_ASPECTS
-        if (body := aspect.read(facts, node.domain, node.name)) is not None
+        if (body := aspect.read(state_view, node.domain, node.name)) is not None
     }
     concerns, issuer, attestation_old_ms, node.trust.key_storage = trust_evidence(
-        facts, node.domain, node.name, bodies
+        state_view, node.domain, node.name, bodies
     )
-    evaluator = ConcernEvaluator(facts, freshness.now_ms)
+    evaluator = ConcernEvaluator(state_view, freshness.now_ms)
     concerns |= evaluator.issuer_concerns(issuer)
     if node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_FILES:
         concerns |= evaluator.key_file_concerns(node.domain)
@@ -289,7 +291,7 @@ def fill_trust(node: node_pb2.Node, facts: Facts, freshness: Freshness) -> None:
         node.domain, list_installed_components(node.actual_state)
     )
     key = Key(node.domain, node.name, ACTUAL_STATE)
-    report_ms = effective_ms(facts, key, report) if (report := facts.winner(key)) else 0
+    report_ms = effective_ms(state_view, key, report) if (report := state_view.winner(key)) else 0
     known_until_ms = reported_until_ms(node, report_ms, freshness)
     expire_ms = node.trust.runtime_attestation.expire_time.ToMilliseconds()
     node.trust.MergeFrom(

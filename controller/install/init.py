@@ -10,7 +10,7 @@ from typing import Any, BinaryIO
 import click
 
 from controller.fleet.enrollment import tokens
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.fields import check_id
 from controller.install.host import (
     Installation,

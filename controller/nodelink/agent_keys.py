@@ -15,8 +15,8 @@ from cryptography import x509
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import build_released_binding
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.facts import Facts, committed_state, timestamp
 from controller.fleet.revocation.entries import Revocations
+from controller.fleet.state_view import StateView, committed_state, timestamp
 from controller.nodelink.incidents import draft_resolution
 from controller.replica.writes import WriteContext
 from federation.events.aspects import AGENT_KEY, ATTESTATION_BASELINE, TPM_BINDING, TRUST_CHAIN
@@ -29,21 +29,23 @@ from souverix.v1 import attestation_pb2, audit_pb2, reconnect_pb2, supply_chain_
 from souverix.v1.trust_pb2 import InstalledTrust
 
 
-def pinned_key(facts: Facts, domain: str, node: str) -> bytes:
+def pinned_key(state_view: StateView, domain: str, node: str) -> bytes:
     """Returns the public key that is pinned for a node's agent, or b"" if there is none."""
-    pin = _read_agent_key(facts, domain, node)
+    pin = _read_agent_key(state_view, domain, node)
     return pin.public_key if pin is not None else b""
 
 
-def is_pinned_before(facts: Facts, domain: str, node: str, at_ms: int) -> bool:
+def is_pinned_before(state_view: StateView, domain: str, node: str, at_ms: int) -> bool:
     """Returns whether the node's key was pinned, and last bound to a certificate, before `at_ms` (Unix time)."""
-    pin = _read_agent_key(facts, domain, node)
+    pin = _read_agent_key(state_view, domain, node)
     return pin is not None and pin.time.ToMilliseconds() < at_ms
 
 
-def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str, node: str) -> bool:
+def is_bound_to_certificate(
+    state_view: StateView, revocations: Revocations, domain: str, node: str
+) -> bool:
     """Returns whether the node's pinned agent key is bound to a certificate that is not listed in `revocations`."""
-    pin = _read_agent_key(facts, domain, node)
+    pin = _read_agent_key(state_view, domain, node)
     if pin is None or not pin.certificate:
         return False
     try:
@@ -51,7 +53,7 @@ def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str,
         fingerprint = bytes.fromhex(pin.certificate)
     except (NameInvalid, ValueError):
         return False
-    if committed_state(facts).authority.record_of(identity.domain) is None:
+    if committed_state(state_view).authority.record_of(identity.domain) is None:
         # The site has moved, and the revocations of its former domain were copied to the new domain.
         identity = replace(identity, domain=domain)
     # The certificate's serial number and its chain are not stored with the key.
@@ -65,13 +67,13 @@ def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str,
 
 
 def has_encryption_key(
-    facts: Facts, domain: str, node: str, key: reconnect_pb2.EncryptionKey
+    state_view: StateView, domain: str, node: str, key: reconnect_pb2.EncryptionKey
 ) -> bool:
     """Returns whether `key` is already recorded as the node's secret encryption key, with the same CA chain.
 
     The leaf certificate is ignored, because recording every renewal would add one event per node per day.
     """
-    pin = _read_agent_key(facts, domain, node)
+    pin = _read_agent_key(state_view, domain, node)
     recorded_key = pin.encryption_key if pin is not None else reconnect_pb2.EncryptionKey()
     return (
         recorded_key.public_key == key.public_key
@@ -137,13 +139,13 @@ def draft_pin(
     return public_key
 
 
-def _read_agent_key(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | None:
-    pin: reconnect_pb2.AgentKey | None = AGENT_KEY.read(facts, domain, f"nodes/{node}")
+def _read_agent_key(state_view: StateView, domain: str, node: str) -> reconnect_pb2.AgentKey | None:
+    pin: reconnect_pb2.AgentKey | None = AGENT_KEY.read(state_view, domain, f"nodes/{node}")
     return pin
 
 
 def is_trust_chain_recorded(
-    facts: Facts,
+    state_view: StateView,
     domain: str,
     node: str,
     certificate_owner: ClientIdentity,
@@ -153,7 +155,7 @@ def is_trust_chain_recorded(
 
     `certificate_owner` identifies the agent's current certificate, and `installed_trust` its root and intermediate CAs.
     """
-    chain = TRUST_CHAIN.read(facts, domain, f"nodes/{node}")
+    chain = TRUST_CHAIN.read(state_view, domain, f"nodes/{node}")
     return (
         chain is not None
         and chain.fingerprint == certificate_owner.fingerprint

@@ -25,7 +25,7 @@ from controller.fleet.attestation.record import Submission, decide_attestation, 
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.commands.targets import delivered_domains
-from controller.fleet.facts import find_node_home
+from controller.fleet.state_view import find_node_placement
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.nodelink.attestation_results import (
     RejectionAuditQueue,
@@ -92,7 +92,7 @@ class AttestationScheduler:
         self._released_programs: ReleasedPrograms | None = None
         self._rejections = RejectionAuditQueue(time.monotonic())
         #: Contains at most one answer per node, because an answer consumes its challenge.
-        self._answers: deque[_ChallengeResponse] = deque()
+        self._responses: deque[_ChallengeResponse] = deque()
         #: When each connected node is due for its next challenge.
         self._deadlines: DeadlineQueue[str] = DeadlineQueue()
         self._wake = asyncio.Event()
@@ -123,7 +123,7 @@ class AttestationScheduler:
         except StatementRejected as error:
             self._reject(link.node, link.domain, error, source)
             return
-        self._answers.append(_ChallengeResponse(challenge, link.domain, statement, source))
+        self._responses.append(_ChallengeResponse(challenge, link.domain, statement, source))
         self._wake.set()
 
     # Main loop.
@@ -131,7 +131,7 @@ class AttestationScheduler:
     async def run(self, journal: Journal) -> None:
         """Requests attestations until cancelled."""
         self._challenges.clear()
-        self._answers.clear()
+        self._responses.clear()
         self._deadlines.clear()
         self._counters, self._released_programs = LastCounters(), None
         with self._replica.changes.listen(self._on_commit):
@@ -142,7 +142,7 @@ class AttestationScheduler:
                 self._wake.clear()
                 now_s = time.monotonic()
                 self._send_due_challenges(now_s)
-                submissions = self._collect_timeouts(now_s) + self._verify_answers()
+                submissions = self._collect_timeouts(now_s) + self._verify_responses()
                 if now_s >= next_sweep_s:
                     next_sweep_s, self._released_programs = now_s + SWEEP_INTERVAL_S, None
                     submissions += self._collect_expired()
@@ -158,7 +158,7 @@ class AttestationScheduler:
 
     async def _wait(self, until_s: float) -> None:
         """Sleeps until `until_s`, until a challenge is due or expires, or until new work arrives."""
-        if self._answers:
+        if self._responses:
             return
         next_challenge_s = self._deadlines.next_deadline()
         if next_challenge_s is not None and not self._challenges.is_full:
@@ -182,7 +182,7 @@ class AttestationScheduler:
             self._released_programs = None
             for link in self._links:
                 self.link_opened(link)
-        elif self._changes_programs(applied):
+        elif self._affects_boot_programs(applied):
             self._released_programs = None
             for link in self._links:
                 if (
@@ -191,7 +191,7 @@ class AttestationScheduler:
                 ):
                     self.link_opened(link)
 
-    def _changes_programs(self, applied: AppliedCommit) -> bool:
+    def _affects_boot_programs(self, applied: AppliedCommit) -> bool:
         """Returns whether a commit may change which kernels and boot loaders belong to verified releases."""
         aspects: tuple[Aspect, ...] = (ARTIFACT, ARTIFACT_VERDICT, EXISTENCE)
         specs = (
@@ -273,11 +273,11 @@ class AttestationScheduler:
         since_s = max(challenge.created_s, link.flow.last_progress_s)
         return now_s - since_s < link.flow.path.silence_limit_s(CHALLENGE_TTL_S)
 
-    def _verify_answers(self) -> list[Submission]:
+    def _verify_responses(self) -> list[Submission]:
         """Verifies a batch of queued statements and returns the valid ones. Invalid statements are rejected."""
         submissions, state = [], self._replica.state
-        for _ in range(min(BATCH_SIZE, len(self._answers))):
-            challenge, domain, statement, source = self._answers.popleft()
+        for _ in range(min(BATCH_SIZE, len(self._responses))):
+            challenge, domain, statement, source = self._responses.popleft()
             node = challenge.attester.node
             self._schedule_next_challenge(node, domain)
             try:
@@ -305,9 +305,9 @@ class AttestationScheduler:
         submissions = []
         for row in rows.tolist():
             node = columns.ids.id_at(row)
-            home = find_node_home(state, f"nodes/{node}")
-            if home is not None and home.domain in own_domains:
-                submissions.append(Submission(node, home.domain, AttestationEvidence.AGED))
+            placement = find_node_placement(state, f"nodes/{node}")
+            if placement is not None and placement.domain in own_domains:
+                submissions.append(Submission(node, placement.domain, AttestationEvidence.AGED))
             if len(submissions) >= BATCH_SIZE:
                 break
         return submissions

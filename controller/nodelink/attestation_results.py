@@ -17,8 +17,8 @@ from controller.fleet.attestation.record import (
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.transitions import apply_transition
+from controller.fleet.state_view import timestamp
 from controller.scheduling.token_bucket import TokenBucket
 from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.identifiers import Aspect

@@ -16,7 +16,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from controller.fleet.facts import Facts, effective_ms
+from controller.fleet.state_view import StateView, effective_ms
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, INVENTORY, LOCAL_EVENT
@@ -76,12 +76,14 @@ class NodeBudgets:
         #: One entry per authenticated node.
         self._uploads_paid_ms: dict[str, float] = {}
 
-    def report_account(self, facts: Facts, domain: str, node: str, now_ms: int) -> BudgetAccount:
+    def report_account(
+        self, state_view: StateView, domain: str, node: str, now_ms: int
+    ) -> BudgetAccount:
         """Returns the rate limiter state for a node's reports as of `now_ms` (Unix time).
 
         The caller must store the updated `paid_until_ms` with every report that it writes.
         """
-        paid_ms = self._read_paid_until_ms(facts, domain, node, now_ms)
+        paid_ms = self._read_paid_until_ms(state_view, domain, node, now_ms)
         return self._build_account(node, paid_ms, MAX_REPORT_CREDIT_BYTES, now_ms)
 
     def upload_wait_s(self, domain: str, node: str) -> float:
@@ -114,14 +116,18 @@ class NodeBudgets:
             paid_ms = max(paid_ms, now_ms - (now_s - measurements.in_sync_s) * 1000)
         return BudgetAccount(self._bytes_per_ms, self._burst_bytes, now_ms, paid_ms)
 
-    def _read_paid_until_ms(self, facts: Facts, domain: str, node: str, now_ms: int) -> float:
+    def _read_paid_until_ms(
+        self, state_view: StateView, domain: str, node: str, now_ms: int
+    ) -> float:
         """Reads the rate limiter timestamp from the node's latest report, falling back to the node's creation time."""
         times: list[int] = []
         for aspect in (*REPORTED_ASPECTS, EXISTENCE):
             key = Key(domain, f"nodes/{node}", aspect)
-            write = facts.winner(key)
+            write = state_view.winner(key)
             if write is not None and (aspect != EXISTENCE or not times):
-                times.append(write.event().report_paid_until_ms or effective_ms(facts, key, write))
+                times.append(
+                    write.event().report_paid_until_ms or effective_ms(state_view, key, write)
+                )
         return max(
             (time_ms for time_ms in times if time_ms <= self._max_paid_until_ms(now_ms)),
             default=now_ms,

@@ -42,8 +42,8 @@ from controller.fleet.commands.messages import (
 )
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, inherited_freezes
-from controller.fleet.facts import set_time
 from controller.fleet.lifecycle.transitions import accepts_command
+from controller.fleet.state_view import set_time
 from controller.fleet.supply.config_files import add_labels
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
@@ -270,7 +270,7 @@ class Dispatcher:
 
         The node's backlog must have been applied, and its agent must not have been given permission to disconnect.
         """
-        if link.granted_leave is not None:
+        if link.disconnect_grant is not None:
             return False
         if link.session.state is SessionState.QUARANTINED:
             return is_isolated(self._replica.state, link.domain, link.node)

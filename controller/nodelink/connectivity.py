@@ -21,8 +21,8 @@ from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.connectivity.due import estimate_connect_s
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Disconnect, ModeChange
-from controller.fleet.facts import exists, find_node_home, timestamp
 from controller.fleet.node_flags import HAS_LINK, may_have_flags
+from controller.fleet.state_view import exists, find_node_placement, timestamp
 from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
 from controller.nodelink.link import Link
 from controller.nodelink.links import RETIME_FACTOR, Links
@@ -318,15 +318,15 @@ class ConnectivityRecorder:
         domains = delivered_domains(table, proposal.identity.controller)
         for change, coalesced_count, path in due:
             subject = f"nodes/{change.node}"
-            home = find_node_home(proposal, subject)
+            placement = find_node_placement(proposal, subject)
             if (
-                home is None
-                or home.domain not in domains
-                or not exists(proposal, home.domain, subject)
+                placement is None
+                or placement.domain not in domains
+                or not exists(proposal, placement.domain, subject)
             ):
                 self._table.forget(change.node)
                 continue
-            key = Key(home.domain, subject, LINK_STATE)
+            key = Key(placement.domain, subject, LINK_STATE)
             recorded = key.read(proposal) or connectivity_pb2.LinkState()
             recorded_path = (recorded.relay, recorded.run)
             link = self._links.get(change.node)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from controller.fleet.connectivity.due import MAX_CONNECT_S
 from controller.fleet.connectivity.timing import MAX_DETECTION_S
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from souverix.transport.path import MAX_SILENCE_S
@@ -44,19 +44,21 @@ class DuplicateAgents:
     def __init__(self) -> None:
         self._sightings: OrderedDict[str, _Sighting] = OrderedDict()
 
-    def is_duplicate(self, facts: Facts, domain: str, node: str, run: str, now_s: float) -> bool:
+    def is_duplicate(
+        self, state_view: StateView, domain: str, node: str, run: str, now_s: float
+    ) -> bool:
         """Records a connection attempt, and returns whether it proves that the node has a second agent.
 
         Only call this while the node's own controller is reachable, or the link record may be stale.
 
         Args:
-            facts: The replicated state to read.
+            state_view: The replicated state to read.
             domain: The node's domain.
             node: The node ID.
             run: The run ID of the connecting agent, which changes whenever the agent restarts.
             now_s: The current monotonic time.
         """
-        write = facts.winner(Key(domain, f"nodes/{node}", LINK_STATE))
+        write = state_view.winner(Key(domain, f"nodes/{node}", LINK_STATE))
         if write is None or not _is_other_run_connected(write.body(), run):
             self._sightings.pop(node, None)
             return False

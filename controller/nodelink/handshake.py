@@ -11,7 +11,14 @@ from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import MAX_BACKLOG
-from controller.fleet.facts import Facts, Home, committed_state, exists, find_node_home, is_retired
+from controller.fleet.state_view import (
+    NodePlacement,
+    StateView,
+    committed_state,
+    exists,
+    find_node_placement,
+    is_retired,
+)
 from controller.nodelink.agent_keys import draft_pin
 from controller.replica.journal import Journal
 from controller.replica.node_rules import draft_enrolled_node
@@ -129,34 +136,36 @@ def count_backlog(hello: nodelink_pb2.AgentHello, last_committed: int) -> int:
     return int(max(0, min(hello.backlog_reports, last_buffered - last_committed, MAX_BACKLOG)))
 
 
-def locate_served_node(facts: Facts, controller: str, node: str) -> Home | None:
+def locate_served_node(state_view: StateView, controller: str, node: str) -> NodePlacement | None:
     """Returns the location of a node that this controller serves, or None if the node is unknown.
 
     Raises:
         ConnectionRejected: If the node was deleted or belongs to another controller.
     """
     subject = f"nodes/{node}"
-    home = find_node_home(facts, subject)
-    if home is None:
+    placement = find_node_placement(state_view, subject)
+    if placement is None:
         return None
-    home_controller = delivering_controller(committed_state(facts).authority, home.domain)
+    home_controller = delivering_controller(committed_state(state_view).authority, placement.domain)
     if home_controller != controller:
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_MOVED,
-            f"node {node} belongs to domain {home.domain}, whose controller is "
+            f"node {node} belongs to domain {placement.domain}, whose controller is "
             f"{home_controller or 'unknown'}; configure the agent with that controller's addresses",
             REJECTED_RETRY_S,
         )
-    if not exists(facts, home.domain, subject):
+    if not exists(state_view, placement.domain, subject):
         status = (
-            f"retired with domain {home.domain}" if is_retired(facts, home.domain) else "deleted"
+            f"retired with domain {placement.domain}"
+            if is_retired(state_view, placement.domain)
+            else "deleted"
         )
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_UNKNOWN_NODE,
             f"node {node} was {status}, and node IDs cannot be reused; assign the node a new ID",
             REJECTED_RETRY_S,
         )
-    return home
+    return placement
 
 
 @dataclass(slots=True)
@@ -173,7 +182,9 @@ class OpenEnrollment:
     #: Returns whether the controller is disconnected from its parent and lacks the autonomy to create nodes.
     lacks_autonomy: Callable[[], bool] = lambda: False
 
-    def check(self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float) -> Home:
+    def check(
+        self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float
+    ) -> NodePlacement:
         """Checks that an unknown node may enroll now, and returns the domain in which it will be created.
 
         Raises:
@@ -207,7 +218,7 @@ class OpenEnrollment:
                 f"enrollment rate limit exceeded ({ENROLLMENTS_PER_S:g} nodes per second); retry later",
                 max(1.0, self.rate.wait_s(now_s)),
             )
-        return Home(journal.identity.domain, 1)
+        return NodePlacement(journal.identity.domain, 1)
 
     async def enroll(
         self,

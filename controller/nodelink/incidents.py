@@ -10,7 +10,6 @@ from collections import OrderedDict
 from typing import Any
 
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.facts import Facts, exists, timestamp
 from controller.fleet.lifecycle.stages import (
     ISOLATED,
     TRANSITIONS,
@@ -18,6 +17,7 @@ from controller.fleet.lifecycle.stages import (
     get_lifecycle_stage,
 )
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
+from controller.fleet.state_view import StateView, exists, timestamp
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from controller.scheduling.token_bucket import TokenBucket
@@ -53,9 +53,9 @@ class IncidentRecorder:
     """Records the incidents of one replica. Times are monotonic seconds."""
 
     def __init__(self, now_s: float) -> None:
-        self._rate = TokenBucket(INCIDENTS_PER_S, INCIDENTS_BURST, now_s)
+        self._global_limiter = TokenBucket(INCIDENTS_PER_S, INCIDENTS_BURST, now_s)
         self._recorded: OrderedDict[tuple[str, int, str], float] = OrderedDict()
-        self._rates: OrderedDict[str, TokenBucket] = OrderedDict()
+        self._caller_limiters: OrderedDict[str, TokenBucket] = OrderedDict()
 
     async def record(
         self,
@@ -92,13 +92,13 @@ class IncidentRecorder:
         last_recorded_s = self._recorded.get(key)
         if last_recorded_s is not None and now_s - last_recorded_s < DEDUP_WINDOW_S:
             return False
-        caller_limiter = self._rates.get(name) or TokenBucket(
+        caller_limiter = self._caller_limiters.get(name) or TokenBucket(
             1 / DEDUP_WINDOW_S, INCIDENTS_BURST_PER_NODE, now_s
         )
-        if caller_limiter.wait_s(now_s) or not self._rate.take(now_s):
+        if caller_limiter.wait_s(now_s) or not self._global_limiter.take(now_s):
             return False
         caller_limiter.take(now_s)
-        _put_lru(self._rates, name, caller_limiter)
+        _put_lru(self._caller_limiters, name, caller_limiter)
         _put_lru(self._recorded, key, now_s)
         return True
 
@@ -123,26 +123,26 @@ def _put_lru(table: OrderedDict[Any, Any], key: object, value: object) -> None:
 
 
 def find_open_incident(
-    facts: Facts, domain: str, node: str
+    state_view: StateView, domain: str, node: str
 ) -> reconnect_pb2.ReconnectIncident | None:
     """Returns the last incident of a node, or None if there is none or it is resolved."""
     incident: reconnect_pb2.ReconnectIncident | None = RECONNECT_INCIDENT.read(
-        facts, domain, f"nodes/{node}"
+        state_view, domain, f"nodes/{node}"
     )
     return None if incident is None or incident.HasField("resolve_time") else incident
 
 
-def is_backlog_rejected(facts: Facts, domain: str, node: str) -> bool:
+def is_backlog_rejected(state_view: StateView, domain: str, node: str) -> bool:
     """Returns whether a node is still isolated because its backlog was rejected."""
-    incident = find_open_incident(facts, domain, node)
+    incident = find_open_incident(state_view, domain, node)
     if incident is None or incident.kind != reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED:
         return False
-    return is_isolated(facts, domain, node)
+    return is_isolated(state_view, domain, node)
 
 
-def is_isolated(facts: Facts, domain: str, node: str) -> bool:
+def is_isolated(state_view: StateView, domain: str, node: str) -> bool:
     """Returns whether a node is isolated, for any reason."""
-    return get_lifecycle_stage(LIFECYCLE.read(facts, domain, f"nodes/{node}")) in ISOLATED
+    return get_lifecycle_stage(LIFECYCLE.read(state_view, domain, f"nodes/{node}")) in ISOLATED
 
 
 def draft_resolution(

@@ -152,11 +152,11 @@ class Link:
         #: The maximum interval between scheduled connections, or 0 if the agent is permanently connected.
         self.connect_interval_s = 0.0
         #: When the agent was last allowed to disconnect, and when its next connection is due.
-        self.granted_leave: tuple[float, float] | None = None
+        self.disconnect_grant: tuple[float, float] | None = None
         #: Whether the drift corrector and the attestation scheduler still have to process this link.
         self.awaits_desired_state = self.awaits_challenge = False
         #: A second agent that tried to connect with the node's key. Set until it is known whether both are alive.
-        self.challenger: ConnectionAttempt | None = None
+        self.duplicate_attempt: ConnectionAttempt | None = None
         #: Set once, when the agent disconnects, the stream breaks, or the controller closes the link.
         self.end_reason: LinkCloseReason | None = None
         #: Saves state for the node's next link. Called before that link opens, possibly while this stream is still
@@ -203,9 +203,9 @@ class Link:
 
     def next_connection_s(self) -> float | None:
         """Returns when the next scheduled connection is due, or None if the agent did not disconnect as scheduled."""
-        if self.granted_leave is None:
+        if self.disconnect_grant is None:
             return None
-        granted_s, reconnect_s = self.granted_leave
+        granted_s, reconnect_s = self.disconnect_grant
         stayed_connected = self.heard_s - granted_s > LEAVE_GRACE_S + 2 * (
             self.rtt_s or self.handshake_rtt_s
         )

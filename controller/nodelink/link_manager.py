@@ -13,7 +13,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.connectivity.timing import LinkTiming
-from controller.fleet.facts import find_node_home
+from controller.fleet.state_view import find_node_placement
 from controller.nodelink.admission import AdmissionQueue
 from controller.nodelink.attestation import AttestationScheduler
 from controller.nodelink.budgets import NodeBudgets
@@ -152,7 +152,7 @@ class LinkManager:
         if existing_link is not None:
             same_run = (existing_link.run, existing_link.source) == (hello.run, hello.source)
             if self.links.is_alive(existing_link, now_s) and not same_run:
-                existing_link.challenger = attempt
+                existing_link.duplicate_attempt = attempt
                 # Probe the old connection. If the host has rebooted, the connection is reset long before it would time
                 # out.
                 existing_link.send_timing(self.links.timing, now_s)
@@ -200,7 +200,7 @@ class LinkManager:
         """Records a duplicate-agent incident. Called if the original agent is still active after a second agent was
         rejected.
         """
-        duplicate, link.challenger = link.challenger, None
+        duplicate, link.duplicate_attempt = link.duplicate_attempt, None
         if duplicate is None:
             return
         incident = reconnect_pb2.ReconnectIncident(
@@ -236,15 +236,15 @@ class LinkManager:
         """Records an incident against the caller's own node. If this controller has no such node, only writes an audit
         entry.
         """
-        facts = self.replica.state
-        home = find_node_home(facts, f"nodes/{caller.name}")
+        state_view = self.replica.state
+        placement = find_node_placement(state_view, f"nodes/{caller.name}")
         if (
-            home is not None
+            placement is not None
             and caller.kind in (Kind.NODE, Kind.RELAY)
-            and self.is_in_scope(caller, home.domain)
-            and delivering_controller(facts.authority, home.domain) == self.controller
+            and self.is_in_scope(caller, placement.domain)
+            and delivering_controller(state_view.authority, placement.domain) == self.controller
         ):
-            await self.record_incident(home.domain, caller.name, incident, journal)
+            await self.record_incident(placement.domain, caller.name, incident, journal)
         else:
             await self.incidents.audit(journal, caller, incident, time.monotonic())
 

@@ -13,7 +13,7 @@ from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, Update, add_planned_update
 from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.record import read_baseline
-from controller.fleet.facts import Facts, timestamp
+from controller.fleet.state_view import StateView, timestamp
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from federation.events.aspects import ATTESTATION_BASELINE
@@ -32,21 +32,21 @@ class PlannedApply(NamedTuple):
 
 
 async def record_planned_updates(
-    journal: Journal, facts: Facts, desired: DesiredStates, applies: Iterable[PlannedApply]
+    journal: Journal, state_view: StateView, desired: DesiredStates, applies: Iterable[PlannedApply]
 ) -> None:
     """Commits the updates that may change pinned measurements. Await this before sending the updates to the nodes.
 
-    `desired` must be built from the same `facts`.
+    `desired` must be built from the same `state_view`.
     """
     updates: dict[tuple[str, str], list[Update]] = {}
     for domain, node, config in applies:
-        pinned = resolve_attestation_policy(facts, domain).pinned
+        pinned = resolve_attestation_policy(state_view, domain).pinned
         if pinned and config.ByteSize():
             planned = [
                 _restrict_to_pinned(pinned, candidate)
                 for candidate in desired.planned_updates(domain, node, config)
             ]
-            if _add_to_baseline(facts, domain, node, planned) is not None:
+            if _add_to_baseline(state_view, domain, node, planned) is not None:
                 updates[domain, node] = planned
 
     def draft(proposal: Proposal) -> None:
@@ -64,16 +64,16 @@ async def record_planned_updates(
 
 
 def _add_to_baseline(
-    facts: Facts, domain: str, node: str, planned: Iterable[Update]
+    state_view: StateView, domain: str, node: str, planned: Iterable[Update]
 ) -> attestation_pb2.AttestationBaseline | None:
     """Returns the node's baseline with the updates added, or None if adding them changes nothing."""
     subject = f"nodes/{node}"
-    before = read_baseline(facts, domain, subject)
+    before = read_baseline(state_view, domain, subject)
     after = reduce(add_planned_update, planned, before)
     if after is before:
         return None
     message = attestation_pb2.AttestationBaseline()
-    recorded = ATTESTATION_BASELINE.read(facts, domain, subject)
+    recorded = ATTESTATION_BASELINE.read(state_view, domain, subject)
     if recorded is not None:
         message.CopyFrom(recorded)
     del message.updates[:]

@@ -11,7 +11,7 @@ import math
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, find_node_home, set_time
+from controller.fleet.state_view import StateView, find_node_placement, set_time
 from controller.fleet.supply.hardware import preserve_first_hardware
 from controller.fleet.twin.node import DROPPED_REPORTS_WINDOW_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, NodeBudgets
@@ -106,8 +106,8 @@ def draft_reports(
     """
     domain, node, source = reporter
     subject, now_ms = f"nodes/{node}", proposal.wall_ms
-    home = find_node_home(proposal, subject)
-    if home is None or home.domain != domain:
+    placement = find_node_placement(proposal, subject)
+    if placement is None or placement.domain != domain:
         raise NodeMoved(f"node {node} is no longer in domain {domain}")
     last_committed = last_report_sequence(proposal, *reporter)
     account = budgets.report_account(proposal, domain, node, now_ms)
@@ -147,7 +147,7 @@ def draft_reports(
     return result
 
 
-def last_report_sequence(facts: Facts, domain: str, node: str, source: str) -> int:
+def last_report_sequence(state_view: StateView, domain: str, node: str, source: str) -> int:
     """Returns the sequence number of the node's last recorded report from `source`, or 0 if there is none.
 
     `source` is the ID of the agent's state directory. Reports are written in order and each replaces a whole value, so
@@ -155,7 +155,7 @@ def last_report_sequence(facts: Facts, domain: str, node: str, source: str) -> i
     """
     highest = 0
     for aspect in (*REPORTED_ASPECTS, DROPPED_REPORTS):
-        for write in facts.siblings(Key(domain, f"nodes/{node}", aspect)):
+        for write in state_view.siblings(Key(domain, f"nodes/{node}", aspect)):
             event = write.event()
             if event.report_source == source:
                 highest = max(highest, event.report_sequence)

@@ -130,7 +130,7 @@ class ReportIntake:
         self._requested: set[str] = set()
         #: Requested chunks that were deferred because the blob store was full or the node was over budget.
         self._deferred: dict[str, None] = {}
-        self._unpaced_until_s = -math.inf
+        self._skip_batching_until_s = -math.inf
         self._wake = asyncio.Event()
         self._committed = asyncio.Event()
 
@@ -155,7 +155,7 @@ class ReportIntake:
         has_chunks = body == "inventory" and bool(inventory_chunk_digests(report.inventory))
         self._pending.append(_PendingReport(sanitize_report(report), None if has_chunks else set()))
         self._last_sequence += 1
-        if time.monotonic() < self._unpaced_until_s:
+        if time.monotonic() < self._skip_batching_until_s:
             self._wake.set()
         else:
             self._pacer.add(self._wake, max_delay_s)
@@ -166,7 +166,7 @@ class ReportIntake:
         This keeps a command result from being recorded long before the reports that the command caused. The agent may
         send those reports before or after the result.
         """
-        self._unpaced_until_s = time.monotonic() + COMMIT_INTERVAL_S
+        self._skip_batching_until_s = time.monotonic() + COMMIT_INTERVAL_S
         if self._pending:
             self._wake.set()
 

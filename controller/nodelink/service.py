@@ -9,7 +9,7 @@ from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.facts import exists, find_node_home
+from controller.fleet.state_view import exists, find_node_placement
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
@@ -90,7 +90,10 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             self.links.send_timing_updates(time.monotonic())
             self._close_expired_links()
             for link in self.links:
-                if link.challenger is not None and link.heard_s > link.challenger.at_s:
+                if (
+                    link.duplicate_attempt is not None
+                    and link.heard_s > link.duplicate_attempt.at_s
+                ):
                     await self.link_manager.record_duplicate_agent(link, journal)
             await asyncio.sleep(self._replica.config.agents.heartbeat_interval_s)
 
@@ -137,19 +140,19 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             if key.aspect == LIFECYCLE:
                 self._on_lifecycle_change(link)
                 continue
-            home = find_node_home(self._replica.state, key.subject)
+            placement = find_node_placement(self._replica.state, key.subject)
             if (
-                home is None
-                or home.domain != link.domain
-                or home.epoch != link.fence.placement_epoch
+                placement is None
+                or placement.domain != link.domain
+                or placement.epoch != link.fence.placement_epoch
             ):
-                new_domain = home.domain if home else "(unknown)"
+                new_domain = placement.domain if placement else "(unknown)"
                 link.close(
                     nodelink_pb2.LINK_END_MOVED,
                     "moved",
                     f"node {link.node} has moved to domain {new_domain}",
                 )
-            elif not exists(self._replica.state, home.domain, key.subject):
+            elif not exists(self._replica.state, placement.domain, key.subject):
                 message = f"node {link.node} was deleted"
                 link.close(nodelink_pb2.LINK_END_UNKNOWN_NODE, "deleted", message)
 

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin, get_
 import numpy as np
 
 from controller.fleet.twin.component_views import (
-    VIEW,
+    PRIMARY_COMPONENT,
     get_component_version,
 )
 from souverix.v1 import node_pb2
@@ -86,7 +86,7 @@ class Field:
     #: If True, the value is a `ComponentVersions`, and a query may append a component name ("version.sip").
     per_component: bool = False
     #: The component that the query selects.
-    component: str = VIEW
+    component: str = PRIMARY_COMPONENT
     #: The column's name and default value, filled in from its declaration.
     column: str = ""
     empty: Any = 0
@@ -101,7 +101,7 @@ class Field:
         if self.per_component:
             values = stored if self.part is None else stored[self.part]
             if self.compared_as is FieldType.TAGS:
-                return tuple(name for name, _ in values if name != VIEW)
+                return tuple(name for name, _ in values if name != PRIMARY_COMPONENT)
             return get_component_version(values, self.component)
         if self.part is None:
             return stored

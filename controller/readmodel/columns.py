@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.readmodel.drift_cache import (
     DIGEST_BYTES,
     UNCACHEABLE,
@@ -105,9 +105,9 @@ _NO_ROWS = np.empty(0, np.int64)
 class NodeColumns:
     """The columnar table of all nodes. A deleted node keeps its row, with the "present" column set to False."""
 
-    def __init__(self, facts: Facts | None = None) -> None:
+    def __init__(self, state_view: StateView | None = None) -> None:
         #: The replicated state behind the rows. Trust scores also read releases and CAs from it.
-        self.facts = facts
+        self.state_view = state_view
         #: Given rows and a time in ms, counts each node's pending rollouts. None if unavailable, as in historical
         #: views.
         self.pending_rollouts: Callable[[npt.NDArray[np.int64], int], Column] | None = None

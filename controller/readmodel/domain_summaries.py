@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.desired.effective import PolicyAtRevision, merge_untagged_policies
-from controller.fleet.facts import set_duration, set_time
+from controller.fleet.state_view import set_duration, set_time
 from controller.fleet.twin.component_views import (
     get_component_version,
 )
@@ -72,7 +72,7 @@ class OldestReports:
 
     def __init__(self, columns: NodeColumns | NodeSubset) -> None:
         self._columns = columns
-        self._at_ms = NEVER
+        self._computed_at_ms = NEVER
         self._changes = -1
         #: By domain code: the oldest report time, and whether any node is connected.
         self._oldest: npt.NDArray[np.int64] = np.empty(0, np.int64)
@@ -88,10 +88,10 @@ class OldestReports:
         """
         codes = self._columns.values["domain"].existing_codes(domains)
         changes = self._columns.totals.changes
-        is_expired = abs(now_ms - self._at_ms) >= CACHE_TTL_MS
+        is_expired = abs(now_ms - self._computed_at_ms) >= CACHE_TTL_MS
         if changes != self._changes and (is_expired or len(self._columns) < CACHE_MIN_ROWS):
             self._recompute()
-            self._at_ms, self._changes = now_ms, changes
+            self._computed_at_ms, self._changes = now_ms, changes
         valid_codes = [code for code in codes if code < len(self._oldest)]
         oldest = int(self._oldest[valid_codes].min()) if valid_codes else _NO_REPORT
         for domain, since_ms in unreachable_since_ms.items():

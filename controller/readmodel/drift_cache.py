@@ -25,8 +25,8 @@ from controller.fleet.drift_waivers import (
     MEASURED_FIELD,
     POLICY_FIELD,
 )
-from controller.fleet.facts import Bodies
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
+from controller.fleet.state_view import Bodies
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import describe_file_drift
 from controller.fleet.supply.installed import to_installed_component

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.facts import committed_state
+from controller.fleet.state_view import committed_state
 from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED_COLUMNS, CachedPredicate, Rows
 from controller.readmodel.fields import BY_NAME, FIELD_NAMES, resolve_field
@@ -439,8 +439,8 @@ def rollout_filter(text: str, owner: str) -> Filter:
 
     def is_inventory_visible(snapshot: Snapshot, rows: Rows) -> Mask:
         columns = snapshot.columns
-        assert columns.facts is not None  # noqa: S101 always set for columns that are queried
-        state, domains = committed_state(columns.facts), columns.values["domain"].values
+        assert columns.state_view is not None  # noqa: S101 always set for columns that are queried
+        state, domains = committed_state(columns.state_view), columns.values["domain"].values
         unrestricted_domains = {
             domain
             for domain in domains

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, declared_edge, load_declared_edges
-from controller.fleet.facts import resource_name
+from controller.fleet.state_view import resource_name
 from controller.readmodel.changes import Changes
 from federation.events.aspects import RETIREMENT
 from federation.state.applied import AppliedCommit

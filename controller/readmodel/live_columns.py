@@ -158,7 +158,7 @@ class LiveColumns:
         #: Nodes that need a full read, oldest first. Popping from the front of a plain dict is not constant-time.
         self._dirty: OrderedDict[str, None] = OrderedDict()
         #: Nodes that may only need `observe_rows`, with the kind of change.
-        self._observed: OrderedDict[str, NodeChange] = OrderedDict()
+        self._partial_updates: OrderedDict[str, NodeChange] = OrderedDict()
         self._row_listeners: list[RowListener] = []
         #: Domains whose subtree must be read or compared again.
         self._dirty_domains: dict[str, int] = {}
@@ -182,7 +182,7 @@ class LiveColumns:
                     self._wake.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S
                 )
             self._wake.clear()
-            self._is_in_burst = len(self._observed) >= BURST_REPORTS
+            self._is_in_burst = len(self._partial_updates) >= BURST_REPORTS
             self.columns.mark_expired(self._now_ms())
             while True:
                 start_s = time.monotonic()
@@ -361,7 +361,7 @@ class LiveColumns:
         """Returns the current log offset and the number of pending nodes."""
         self._mark_dirty_domains()
         stale = int(np.count_nonzero(self.columns.column("stale")))
-        pending = len(self._dirty) + len(self._observed) + self._unread_count + stale
+        pending = len(self._dirty) + len(self._partial_updates) + self._unread_count + stale
         return ViewFreshness(self._state.next_offset, pending)
 
     def has_stale_rows(self) -> bool:
@@ -372,7 +372,7 @@ class LiveColumns:
 
     def is_dirty(self, subject: str) -> bool:
         """Returns whether a commit has modified a node since it was last read."""
-        return subject in self._dirty or subject in self._observed
+        return subject in self._dirty or subject in self._partial_updates
 
     def read_now(self, subject: str) -> int | None:
         """Refreshes one node immediately and returns its row, or None if it has no row."""
@@ -381,16 +381,22 @@ class LiveColumns:
 
     def update_now(self, subjects: Sequence[str]) -> None:
         """Immediately refreshes any of the given nodes that a commit has modified."""
-        self._observe(
-            {subject: self._observed[subject] for subject in subjects if subject in self._observed}
+        self._apply_partial_updates(
+            {
+                subject: self._partial_updates[subject]
+                for subject in subjects
+                if subject in self._partial_updates
+            }
         )
         self._read(subject for subject in subjects if subject in self._dirty)
 
     def refresh_slice(self, limit: int) -> bool:
         """Runs one slice of refresh work, costing about `2 * limit` full reads. Returns whether work remains."""
         self._mark_dirty_domains()
-        if self._observed:
-            self._observe(dict(islice(self._observed.items(), limit * OBSERVED_PER_READ)))
+        if self._partial_updates:
+            self._apply_partial_updates(
+                dict(islice(self._partial_updates.items(), limit * OBSERVED_PER_READ))
+            )
         nodes_to_read = list(islice(self._dirty, limit))
         if self._unread is not None:
             unread = list(islice(self._unread, limit - len(nodes_to_read)))
@@ -404,25 +410,25 @@ class LiveColumns:
             stale = self.columns.stale_rows(READ, limit - read_count)
             self._notify_watchers(self._read(self.columns.subjects(stale)))
             read_count += len(stale)
-        return read_count == limit or self._compare(limit) or bool(self._observed)
+        return read_count == limit or self._refresh_drift(limit) or bool(self._partial_updates)
 
-    def _observe(self, changes: dict[str, NodeChange]) -> None:
+    def _apply_partial_updates(self, changes: dict[str, NodeChange]) -> None:
         """Refreshes the measurement and link state fields of the given nodes. Nodes that need a full read are marked
         dirty.
         """
-        facts = self._scan(changes)
+        state_view = self._scan(changes)
         by_change: dict[NodeChange, list[str]] = {}
         for subject, change in changes.items():
-            del self._observed[subject]
+            del self._partial_updates[subject]
             if subject not in self._dirty:
                 by_change.setdefault(change, []).append(subject)
         for change, subjects in by_change.items():
-            rows, to_read = observe_rows(self.columns, facts, subjects, change)
+            rows, to_read = observe_rows(self.columns, state_view, subjects, change)
             self._dirty.update(dict.fromkeys(to_read))
             if len(rows) and (visible_change := change & ~NodeChange.PROGRESS):
                 self._notify_listeners(rows, visible_change)
 
-    def _compare(self, limit: int) -> bool:
+    def _refresh_drift(self, limit: int) -> bool:
         """Refreshes stale drift comparisons, with at most `limit` cache misses. Returns whether work may remain."""
         rows = self.columns.stale_rows(COMPARE, self._compare_batch_size)
         if not len(rows):
@@ -440,7 +446,7 @@ class LiveColumns:
         if self._unread is not None or not self._started:
             return None
         stale = np.flatnonzero(self.columns.column("stale"))
-        return chain([*self._dirty, *self._observed], self.columns.subjects(stale))
+        return chain([*self._dirty, *self._partial_updates], self.columns.subjects(stale))
 
     def outdated_subjects(self) -> list[str] | None:
         """Like `pending_subjects`, but excludes nodes that only need a new drift comparison."""
@@ -448,7 +454,7 @@ class LiveColumns:
             return None
         self._mark_dirty_domains()
         stale = self.columns.stale_rows(READ, len(self.columns))
-        return [*self._dirty, *self._observed, *self.columns.subjects(stale)]
+        return [*self._dirty, *self._partial_updates, *self.columns.subjects(stale)]
 
     def _notify_listeners(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
         for listener in self._row_listeners:
@@ -472,17 +478,17 @@ class LiveColumns:
         subjects = list(subjects)
         if not subjects:
             return []
-        facts = self._scan(subjects)
-        analyzer = DriftAnalyzer(facts, self._now_ms())
+        state_view = self._scan(subjects)
+        analyzer = DriftAnalyzer(state_view, self._now_ms())
         changed, rows = [], []
         for subject in subjects:
             self._dirty.pop(subject, None)
-            self._observed.pop(subject, None)
+            self._partial_updates.pop(subject, None)
             node_id = subject.partition("/")[2]
             try:
-                node_at = find_node(facts, subject)
+                node_at = find_node(state_view, subject)
                 summary, row_inputs = (
-                    self._summariser.summarize(facts, analyzer, node_at)
+                    self._summariser.summarize(state_view, analyzer, node_at)
                     if node_at is not None
                     else (None, RowInputs())
                 )
@@ -529,7 +535,7 @@ class LiveColumns:
         if not self._started:
             self.tree.invalidate()
             return
-        dirty, observed = self._dirty, self._observed
+        dirty, observed = self._dirty, self._partial_updates
         for subject in applied.nodes(without=_NO_FULL_READ_ASPECTS):
             dirty[subject] = None
         for aspect, change in CHANGE_BY_ASPECT.items():
@@ -568,13 +574,13 @@ def _wall_ms() -> int:
 
 
 def observe_rows(
-    columns: NodeColumns, facts: StateScan, subjects: list[str], change: NodeChange
+    columns: NodeColumns, state_view: StateScan, subjects: list[str], change: NodeChange
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
     """Refreshes the measurement, link state and rollout progress fields of the given nodes, without a full read.
 
     Args:
         columns: The node table to update.
-        facts: The replicated state to read.
+        state_view: The replicated state to read.
         subjects: The nodes that have changed, as "nodes/ID".
         change: Any combination of a new report (MEASUREMENTS), link state (FACTS) and assignment progress (PROGRESS).
 
@@ -594,8 +600,10 @@ def observe_rows(
             continue
         try:
             domain = domains[codes[row]]
-            progress = _read_progress(columns, row, facts, domain, subject) if has_steps else {}
-            fields = None if progress is None else read_fields(facts, domain, subject)
+            progress = (
+                _read_progress(columns, row, state_view, domain, subject) if has_steps else {}
+            )
+            fields = None if progress is None else read_fields(state_view, domain, subject)
             if fields and progress:
                 fields |= progress
         except Exception:  # noqa: BLE001 the full read hits the same error and logs it
@@ -618,11 +626,11 @@ def observe_rows(
 
 
 def _read_progress(
-    columns: NodeColumns, row: int, facts: StateScan, domain: str, subject: str
+    columns: NodeColumns, row: int, state_view: StateScan, domain: str, subject: str
 ) -> dict[str, Any] | None:
     """Returns the updated "steps" field, or None if the node's pinned revisions may have changed too."""
     before = columns.values["steps"].values[columns.column("steps").item(row)]
-    after = serialize_outline(read_assignment(facts, domain, subject))
+    after = serialize_outline(read_assignment(state_view, domain, subject))
     return {"steps": after} if has_only_progressed(before, after) else None
 
 

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 
 from controller.fleet.desired.effective import PolicyAtRevision
-from controller.fleet.facts import exists, find_node_home
+from controller.fleet.state_view import exists, find_node_placement
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import CachedPredicate, Interner
@@ -58,21 +58,21 @@ def sample_policy_nodes(
         columns.column("domain", rows) * np.int64(len(policy_names)) + declared_policies
     ) * 2 + has_tags
     rows, classes = rows[can_apply], classes[can_apply]
-    facts = StateScan(state)
+    state_view = StateScan(state)
     for subject in (*columns.subjects(rows[np.unique(classes, return_index=True)[1]]), *outdated):
-        node_at = find_node(facts, subject)
+        node_at = find_node(state_view, subject)
         if node_at is not None and node_at.home.domain in domains:
             yield node_at.home.domain, subject
-    yield from (node for node in _collision_losers(facts) if node[0] in domains)
+    yield from (node for node in _collision_losers(state_view) if node[0] in domains)
 
 
-def _collision_losers(facts: StateScan) -> Iterator[tuple[str, str]]:
+def _collision_losers(state_view: StateScan) -> Iterator[tuple[str, str]]:
     """Yields (domain, subject) for nodes that lost a name collision. These nodes have no rows."""
-    for domain, collision in facts.state.subjects_in_all_domains(name_collisions.COLLECTION):
+    for domain, collision in state_view.state.subjects_in_all_domains(name_collisions.COLLECTION):
         subject = collision.partition("/")[2]
-        home = find_node_home(facts, subject, lived_in=domain)
-        if home is not None and exists(facts, home.domain, subject):
-            yield home.domain, subject
+        placement = find_node_placement(state_view, subject, lived_in=domain)
+        if placement is not None and exists(state_view, placement.domain, subject):
+            yield placement.domain, subject
 
 
 @lru_cache(PREDICATE_CACHE_SIZE)

@@ -25,9 +25,10 @@ from controller.fleet.assignment.record import read_assignment, serialize_outlin
 from controller.fleet.attestation.record import recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
 from controller.fleet.drift_onset import step_times_ms
-from controller.fleet.facts import (
+from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
+from controller.fleet.state_view import (
     Bodies,
-    Facts,
+    StateView,
     Winners,
     effective_ms,
     find_conflicted_aspects,
@@ -36,7 +37,6 @@ from controller.fleet.facts import (
     siblings_by_key,
     updated_ms,
 )
-from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
 from controller.fleet.supply.installed import InstalledComponent, list_installed_components
 from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
 from controller.fleet.twin.component_views import (
@@ -284,7 +284,7 @@ def hash_text(text: str) -> int:
 
 
 def summarize_node(
-    facts: Facts,
+    state_view: StateView,
     analyzer: DriftAnalyzer,
     node_at: NodeAt,
     compare: Callable[[Bodies], tuple[DriftComparison, int]] | None = None,
@@ -292,14 +292,14 @@ def summarize_node(
     """Computes the summary of an existing node.
 
     Args:
-        facts: The replicated state to read.
+        state_view: The replicated state to read.
         analyzer: Computes the node's drift if `compare` is not given.
         node_at: The node and its home domain.
         compare: Given the node's records, returns its (possibly cached) drift comparison and that result's expiry time.
     """
     domain, subject = node_at.home.domain, node_at.subject
-    values = siblings_by_key(facts, domain, subject, NODE_ASPECTS)
-    winners = select_winners(facts, values)
+    values = siblings_by_key(state_view, domain, subject, NODE_ASPECTS)
+    winners = select_winners(state_view, values)
     bodies: Bodies = {
         aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
     }
@@ -310,48 +310,50 @@ def summarize_node(
     else:
         drift = analyzer.compute_drift(node_at)
         comparison, valid_until_ms = summarize_drift(drift), drift.valid_until_ms
-    fields = _compute_observed_fields(facts, domain, subject, winners)
+    fields = _compute_observed_fields(state_view, domain, subject, winners)
     fields |= _copy_fields(_STEADY_READERS, bodies) | _derive_fields(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
-        fields["desired_ms"] = effective_ms(facts, Key(domain, subject, DESIRED_STATE), desired)
+        fields["desired_ms"] = effective_ms(
+            state_view, Key(domain, subject, DESIRED_STATE), desired
+        )
     if NODE_ASSIGNMENT in bodies:
-        record = read_assignment(facts, domain, subject)
+        record = read_assignment(state_view, domain, subject)
         fields["steps"] = serialize_outline(record)
         fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *step_times_ms(record)])
     return NodeSummary(
         domain=domain,
-        unconfirmed=has_unconfirmed_writes(facts, domain, winners),
-        conflicted=node_at.home.disputed or bool(find_conflicted_aspects(facts, values)),
+        unconfirmed=has_unconfirmed_writes(state_view, domain, winners),
+        conflicted=node_at.home.disputed or bool(find_conflicted_aspects(state_view, values)),
         valid_until_ms=valid_until_ms,
         **fields,
         **comparison._asdict(),
-        **trust_evidence(facts, domain, subject, bodies)._asdict(),
+        **trust_evidence(state_view, domain, subject, bodies)._asdict(),
     )
 
 
-def observed_fields(facts: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
+def observed_fields(state_view: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
     """Returns a node's measurement and link state fields by name, or None if the node has concurrent writes.
 
     If only the link state and report have changed, and `report_digest` is the same, all other fields are unchanged.
     """
     winners: Any = {}
-    for aspect, siblings in facts.aspects(domain, subject).items():
+    for aspect, siblings in state_view.aspects(domain, subject).items():
         if len(siblings) > 1:
             return None
         if aspect in _NODE_ASPECTS:
             winners[aspect] = siblings[0]
-    return _compute_observed_fields(facts, domain, subject, winners)
+    return _compute_observed_fields(state_view, domain, subject, winners)
 
 
-def measured_fields(facts: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
+def measured_fields(state_view: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
     """Returns the summary fields that are derived from a node's latest measurements.
 
     Returns None if the node has no report or has concurrent reports. If a newer report is the only change, the caller
     only has to update these fields and advance the `NOT_BEFORE_REPORT` fields to the report time.
     """
-    siblings = facts.aspects(domain, subject).get(ACTUAL_STATE, ())
+    siblings = state_view.aspects(domain, subject).get(ACTUAL_STATE, ())
     return (
-        _compute_measured_fields(facts, domain, subject, siblings[0])
+        _compute_measured_fields(state_view, domain, subject, siblings[0])
         if len(siblings) == 1
         else None
     )
@@ -492,7 +494,7 @@ def _reported_release(actual: node_pb2.ActualState, component_type: str) -> Rele
 
 
 def _compute_measured_fields(
-    facts: Facts, domain: str, subject: str, write: Write
+    state_view: StateView, domain: str, subject: str, write: Write
 ) -> dict[str, Any]:
     """Computes the summary fields that are derived from a report's measurements.
 
@@ -501,7 +503,9 @@ def _compute_measured_fields(
     report = write.unchecked_body()
     remove_invalid_measurements(report)
     fields = {column: read(report) for column, read in _MEASURED_READERS}
-    fields["report_ms"] = report_ms = effective_ms(facts, Key(domain, subject, ACTUAL_STATE), write)
+    fields["report_ms"] = report_ms = effective_ms(
+        state_view, Key(domain, subject, ACTUAL_STATE), write
+    )
     reported_ms = optional_ms(report, "report_time")
     fields["clock_ahead_s"] = 0 if reported_ms is None else _seconds_ahead(reported_ms, report_ms)
     clear_measurements(report)
@@ -510,7 +514,7 @@ def _compute_measured_fields(
 
 
 def _compute_observed_fields(
-    facts: Facts, domain: str, subject: str, winners: Winners
+    state_view: StateView, domain: str, subject: str, winners: Winners
 ) -> dict[str, Any]:
     """Computes the summary fields that are derived from a node's measurements and link state.
 
@@ -520,21 +524,23 @@ def _compute_observed_fields(
     link_write, report_write = winners.get(LINK_STATE), winners.get(ACTUAL_STATE)
     link = None if link_write is None else link_write.body()
     if report_write is not None:
-        fields |= _compute_measured_fields(facts, domain, subject, report_write)
+        fields |= _compute_measured_fields(state_view, domain, subject, report_write)
         fields["unchanged_until_ms"] = unchanged_until_ms(link, fields["report_ms"])
     if link is not None:
         bodies: Any = {LINK_STATE: link}
         fields |= _copy_fields(_OBSERVED_READERS, bodies)
         since_ms = optional_ms(link, "since")
         if since_ms is None:
-            since_ms = effective_ms(facts, Key(domain, subject, LINK_STATE), winners[LINK_STATE])
+            since_ms = effective_ms(
+                state_view, Key(domain, subject, LINK_STATE), winners[LINK_STATE]
+            )
         fields["mode_since_ms"], fields["has_backlog"] = since_ms, recorded_backlog(link) > 0
         if link.HasField("last_seen_time"):
             fields["last_seen_ms"] = link.last_seen_time.ToMilliseconds()
         if link.HasField("return_time"):
             fields["return_ms"] = link.return_time.ToMilliseconds()
     if winners:
-        fields["update_ms"] = updated_ms(facts, domain, subject, winners)
+        fields["update_ms"] = updated_ms(state_view, domain, subject, winners)
     return fields
 
 

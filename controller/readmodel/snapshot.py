@@ -137,7 +137,7 @@ class Snapshot:
         return mask | is_one_of(self.column("lifecycle_state", rows), states)
 
     @cached_property
-    def _since_by_code(self) -> npt.NDArray[np.int64]:
+    def _unreachable_since_by_domain_code(self) -> npt.NDArray[np.int64]:
         domains = self.columns.values["domain"]
         since = np.full(len(domains), NEVER, np.int64)
         for domain, at_ms in self._unreachable_domains.items():
@@ -153,7 +153,7 @@ class Snapshot:
         mode_since_ms = self.columns.column("mode_since_ms", rows)
         if not self._unreachable_domains:
             return np.full(len(mode_since_ms), NEVER, np.int64)
-        since = self._since_by_code[self.columns.column("domain", rows)]
+        since = self._unreachable_since_by_domain_code[self.columns.column("domain", rows)]
         return np.where(mode_since_ms == NEVER, NEVER, since)
 
     def _mode(self, rows: Rows, *, last_known: bool) -> Column:
@@ -199,7 +199,9 @@ class Snapshot:
         until_ms = self.columns.column("unchanged_until_ms", rows)
         if not self._unreachable_domains:
             return until_ms
-        unreachable_since_ms = self._since_by_code[self.columns.column("domain", rows)]
+        unreachable_since_ms = self._unreachable_since_by_domain_code[
+            self.columns.column("domain", rows)
+        ]
         capped: Column = np.where(
             (until_ms == PRESENT_MS) & (unreachable_since_ms != NEVER),
             unreachable_since_ms,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import sys
 
-from controller.fleet.facts import (
+from controller.fleet.state_view import (
     Bodies,
-    Facts,
+    StateView,
 )
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import NodeAt
@@ -34,7 +34,7 @@ class Summarizer:
         self.comparisons = ComparisonCache()
 
     def summarize(
-        self, facts: Facts, analyzer: DriftAnalyzer, node_at: NodeAt
+        self, state_view: StateView, analyzer: DriftAnalyzer, node_at: NodeAt
     ) -> tuple[NodeSummary, RowInputs]:
         """Returns the summary of an existing node, and the inputs from which it was computed."""
         domain_inputs = self.domain_inputs.get(node_at.home.domain)
@@ -62,5 +62,5 @@ class Summarizer:
                 self.comparisons.put(cache_key, comparison)
             return comparison, drift.valid_until_ms
 
-        summary = summarize_node(facts, analyzer, node_at, compare)
+        summary = summarize_node(state_view, analyzer, node_at, compare)
         return summary, RowInputs(domain_inputs, inputs)

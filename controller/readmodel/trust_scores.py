@@ -30,8 +30,8 @@ def compute_trust_concerns(
         known_until_ms: For each row, the time up to which the node's last report is accurate.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    assert columns.facts is not None  # noqa: S101 always set for columns that are queried
-    evaluator = ConcernEvaluator(columns.facts, now_ms)
+    assert columns.state_view is not None  # noqa: S101 always set for columns that are queried
+    evaluator = ConcernEvaluator(columns.state_view, now_ms)
     domains, installed, issuers = (
         columns.values[name].values for name in ("domain", "installed", "issuer")
     )

@@ -104,7 +104,7 @@ class CommitResult(NamedTuple, Generic[T]):
 @dataclass(slots=True)
 class _Request:
     decide: Callable[[Proposal], Any]
-    done: asyncio.Future[CommitResult[Any]]
+    future: asyncio.Future[CommitResult[Any]]
     trace: str = ""
 
 
@@ -156,7 +156,7 @@ class Journal:
         self._wake = asyncio.Event()
         self._in_flight: list[_Result] = []
         self._last_batch_size = 0
-        self._closed: JournalError | None = None
+        self._close_error: JournalError | None = None
         #: Resolves with the reason when the journal closes. If it holds an exception instead, the in-memory state can
         #: no longer be trusted.
         self.failed: asyncio.Future[JournalError] = self._loop.create_future()
@@ -180,8 +180,8 @@ class Journal:
 
         Raises `JournalClosed`, `JournalOverloaded`, `WriteOutcomeUnknown`, `LogUnavailable`, `CommitTooLarge`.
         """
-        if self._closed is not None:
-            raise self._closed
+        if self._close_error is not None:
+            raise self._close_error
         if len(self._queue) >= MAX_QUEUED_REQUESTS:
             raise JournalOverloaded(
                 f"too many queued writes (limit {MAX_QUEUED_REQUESTS}); retry later"
@@ -206,10 +206,10 @@ class Journal:
 
     async def _run(self) -> None:
         try:
-            while self._closed is None:
+            while self._close_error is None:
                 await self._wake.wait()
                 self._wake.clear()
-                while self._queue and self._closed is None:
+                while self._queue and self._close_error is None:
                     await self._wait_for_batch()
                     await self._commit_next()
         except RebuildRequired as error:
@@ -257,8 +257,8 @@ class Journal:
         )
         await self._fill_proposal(proposal)
         self._last_batch_size = len(self._in_flight)
-        if self._closed is not None:
-            self._reject_in_flight(self._closed)
+        if self._close_error is not None:
+            self._reject_in_flight(self._close_error)
             return
         if proposal.is_empty:
             self._complete_in_flight(None)
@@ -313,7 +313,7 @@ class Journal:
             if proposal.is_full or not self._queue:
                 break
             request = self._queue.popleft()
-            if request.done.done():
+            if request.future.done():
                 continue
             savepoint = proposal.request_mark = proposal.mark()
             is_first_in_batch = proposal.is_empty
@@ -360,8 +360,8 @@ class Journal:
 
     def _fail(self, error: JournalError) -> None:
         """Closes the journal and fails all queued requests with `error`."""
-        if self._closed is None:
-            self._closed = error
+        if self._close_error is None:
+            self._close_error = error
             self._wake.set()
         for request in self._queue:
             _reject_request(request, error)
@@ -371,10 +371,10 @@ class Journal:
 
 
 def _complete_request(request: _Request, committed: CommitResult[Any]) -> None:
-    if not request.done.done():
-        request.done.set_result(committed)
+    if not request.future.done():
+        request.future.set_result(committed)
 
 
 def _reject_request(request: _Request, error: Exception) -> None:
-    if not request.done.done():
-        request.done.set_exception(error)
+    if not request.future.done():
+        request.future.set_exception(error)

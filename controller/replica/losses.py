@@ -9,7 +9,7 @@ from itertools import groupby
 
 from controller.fleet import log_rollback
 from controller.fleet.declared_secrets import secrets_in_domain
-from controller.fleet.facts import resource_name
+from controller.fleet.state_view import resource_name
 from controller.fleet.supply.missing_content import (
     describe_missing,
     missing_content,

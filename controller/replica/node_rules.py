@@ -12,7 +12,13 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import reassign_on_change
-from controller.fleet.facts import Facts, find_node_home, forwarded_from, is_retired, timestamp
+from controller.fleet.state_view import (
+    StateView,
+    find_node_placement,
+    forwarded_from,
+    is_retired,
+    timestamp,
+)
 from controller.fleet.twin.field_masks import apply_update_mask
 from controller.fleet.twin.fields import check_desired_state
 from controller.fleet.twin.freshness import Freshness
@@ -63,25 +69,25 @@ def current_freshness(replica: Replica) -> Freshness:
     )
 
 
-def require_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
+def require_node(state_view: StateView, subject: str, within: str = "") -> NodeAt:
     """Returns the node named `subject`. If the ID is ambiguous, prefers a node in the subtree of `within`.
 
     Raises `NotFound`. The error includes the node's domain, if known.
     """
-    node = find_node(facts, subject, within)
+    node = find_node(state_view, subject, within)
     if node is None:
-        home = find_node_home(facts, subject, within)
+        placement = find_node_placement(state_view, subject, within)
         metadata = {"subject": subject}
         detail = "not found"
-        if home is not None:
-            metadata["domain"] = home.domain
-            existence = facts.winner(Key(home.domain, subject, EXISTENCE))
+        if placement is not None:
+            metadata["domain"] = placement.domain
+            existence = state_view.winner(Key(placement.domain, subject, EXISTENCE))
             is_deleted = existence is not None and not existence.body().exists
-            detail = f"belongs to domain {home.domain}, for which this controller has no data"
+            detail = f"belongs to domain {placement.domain}, for which this controller has no data"
             if is_deleted:
                 detail = "has been deleted"
-            elif is_retired(facts, home.domain):
-                detail = f"was retired with its domain {home.domain}"
+            elif is_retired(state_view, placement.domain):
+                detail = f"was retired with its domain {placement.domain}"
                 node_id = subject.partition("/")[2]
                 metadata["next_step"] = f"view its history with `souverixctl get history {node_id}`"
         raise NotFound(f"{subject} {detail}", **metadata)
@@ -93,8 +99,8 @@ def check_not_retired(state: FederationState, subject: str, domain: str) -> None
 
     Only the retired domain's ancestors know that ID, so they run this check before forwarding the request.
     """
-    home = find_node_home(state, subject, domain)
-    if home is not None and is_retired(state, home.domain):
+    placement = find_node_placement(state, subject, domain)
+    if placement is not None and is_retired(state, placement.domain):
         raise AlreadyExists(
             f"{subject} was retired with its domain, and IDs cannot be reused",
             subject=subject,
@@ -110,9 +116,9 @@ def resolve_write_domain(state: FederationState, subject: str, caller: Caller) -
     return require_node(state, subject, forwarded_from(state, caller.via)).home.domain
 
 
-def require_node_in_domain(facts: Facts, subject: str, domain: str) -> NodeAt:
+def require_node_in_domain(state_view: StateView, subject: str, domain: str) -> NodeAt:
     """Returns the node, checking that it still belongs to `domain`. Raises `NotFound`, `WrongState`."""
-    node = require_node(facts, subject, domain)
+    node = require_node(state_view, subject, domain)
     if node.home.domain != domain:
         raise WrongState(
             f"{subject} has just moved to domain {node.home.domain}; retry the request",

@@ -105,7 +105,7 @@ class ArchivePruner:
         await self._log.delete_temporary_files()
         if not self._log.segments:
             return
-        expiry_time_ms = await self._paced_ms(now_ms, boot_ms)
+        expiry_time_ms = await self._expiry_time_ms(now_ms, boot_ms)
         lock = await asyncio.to_thread(self._log.directory.try_lock)
         with lock or nullcontext():
             # Another replica may have pruned events that are under a hold on this replica. Keep the replaced files in
@@ -119,7 +119,7 @@ class ArchivePruner:
                 # Use the wall clock, because the rate-limited clock may lag too far behind to free any space.
                 await self.relieve_disk_pressure(now_ms)
 
-    async def _paced_ms(self, now_ms: int, boot_ms: int) -> int:
+    async def _expiry_time_ms(self, now_ms: int, boot_ms: int) -> int:
         """Returns the time used for expiry decisions.
 
         This clock starts at the time of an archived commit and advances at a limited rate, so that a wrong system clock

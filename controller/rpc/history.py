@@ -25,8 +25,8 @@ import grpc
 from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
-from controller.fleet.facts import subject_domains
 from controller.fleet.revisions.history import history_keys as policy_keys
+from controller.fleet.state_view import subject_domains
 from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -108,7 +108,7 @@ class HistoryReader:
         self._prefetched: dict[tuple[StreamId, int], bytes] = {}
         #: The state from which histories are followed backwards. It may be slightly outdated, so concurrent writes are
         #: harmless.
-        self.present = StateScan(replica.state)
+        self.current_state = StateScan(replica.state)
         self._commits_read = 0
         self._bytes = 0
         #: Number of events that other events refer to, but that are no longer in the log.
@@ -469,7 +469,7 @@ async def siblings_at(
         ReadLimitExceeded: If the history is too long.
         LogError: If the log cannot be read.
     """
-    current = start_values or reader.present.siblings(key)
+    current = start_values or reader.current_state.siblings(key)
     current_by_dot = {write.dot: write for write in current if write.dot != excluded_write}
     pending = head_refs(key, current)
     visited = set(pending)
@@ -552,12 +552,12 @@ def query_too_large_error(
     )
 
 
-def freshness_at(replica: Replica, facts: HistoricalView, time_ms: int) -> Freshness:
+def freshness_at(replica: Replica, state_view: HistoricalView, time_ms: int) -> Freshness:
     """Returns the data freshness as it was at `time_ms`, computed from the historical view."""
     own_domain = replica.config.controller.domain
     log_lag_ms = max(0, time_ms - current_freshness(replica).known_ms)
     return Freshness(
-        replica.state, own_domain, time_ms, historical_state=facts, log_age_ms=log_lag_ms
+        replica.state, own_domain, time_ms, historical_state=state_view, log_age_ms=log_lag_ms
     )
 
 
@@ -577,12 +577,12 @@ async def columns_at(
     )
     if len(subjects) > MAX_HISTORICAL_NODES:
         raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
-    facts = await nodes_at(replica, subjects, time_ms, prefetch=True)
-    columns, analyzer = NodeColumns(facts), DriftAnalyzer(facts, time_ms)
+    state_view = await nodes_at(replica, subjects, time_ms, prefetch=True)
+    columns, analyzer = NodeColumns(state_view), DriftAnalyzer(state_view, time_ms)
     for count, subject in enumerate(subjects, 1):
-        node = find_node(facts, subject)
+        node = find_node(state_view, subject)
         if node is not None:
-            columns.put(node.node_id, summarize_node(facts, analyzer, node))
+            columns.put(node.node_id, summarize_node(state_view, analyzer, node))
         if count % KEYS_PER_SLICE == 0:
             await asyncio.sleep(0)
-    return facts, columns
+    return state_view, columns

@@ -14,8 +14,8 @@ from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
 from controller.auth.methods import create_response
-from controller.fleet.facts import Facts, exists, timestamp
 from controller.fleet.resource import ResourceKind
+from controller.fleet.state_view import StateView, exists, timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.field_masks import (
     apply_update_mask,
@@ -71,7 +71,7 @@ class ResourceMethods(ServicePart, Generic[M]):
     def preserve_fields(self, request: Any, old: Any, new: Any) -> None:
         """Copies fields that must survive an update from the `old` spec to the `new` spec."""
 
-    def fill_computed_fields(self, resource: M, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(self, resource: M, state_view: StateView, subject: str) -> None:
         """Populates a resource's computed fields."""
 
     def matches(self, request: Any, resource: M) -> bool:
@@ -166,11 +166,11 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     # Helpers for custom methods in subclasses.
 
-    def read(self, facts: Facts, domain: str, subject: str) -> M | None:
+    def read(self, state_view: StateView, domain: str, subject: str) -> M | None:
         """Returns a resource including its computed fields, or None if it does not exist."""
-        resource: M | None = self.kind.read(facts, domain, subject)
+        resource: M | None = self.kind.read(state_view, domain, subject)
         if resource is not None:
-            self.fill_computed_fields(resource, facts, subject)
+            self.fill_computed_fields(resource, state_view, subject)
         return resource
 
     def get_or_raise(self, name: str) -> M:
@@ -211,9 +211,9 @@ class ResourceMethods(ServicePart, Generic[M]):
         With `needs_authority=False`, the write is committed locally instead of being forwarded to the master-of-record.
         """
 
-        def fill_response(facts: Facts, reply: Any) -> None:
+        def fill_response(state_view: StateView, reply: Any) -> None:
             field = self._resource_field_name(reply)
-            resource = self.read(facts, domain, subject) if field else None
+            resource = self.read(state_view, domain, subject) if field else None
             # If this is a retry, the resource may have been deleted since the original request.
             if resource is not None:
                 getattr(reply, field).CopyFrom(resource)
@@ -236,12 +236,14 @@ class ResourceMethods(ServicePart, Generic[M]):
         check_labels(getattr(spec, "labels", {}), "spec")
         self.check(spec)
 
-    def _current_value(self, facts: Facts, domain: str, subject: str, etag: str) -> Any:
+    def _current_value(self, state_view: StateView, domain: str, subject: str, etag: str) -> Any:
         """Checks the etag and returns the current value. Raises `NotFound` or `EtagMismatch`."""
-        if not self.kind.exists(facts, domain, subject):
+        if not self.kind.exists(state_view, domain, subject):
             raise self.kind.not_found_error(domain, subject)
-        check_etag(etag, self.kind.etag(facts, domain, subject), self.kind.name(domain, subject))
-        current = self.kind.aspect.read(facts, domain, subject)
+        check_etag(
+            etag, self.kind.etag(state_view, domain, subject), self.kind.name(domain, subject)
+        )
+        current = self.kind.aspect.read(state_view, domain, subject)
         return self.kind.message().spec if current is None else current
 
     def _resource_field_name(self, message: Message) -> str:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Filter, Mask, compile_filter
@@ -24,7 +24,7 @@ from federation.errors import InvalidWrite
 class NodeSelection(NamedTuple):
     """The selected rows of the node index, with the state at the requested time. `mask` excludes rows added later."""
 
-    facts: Facts
+    state_view: StateView
     freshness: Freshness
     columns: NodeColumns
     mask: Mask
@@ -49,20 +49,24 @@ async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -
     Raises `InvalidWrite` for an invalid filter. A historical request can also raise the errors of `columns_at`.
     """
     matches = _compile_node_filter(request)
-    facts: Facts
+    state_view: StateView
     if is_historical_request(request):
         time_ms = parse_as_of_time_ms(request)
         view, columns = await columns_at(replica, domains, time_ms)
-        facts, freshness = view, freshness_at(replica, view, time_ms)
+        state_view, freshness = view, freshness_at(replica, view, time_ms)
     else:
         await replica.nodes.catch_up()
-        facts, freshness, columns = replica.state, current_freshness(replica), replica.nodes.columns
+        state_view, freshness, columns = (
+            replica.state,
+            current_freshness(replica),
+            replica.nodes.columns,
+        )
     mask = columns.in_domains(set(domains))
     if matches is not None:
         mask &= matches(
             Snapshot(columns, freshness.now_ms, freshness.unreachable_domains(domains)), ALL_ROWS
         )
-    return NodeSelection(facts, freshness, columns, mask)
+    return NodeSelection(state_view, freshness, columns, mask)
 
 
 def _compile_node_filter(request: Any) -> Filter | None:

@@ -10,7 +10,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.methods import create_response, method_for_request
 from controller.fleet.desired.release_review import ReviewedRelease
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.replica.replica import Replica
 from controller.replica.writes import (
     ForwardedWriteResult,
@@ -35,7 +35,7 @@ async def write(
     domain: str,
     resource: str,
     decide: Callable[[WriteContext], None],
-    fill_response: Callable[[Facts, Any], None] = lambda facts, reply: None,
+    fill_response: Callable[[StateView, Any], None] = lambda state_view, reply: None,
     *,
     needs_authority: bool = True,
 ) -> Any:
@@ -134,7 +134,7 @@ async def write_as_parent(
     parent: str,
     resource: str,
     decide: Callable[[WriteContext], None],
-    fill_response: Callable[[Facts, Any], None] = lambda facts, reply: None,
+    fill_response: Callable[[StateView, Any], None] = lambda state_view, reply: None,
 ) -> Any:
     """Performs a write that is reserved for the master-of-record of `parent`, such as revoking a controller.
 

@@ -49,7 +49,7 @@ class DownstreamBatcher:
             controller: by_domain.get(domain) or self._default
             for controller, domain in children.items()
         }
-        self._due_s = self._open_until_s = 0.0
+        self._due_s = self._suspended_until_s = 0.0
 
     @property
     def may_defer(self) -> bool:
@@ -57,7 +57,7 @@ class DownstreamBatcher:
         return any(section.frequency_s for section in self._sections.values())
 
     @property
-    def has_frequency(self) -> bool:
+    def is_batching(self) -> bool:
         """Whether changes can be deferred for this session's child."""
         return self._section.frequency_s > 0
 
@@ -82,14 +82,16 @@ class DownstreamBatcher:
     def flush(self, duration_s: float = 0.0) -> None:
         """Releases deferred changes, and suspends batching for `duration_s` seconds."""
         self._due_s = 0.0
-        self._open_until_s = max(self._open_until_s, time.monotonic() + duration_s)
+        self._suspended_until_s = max(self._suspended_until_s, time.monotonic() + duration_s)
 
     def should_defer(self) -> bool:
         """Returns whether new commits must be deferred. If a batch is due, this also schedules the next one."""
         frequency_s, now_s = self._section.frequency_s, time.monotonic()
         if not frequency_s:
             return False
-        is_batching_suspended = now_s < self._open_until_s or self.session.last_in_sync_ms is None
+        is_batching_suspended = (
+            now_s < self._suspended_until_s or self.session.last_in_sync_ms is None
+        )
         if is_batching_suspended or now_s >= self._due_s:
             self._due_s = now_s + frequency_s
             return False

@@ -406,7 +406,7 @@ class Links:
             view = replace(
                 view, next_sync_ms=_wall_ms_after(driver.downstream.due_in_s(view.debt.behind_ms))
             )
-        is_batching = driver.downstream is not None and driver.downstream.has_frequency
+        is_batching = driver.downstream is not None and driver.downstream.is_batching
         is_debt_recent = view.debt is not None and view.debt.behind_ms <= 2 * TICK_S * 1000
         local_ms = wall_ms()
         clock_ms = driver.session.heartbeats.peer_clock_ms(monotonic_ms(), local_ms)

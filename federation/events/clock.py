@@ -22,9 +22,9 @@ def ms_to_hlc(wall_ms: int) -> int:
     return wall_ms << COUNTER_BITS
 
 
-def hlc_to_ms(stamp: int) -> int:
+def hlc_to_ms(timestamp: int) -> int:
     """Converts an HLC timestamp to milliseconds since the epoch."""
-    return stamp >> COUNTER_BITS
+    return timestamp >> COUNTER_BITS
 
 
 class HybridClock:

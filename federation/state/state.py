@@ -324,9 +324,9 @@ class FederationState:
         stream_state.received = run.seal.sequence
         stream_state.chain_hash = run.seal.chain_hash
         last_write = received_run.writes[-1]
-        stamp = last_write.stamp if last_write is not None else run.removed_stamp
+        timestamp = last_write.stamp if last_write is not None else run.removed_stamp
         stream_state.index.add(
-            stream_state.received, offset, commit.time_ms, received_run.count_by_kind(), stamp
+            stream_state.received, offset, commit.time_ms, received_run.count_by_kind(), timestamp
         )
         if self.validity.restrictions.affects(stream):
             received_run = received_run.with_events(run.events, previous_hash)

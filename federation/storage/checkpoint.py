@@ -60,16 +60,16 @@ class CheckpointRecorder:
         self._authority_changed = True
         self._evidence_changed = bool(state.evidence)
         self._timestamp_caps = b""
-        self._offsets = 0
-        self._records = 0
+        self._stored_offset_count = 0
+        self._stored_conflict_count = 0
         self._unrecorded_conflicts: dict[str, tuple[int, int]] = {}
         self._open_conflicts: dict[Key, str] = {}
-        self._confirmations = 0
+        self._confirmations_version = 0
         self._lost_changes: set[tuple[str, str]] = set()
-        self._dropped = 0
-        self._requests = 0
+        self._dropped_events_version = 0
+        self._stored_request_count = 0
         self._requests_dropped = 0
-        self._audits = 0
+        self._stored_audit_count = 0
         self._audits_dropped = 0
 
     def record_commit(self, applied: AppliedCommit) -> None:
@@ -98,19 +98,19 @@ class CheckpointRecorder:
         self._blocked = frozenset(state.blocked)
         self._authority_changed = self._evidence_changed = False
         self._timestamp_caps = _encode_timestamp_caps(state)
-        self._offsets = len(state.control_offsets)
-        self._records = state.conflicts.records_seen
+        self._stored_offset_count = len(state.control_offsets)
+        self._stored_conflict_count = state.conflicts.records_seen
         self._unrecorded_conflicts = {
             conflict_id: _value_counts(conflict)
             for conflict_id, conflict in state.conflicts.unrecorded.items()
         }
         self._open_conflicts = dict(state.conflicts.open_keys)
-        self._confirmations = state.confirmations.change_count
+        self._confirmations_version = state.confirmations.change_count
         self._lost_changes = set(state.lost_changes)
-        self._dropped = state.dropped.change_count
-        self._requests = state.requests.total_count
+        self._dropped_events_version = state.dropped.change_count
+        self._stored_request_count = state.requests.total_count
         self._requests_dropped = state.requests.evicted_count // REQUESTS_PER_PART
-        self._audits = state.audits_seen
+        self._stored_audit_count = state.audits_seen
         self._audits_dropped = (state.audits_seen - len(state.audits)) // AUDITS_PER_PART
 
     def collect_changes(self) -> CheckpointDelta:
@@ -136,8 +136,8 @@ class CheckpointRecorder:
             self._timestamp_caps = delta.put["admissions"] = timestamp_caps
         self._put_control_offsets(delta)
         self._put_conflicts(delta)
-        if state.confirmations.change_count != self._confirmations:
-            self._confirmations = state.confirmations.change_count
+        if state.confirmations.change_count != self._confirmations_version:
+            self._confirmations_version = state.confirmations.change_count
             delta.put["confirmations"] = _encode_confirmations(state.confirmations)
         if state.lost_changes != self._lost_changes:
             self._lost_changes = set(state.lost_changes)
@@ -146,8 +146,8 @@ class CheckpointRecorder:
                 for domain, subject in sorted(self._lost_changes)
             ]
             delta.put["lost"] = snapshot_pb2.LostChanges(subjects=subjects).SerializeToString()
-        if state.dropped.change_count != self._dropped:
-            self._dropped = state.dropped.change_count
+        if state.dropped.change_count != self._dropped_events_version:
+            self._dropped_events_version = state.dropped.change_count
             delta.put["dropped"] = state.dropped.serialize()
         self._put_requests(delta)
         self._put_audits(delta)
@@ -212,21 +212,21 @@ class CheckpointRecorder:
 
     def _put_control_offsets(self, delta: CheckpointDelta) -> None:
         offsets = self._state.control_offsets
-        for first in _part_starts(self._offsets, len(offsets), OFFSETS_PER_PART):
+        for first in _part_starts(self._stored_offset_count, len(offsets), OFFSETS_PER_PART):
             delta.put[f"control/{first:012}"] = snapshot_pb2.ControlOffsetsPart(
                 first=first, offsets=offsets[first : first + OFFSETS_PER_PART]
             ).SerializeToString()
-        self._offsets = len(offsets)
+        self._stored_offset_count = len(offsets)
 
     def _put_conflicts(self, delta: CheckpointDelta) -> None:
         conflicts = self._state.conflicts
-        new_record_count = conflicts.records_seen - self._records
+        new_record_count = conflicts.records_seen - self._stored_conflict_count
         for conflict_id in islice(reversed(conflicts.recorded), new_record_count):
             key, write = conflicts.recorded[conflict_id]
             delta.put[f"recorded/{conflict_id}"] = snapshot_pb2.RecordedConflict(
                 key=_conflict_key(conflict_id, key), record=pack_writes([write])
             ).SerializeToString()
-        self._records = conflicts.records_seen
+        self._stored_conflict_count = conflicts.records_seen
         value_counts = {
             conflict_id: _value_counts(conflict)
             for conflict_id, conflict in conflicts.unrecorded.items()
@@ -249,15 +249,18 @@ class CheckpointRecorder:
 
     def _put_requests(self, delta: CheckpointDelta) -> None:
         requests = self._state.requests
-        if requests.total_count == self._requests:
+        if requests.total_count == self._stored_request_count:
             return
-        start = max(self._requests // REQUESTS_PER_PART * REQUESTS_PER_PART, requests.evicted_count)
+        start = max(
+            self._stored_request_count // REQUESTS_PER_PART * REQUESTS_PER_PART,
+            requests.evicted_count,
+        )
         entries = requests.newest_entries(requests.total_count - start)
         for first, end in _part_ranges(start, requests.total_count, REQUESTS_PER_PART):
             batch = entries[first - start : end - start]
             name = f"requests/{first // REQUESTS_PER_PART:012}"
             delta.encode[name] = partial(_encode_requests_part, requests, first, batch)
-        self._requests = requests.total_count
+        self._stored_request_count = requests.total_count
         evicted_parts = requests.evicted_count // REQUESTS_PER_PART
         delta.dropped.extend(
             f"requests/{part_index:012}"
@@ -267,16 +270,16 @@ class CheckpointRecorder:
 
     def _put_audits(self, delta: CheckpointDelta) -> None:
         total_count, audits = self._state.audits_seen, self._state.audits
-        if total_count == self._audits:
+        if total_count == self._stored_audit_count:
             return
         evicted_count = total_count - len(audits)
-        start = max(self._audits // AUDITS_PER_PART * AUDITS_PER_PART, evicted_count)
+        start = max(self._stored_audit_count // AUDITS_PER_PART * AUDITS_PER_PART, evicted_count)
         entries = [*islice(reversed(audits), total_count - start)][::-1]
         for first, end in _part_ranges(start, total_count, AUDITS_PER_PART):
             batch = entries[first - start : end - start]
             name = f"audit/{first // AUDITS_PER_PART:012}"
             delta.encode[name] = partial(_encode_audit_part, first, batch)
-        self._audits = total_count
+        self._stored_audit_count = total_count
         evicted_parts = evicted_count // AUDITS_PER_PART
         delta.dropped.extend(
             f"audit/{part_index:012}" for part_index in range(self._audits_dropped, evicted_parts)

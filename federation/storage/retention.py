@@ -71,7 +71,7 @@ class SupersededEventFinder:
         self._is_prunable = is_prunable
         self._is_expired = is_expired
         #: For each (domain, subject, aspect, origin), the highest sequence number superseded by an expired event.
-        self._seen: dict[tuple[str, str, Aspect, Origin], int] = {}
+        self._max_superseded: dict[tuple[str, str, Aspect, Origin], int] = {}
         #: Sequence numbers of the removable events, by stream.
         self.events: dict[StreamId, set[int]] = {}
 
@@ -89,7 +89,7 @@ class SupersededEventFinder:
         except DecodeError:
             # Keep the whole run, because an invalid event makes it impossible to determine what is superseded.
             return
-        domain, writer, max_superseded = stream.domain, stream.origin, self._seen
+        domain, writer, max_superseded = stream.domain, stream.origin, self._max_superseded
         for sequence, event in zip(range(run.seal.sequence, 0, -1), reversed(events), strict=False):
             try:
                 aspect = event_aspect(stream, event)

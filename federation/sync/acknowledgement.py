@@ -161,7 +161,7 @@ class Acknowledgements:
         ):
             return False
         return all(
-            self.acked.get(stream, 0) >= min(sent_sequence, self._last_valid(stream))
+            self.acked.get(stream, 0) >= min(sent_sequence, self._last_valid_sequence(stream))
             or not self._scope.is_unambiguous(stream.domain)
             for stream, sent_sequence in self._outbox.sent.items()
         )
@@ -229,7 +229,7 @@ class Acknowledgements:
             sync_pb2.Frame(ack=sync_pb2.Ack(durable_at=durable_at, streams=page)) for page in pages
         ]
 
-    def _last_valid(self, stream: StreamId) -> int:
+    def _last_valid_sequence(self, stream: StreamId) -> int:
         """Returns the highest sequence number that the peer will accept. Peers reject revoked events."""
         received = self._state.received(stream)
         limit = self._state.limit(stream)
@@ -237,7 +237,7 @@ class Acknowledgements:
 
     def _is_unacknowledged(self, stream: StreamId) -> bool:
         acked = self.acked.get(stream, 0)
-        return self._scope.is_sent(stream) and acked < self._last_valid(stream)
+        return self._scope.is_sent(stream) and acked < self._last_valid_sequence(stream)
 
     def _advance(self, stream: StreamId, sequence: int) -> None:
         if self.acked.get(stream, 0) < sequence:

@@ -26,17 +26,17 @@ class DivergenceTracker:
         #: The peer's differing positions in streams whose forks this controller resolves.
         self.differing: list[PeerPosition] = []
         #: The peer's other differing positions, each with the revocation that was known when it arrived.
-        self._others: dict[StreamId, tuple[PeerPosition, StreamLimit | None]] = {}
+        self._peer_resolved_positions: dict[StreamId, tuple[PeerPosition, StreamLimit | None]] = {}
         #: IDs of this controller's own keys that signed events returned by the peer, but are not in the log yet.
         self.awaited_keys: set[str] = set()
         #: Streams in which the child is ahead and whose writer is unknown, so it could be upstream or downstream.
         self._unknown_writers: set[StreamId] = set()
         #: The positions at which the child is ahead, by upstream writer, and the number of that writer's keys known at
         #: the time. The comparison ignores positions that are signed with an unknown key.
-        self._ahead: dict[str, list[PeerPosition]] = {}
+        self._child_ahead_positions: dict[str, list[PeerPosition]] = {}
         self._key_counts: dict[str, int] = {}
         #: True if runs were declined at a time when this controller could not record the ID collision.
-        self._has_unrecorded_clash = False
+        self._has_unrecorded_collision = False
         self._scope = scope
         self._state = scope.state
 
@@ -62,21 +62,27 @@ class DivergenceTracker:
                 and writer != state.controller
                 and position.sequence > local_position[0]
             ):
-                self._ahead.setdefault(writer, []).append(self.differing[-1])
+                self._child_ahead_positions.setdefault(writer, []).append(self.differing[-1])
                 if writer not in self._key_counts:
                     self._key_counts[writer] = state.keys.key_count(writer)
         elif state.received(stream) and not self._is_restricted(stream):
-            self._others[stream] = peer_position(stream, position), self._revocation(stream)
+            self._peer_resolved_positions[stream] = (
+                peer_position(stream, position),
+                self._revocation(stream),
+            )
 
     @property
     def to_compare(self) -> list[PeerPosition]:
         """The mismatched peer positions for which this controller must run a fork search."""
-        return [*self.differing, *(position for position, end in self._others.values() if end)]
+        return [
+            *self.differing,
+            *(position for position, end in self._peer_resolved_positions.values() if end),
+        ]
 
     def record_ingested(self, streams: Iterable[StreamId]) -> None:
         """Checks the streams of newly ingested runs for ID collisions that were not recorded."""
         scope = self._scope
-        self._has_unrecorded_clash |= any(
+        self._has_unrecorded_collision |= any(
             scope.is_foreign(stream.domain)
             and not is_declined(self._state, scope.child_domain, stream.domain)
             for stream in streams
@@ -98,7 +104,7 @@ class DivergenceTracker:
             self._has_new_upstream_writer()
             or self._has_new_upstream_key()
             or any(keys.has_key(controller, key_id) for key_id in self.awaited_keys)
-            or (tree_changed and self._has_unrecorded_clash)
+            or (tree_changed and self._has_unrecorded_collision)
             or (tree_changed and self._has_new_revocation())
         )
 
@@ -107,7 +113,7 @@ class DivergenceTracker:
         state = self._state
         return any(
             state.received(stream) < end.last or stream in state.validity.discovered.contradicted
-            for stream, (position, previous_end) in self._others.items()
+            for stream, (position, previous_end) in self._peer_resolved_positions.items()
             if (end := self._revocation(stream))
             and end != previous_end
             and end.last <= position.sequence
@@ -124,13 +130,14 @@ class DivergenceTracker:
     def _has_new_upstream_key(self) -> bool:
         """Returns whether a newly known upstream key may verify events that only the child still has."""
         state = self._state
-        self._ahead = {
+        self._child_ahead_positions = {
             writer: positions
-            for writer, positions in self._ahead.items()
+            for writer, positions in self._child_ahead_positions.items()
             if any(position.sequence > state.received(position.stream) for position in positions)
         }
         return any(
-            state.keys.key_count(writer) > self._key_counts[writer] for writer in self._ahead
+            state.keys.key_count(writer) > self._key_counts[writer]
+            for writer in self._child_ahead_positions
         )
 
     def _has_new_upstream_writer(self) -> bool:

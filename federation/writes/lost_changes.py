@@ -46,19 +46,19 @@ def _write_deletion_conflict(proposal: Proposal, domain: str, subject: str) -> N
     )
     # The writer's clock may have been ahead, and the timestamp cap may not have arrived yet.
     effective_stamp = proposal.state.effective_stamp(existence_key, change)
-    stamp = min(effective_stamp, ms_to_hlc(proposal.wall_ms))
+    timestamp = min(effective_stamp, ms_to_hlc(proposal.wall_ms))
     record = facts_pb2.Existence(
         exists=True,
         reason="updated concurrently with its deletion",
         yields=change.aspect.options.deletion == aspect_pb2.DELETION_WINS,
     )
-    record.time.FromMilliseconds(hlc_to_ms(stamp))
+    record.time.FromMilliseconds(hlc_to_ms(timestamp))
     proposal.write(
         *existence_key,
         record,
         principal=change.principal,
         unconfirmed=demoted or change.unconfirmed,
         last_write_wins=not demoted and change.last_write_wins,
-        stamp=stamp,
+        stamp=timestamp,
         context=deletions[0].context,
     )

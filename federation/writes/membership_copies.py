@@ -166,9 +166,11 @@ class MembershipCopies:
     def _is_descendant(self, domain: str) -> bool:
         return self._own_domain in (self._state.authority.path_of(domain) or ())[:-1]
 
-    def _copy_keys(self, key: Key, stamp: int = 0) -> Iterator[Key]:
+    def _copy_keys(self, key: Key, timestamp: int = 0) -> Iterator[Key]:
         """Yields the possible keys of a record's backup copy. All authority records of a domain share one copy."""
-        name = f"{key.domain} {key.subject} {key.aspect} {0 if key.aspect == AUTHORITY else stamp}"
+        name = (
+            f"{key.domain} {key.subject} {key.aspect} {0 if key.aspect == AUTHORITY else timestamp}"
+        )
         for digest in self._cipher.digests(name.encode()):
             yield Key(self._own_domain, f"{_COPIES}/{digest}", MEMBERSHIP_COPY)
 

@@ -321,14 +321,21 @@ class Proposal:
         )
         request = self.request_mark if report is None else None
         self._add_draft(
-            _Draft(stream, write, key, self._overlay.get(key), self._is_first(write), request)
+            _Draft(
+                stream,
+                write,
+                key,
+                self._overlay.get(key),
+                self._is_first_write_of_request(write),
+                request,
+            )
         )
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
         if stream.lane is Lane.CONTROL:
             self._track_control_write(domain, aspect, body)
         return write
 
-    def _is_first(self, write: Write) -> bool:
+    def _is_first_write_of_request(self, write: Write) -> bool:
         """Returns whether this is the first write of a request that has an ID."""
         request = (write.principal, write.request_id)
         return bool(write.request_id) and request not in self._requests
@@ -487,7 +494,13 @@ class Proposal:
             origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=raw
         )
         self._add_draft(
-            _Draft(new_stream, write, key, self._overlay.get(key), self._is_first(write))
+            _Draft(
+                new_stream,
+                write,
+                key,
+                self._overlay.get(key),
+                self._is_first_write_of_request(write),
+            )
         )
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
         self._closed = self._closed or dropped_write.aspect in CLOSING_ASPECTS

@@ -30,7 +30,7 @@ def add_edit(kind: Resource) -> None:
 
         _, before = kind.fetch(session, name)
         declared = kind.declared_fields(before)
-        document = {section: declared.get(section, {}) for section in kind.json_parts}
+        document = {section: declared.get(section, {}) for section in kind.writable_json_names}
         with tempfile.NamedTemporaryFile(
             "w", encoding="utf-8", prefix="souverixctl-edit-", suffix=".yaml", delete=False
         ) as file:
@@ -62,9 +62,9 @@ def _apply_file(
 ) -> None:
     """Updates the resource fields that were changed in the edited file. Raises `BadInput` and `ApiError`."""
     document = read_document(path)
-    if document.keys() != set(kind.json_parts):
+    if document.keys() != set(kind.writable_json_names):
         raise BadInput(
-            f"{path} must contain exactly these top-level fields: {', '.join(kind.json_parts)}",
+            f"{path} must contain exactly these top-level fields: {', '.join(kind.writable_json_names)}",
             "use {} for an empty field",
         )
     # Round-trip the original as well, so that fields omitted from the file are not treated as changes.

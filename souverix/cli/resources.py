@@ -88,7 +88,7 @@ class Resource:
     preview: Callable[[Session, Any, Any, bool], None] | None = None
 
     def __post_init__(self) -> None:
-        RESOURCES[self._forms[0]] = self
+        RESOURCES[self._cli_names[0]] = self
 
     @property
     def with_article(self) -> str:
@@ -96,19 +96,19 @@ class Resource:
         return f"{'an' if self.noun[0] in 'aeiou' else 'a'} {self.noun}"
 
     @property
-    def listed_by(self) -> str:
+    def list_command(self) -> str:
         """The command that lists valid names for this kind."""
-        return "get domains" if self.metavar == "DOMAIN" else f"get {self._forms[-1]}"
+        return "get domains" if self.metavar == "DOMAIN" else f"get {self._cli_names[-1]}"
 
     @property
     def argument(self) -> Decorator:
         """The `name` argument for commands that operate on one resource."""
-        return options.name_argument(self.names, self.metavar, self.listed_by)
+        return options.name_argument(self.names, self.metavar, self.list_command)
 
     @property
     def optional_argument(self) -> Decorator:
         """An optional `name` argument that defaults to an empty string."""
-        return options.name_argument(self.names, self.metavar, self.listed_by, required=False)
+        return options.name_argument(self.names, self.metavar, self.list_command, required=False)
 
     def request(self, method: str, **fields: Any) -> Any:
         """Builds the request for a method, such as "Get"."""
@@ -130,7 +130,7 @@ class Resource:
         return self._find_resource_field(GetMessageClass(wrapper)())
 
     @property
-    def json_parts(self) -> list[str]:
+    def writable_json_names(self) -> list[str]:
         """The JSON names of the writable fields."""
         return [self.message.DESCRIPTOR.fields_by_name[name].json_name for name in self.writable]
 
@@ -147,7 +147,7 @@ class Resource:
     def build_create_request(self, resource: Any) -> Any:
         """Builds the Create request for a resource, whose full name must be set."""
         request = self.request("Create")
-        *parent_ids, id = options.parse_resource_ids(self.names, resource.name, self.listed_by)
+        *parent_ids, id = options.parse_resource_ids(self.names, resource.name, self.list_command)
         setattr(request, f"{self.field}_id", id)
         if domain := "".join(parent_ids) or getattr(resource, "domain", ""):
             request.domain = domain
@@ -343,7 +343,7 @@ class Resource:
     @property
     def draft_options(self) -> Decorator:
         """The parameters that define a complete resource: name, file and spec options."""
-        return combined(self.optional_argument, self._file, *self.spec_options)
+        return combined(self.optional_argument, self._file_option, *self.spec_options)
 
     def build_from_options(self, session: Session, option_values: dict[str, Any]) -> Any:
         """Builds a resource from the `draft_options`, removing "name" and "file" from `option_values`.
@@ -357,7 +357,7 @@ class Resource:
         )
         if not name:
             name = options.full_name(
-                self.names, f"{from_file.domain}/{from_file.id}", self.listed_by
+                self.names, f"{from_file.domain}/{from_file.id}", self.list_command
             )
             encrypt = _select_encryptor(session, name, option_values)
         resource = self.message(name=name, spec=from_file.spec)
@@ -437,7 +437,7 @@ class Resource:
             f"fails with exit code 4.{extra_help}",
             f"{self.example} {example}",
             self.argument,
-            self._file,
+            self._file_option,
             *self.spec_options,
             unset_option(self.message().spec, self.spec_options),
             *self.confirmation_options("Update"),
@@ -507,17 +507,17 @@ class Resource:
         name: str = "",
     ) -> None:
         """Adds a command to a group. `name` defaults to the name of the resource kind."""
-        name = name or self._forms[-1 if group is verbs.get and self.columns else 0]
+        name = name or self._cli_names[-1 if group is verbs.get and self.columns else 0]
         help = f"{help}\n\n\b\nsouverixctl {group.name} {name} {example}"
         group.command(name, help=help)(combined(*parameters)(run))
 
     @property
-    def _forms(self) -> list[str]:
+    def _cli_names(self) -> list[str]:
         """The singular and plural command-line names of this kind."""
         return KINDS[self.word or self.noun.replace(" ", "-")]
 
     @property
-    def _file(self) -> Decorator:
+    def _file_option(self) -> Decorator:
         return options.file_option(f"File with the spec or the complete {self.noun}")
 
     def request_type(self, method: str) -> Any:

@@ -380,7 +380,7 @@ class AsyncClient:
             async for reply in replies:
                 if is_first:
                     is_first = False
-                    self._note_if_stale(address, await maybe_await(call.initial_metadata()))
+                    self._warn_if_stale(address, await maybe_await(call.initial_metadata()))
                 yield reply
         except grpc.RpcError as error:
             raise ApiError.of(error, method, address) from error
@@ -411,7 +411,7 @@ class AsyncClient:
         await maybe_await(self._sleep(backoff_s))
         return True
 
-    def _note_if_stale(self, address: str, metadata: Any) -> None:
+    def _warn_if_stale(self, address: str, metadata: Any) -> None:
         """Tells the user if a reply may be stale, at most once per address."""
         fields = dict(metadata or ())
         as_of = fields.get("souverix-as-of")

@@ -101,7 +101,7 @@ class ApiError(ClientError):
         self.violations: list[str] = []
         self.retry_after_s: float | None = None
         with suppress(DecodeError):  # The code and message are still usable without the details.
-            self._read(status_pb2.Status.FromString(details))
+            self._parse_details(status_pb2.Status.FromString(details))
         self.outcome_unknown = _may_have_succeeded(code, self.reason)
         advice = _NEXT_STEPS.get(self.reason) or _NEXT_STEPS.get(code, "see the controller's log")
         if code is grpc.StatusCode.UNAVAILABLE and self.reason not in _NEXT_STEPS and self.reason:
@@ -114,7 +114,7 @@ class ApiError(ClientError):
         details = dict(error.trailing_metadata() or ()).get(_DETAILS_KEY, b"")
         return cls(error.code(), error.details() or "", method, address, details)
 
-    def _read(self, status: status_pb2.Status) -> None:
+    def _parse_details(self, status: status_pb2.Status) -> None:
         info = error_details_pb2.ErrorInfo()
         request = error_details_pb2.BadRequest()
         retry = error_details_pb2.RetryInfo()

@@ -53,10 +53,10 @@ class FaultyCall:
     ) -> None:
         self._inner = inner
         self._faults = faults
-        self._tally = counters
+        self._counters = counters
         self._age_s = age_s
-        self._linked = False
-        self._sent = 0
+        self._is_connected = False
+        self._sent_frames = 0
         self._delayed: nodelink_pb2.ConnectRequest | None = None
 
     async def read(self) -> Any:
@@ -73,49 +73,49 @@ class FaultyCall:
         if frame is not grpc.aio.EOF:
             if self._faults.late_s:
                 await asyncio.sleep(self._faults.late_s)
-            self._count(frame)
+            self._count_received_frame(frame)
         return frame
 
-    def _count(self, frame: nodelink_pb2.ConnectResponse) -> None:
+    def _count_received_frame(self, frame: nodelink_pb2.ConnectResponse) -> None:
         match unwrap_frame(frame).WhichOneof("kind"):
             case "welcome":
-                self._linked = True
-                self._tally.linked += 1
+                self._is_connected = True
+                self._counters.linked += 1
             case "report_ack":
-                self._tally.acknowledged += 1
+                self._counters.acknowledged += 1
             case "command":
-                self._tally.commands += 1
+                self._counters.commands += 1
             case "goodbye":
-                self._tally.goodbyes += 1
+                self._counters.goodbyes += 1
 
     async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
         """Sends a frame, applying the node's misbehaviour."""
         content = _strip_signature(request)
         kind = content.WhichOneof("kind")
-        self._tally.heartbeats += kind == "heartbeat"
-        self._tally.reports += kind == "report"
-        self._tally.reports += len(content.replay_chunk.reports)
-        self._sent += 1
-        is_violation_due = self._linked and self._sent % FRAMES_PER_VIOLATION == 0
+        self._counters.heartbeats += kind == "heartbeat"
+        self._counters.reports += kind == "report"
+        self._counters.reports += len(content.replay_chunk.reports)
+        self._sent_frames += 1
+        is_violation_due = self._is_connected and self._sent_frames % FRAMES_PER_VIOLATION == 0
         misbehaviour = self._faults.misbehaviour
         if misbehaviour is Misbehaviour.NONE:
             await self._inner.write(request)
         elif misbehaviour is Misbehaviour.LATE:
-            self._tally.violations += is_violation_due
+            self._counters.violations += is_violation_due
             await asyncio.sleep(LATE_FRAME_DELAY_S if is_violation_due else 0)
             await self._inner.write(request)
         elif misbehaviour is Misbehaviour.DUPLICATE:
             await self._inner.write(request)
-            if kind == "report" and self._linked:
-                self._tally.violations += 1
+            if kind == "report" and self._is_connected:
+                self._counters.violations += 1
                 await self._inner.write(request)
         elif misbehaviour is Misbehaviour.OUT_OF_ORDER:
             await self._write_out_of_order(request, kind)
         else:
             await self._inner.write(request)
             if is_violation_due:
-                self._tally.violations += 1
-                await self._inner.write(_build_invalid_frame(self._sent))
+                self._counters.violations += 1
+                await self._inner.write(_build_invalid_frame(self._sent_frames))
 
     async def _write_out_of_order(
         self, request: nodelink_pb2.ConnectRequest, kind: str | None
@@ -127,7 +127,7 @@ class FaultyCall:
             return
         await self._inner.write(request)
         if delayed is not None:
-            self._tally.violations += kind == "report"
+            self._counters.violations += kind == "report"
             await self._inner.write(delayed)
 
     async def done_writing(self) -> None:
@@ -136,9 +136,9 @@ class FaultyCall:
 
     def cancel(self) -> None:
         """Closes the stream."""
-        if self._linked:
-            self._linked = False
-            self._tally.linked -= 1
+        if self._is_connected:
+            self._is_connected = False
+            self._counters.linked -= 1
         self._inner.cancel()
 
 

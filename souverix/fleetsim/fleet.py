@@ -153,7 +153,7 @@ class Fleet:
         self._database = database
         self._directory = directory
         self._log = EventLog()
-        self._tally = FleetCounters()
+        self._counters = FleetCounters()
         self._now_s = Clock().monotonic_s
         self._start_s = self._now_s()
         self._nodes: dict[str, SimulatedNode] = {}
@@ -174,7 +174,7 @@ class Fleet:
                     faults,
                     self._database,
                     self._directory / "nodes" / node / "config",
-                    with_faults(get_dialler(number), faults, self._tally, self._age_s),
+                    with_faults(get_dialler(number), faults, self._counters, self._age_s),
                     partial(self._certificates.get_or_issue, node) if self._certificates else None,
                 )
                 if number % STARTS_PER_S == 0:
@@ -271,7 +271,7 @@ class Fleet:
 
     async def _upgrade(self, node: str, version: str, stop: asyncio.Event) -> None:
         try:
-            self._tally.upgrades += await self._nodes[node].upgrade(version, stop)
+            self._counters.upgrades += await self._nodes[node].upgrade(version, stop)
         except StateUnavailable as error:
             self._log.error("report_write_failed", of=node, cause=error)
 
@@ -279,15 +279,15 @@ class Fleet:
 
     async def _print_progress(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
-            previous_heartbeats, since_s = self._tally.heartbeats, self._now_s()
+            previous_heartbeats, since_s = self._counters.heartbeats, self._now_s()
             await wait_for_any(stop, timeout_s=PROGRESS_INTERVAL_S)
             elapsed_s = max(self._now_s() - since_s, 1e-3)
             self._settings.echo(
-                self._format_progress((self._tally.heartbeats - previous_heartbeats) / elapsed_s)
+                self._format_progress((self._counters.heartbeats - previous_heartbeats) / elapsed_s)
             )
 
     def _format_progress(self, heartbeats_per_s: float) -> str:
-        counters = self._tally
+        counters = self._counters
         age_s = self._age_s()
         offline_count = sum(
             node.faults.outage_end_s(age_s) is not None for node in self._nodes.values()

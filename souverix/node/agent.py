@@ -122,7 +122,7 @@ class Agent:
         self._encryption_key = encryption_key
         self._restart_process = restart
         self._on_linked = on_linked
-        self._learn = learn
+        self._learn_addresses = learn
         self._certificate, self._tunnels = certificate, tunnels
         self._settings = settings
         self._clock = clock
@@ -144,7 +144,7 @@ class Agent:
             self._apply_effect,
             self._build_frame,
             self._sign_frame,
-            self._open_frame,
+            self._verify_frame,
             clock,
             partial(dialler or new_dialler(None), plan),
             on_rejected,
@@ -193,8 +193,8 @@ class Agent:
         self._fetch_payload = fetch_payload or partial(
             payloads.fetch, source=partial(download, settings.controllers, lambda: None)
         )
-        self._upcoming = Prefetcher(self._components, self._fetch, self._is_working)
-        fetch_now = self._upcoming.fetch_now
+        self._prefetcher = Prefetcher(self._components, self._fetch, self._is_working)
+        fetch_now = self._prefetcher.fetch_now
         sent_secrets = ReceivedSecrets(
             configuration, self._components, credentials, settings.secrets_directory
         )
@@ -218,7 +218,9 @@ class Agent:
     def _is_working(self) -> bool:
         """Returns whether a command, update, attestation or report is in progress."""
         workers = (self._applier, self._attestations, self._reporter)
-        is_busy = self._ledger.count_open() > 0 or any(worker.is_working for worker in workers)
+        is_busy = self._ledger.count_unfinished() > 0 or any(
+            worker.is_working for worker in workers
+        )
         return is_busy or self._components.is_updating()
 
     def _has_unacknowledged(self) -> bool:
@@ -249,7 +251,7 @@ class Agent:
             tasks.create_task(self._commands.run(stop))
             tasks.create_task(self._applier.run(stop))
             tasks.create_task(self._applier.secrets.run(stop, self._report_change))
-            tasks.create_task(self._upcoming.run(stop))
+            tasks.create_task(self._prefetcher.run(stop))
             tasks.create_task(self._components.run(stop, self._report_change, self._report_update))
             tasks.create_task(first_done(self._attestations.run(stop), stop.wait()))
             tasks.create_task(self._reporter.run(stop, self._settings.report_interval_s))
@@ -280,7 +282,10 @@ class Agent:
             "state": update.state,
         }
         self._reporter.events.emit(
-            "component_updated", update.reason, values, INFO if update.has_come_up else WARNING
+            "component_updated",
+            update.reason,
+            values,
+            INFO if update.has_passed_verification else WARNING,
         )
 
     def _apply_effect(self, effect: effects.Effect) -> None:
@@ -329,11 +334,11 @@ class Agent:
         match frame.WhichOneof("kind"):
             case "welcome":
                 self._on_welcome(frame.welcome)
-                self._upcoming.receive()
-                if self._learn is not None and frame.welcome.HasField("replicas"):
-                    self._learn(frame.welcome.replicas)
-            case "replicas" if self._learn is not None:
-                self._learn(frame.replicas)
+                self._prefetcher.receive()
+                if self._learn_addresses is not None and frame.welcome.HasField("replicas"):
+                    self._learn_addresses(frame.welcome.replicas)
+            case "replicas" if self._learn_addresses is not None:
+                self._learn_addresses(frame.replicas)
             case "trust" if self._certificate is not None:
                 self._certificate.store_withdrawn_keys(frame.trust.withdrawn_keys)
                 self._certificate.apply_trust_bundle(frame.trust)
@@ -363,7 +368,7 @@ class Agent:
             case "desired_state":
                 self._applier.receive(frame.desired_state)
             case "upcoming":
-                self._upcoming.receive(frame.upcoming)
+                self._prefetcher.receive(frame.upcoming)
             case "pin_successions":
                 self._try_write(lambda: self._successions.store(frame.pin_successions))
             case "cancel":
@@ -425,7 +430,7 @@ class Agent:
                     goodbye=nodelink_pb2.AgentGoodbye(reason="the agent is shutting down")
                 )
 
-    def _open_frame(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
+    def _verify_frame(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
         return frame if self._authenticator is None else self._authenticator.open(frame)
 
     def _sign_frame(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
@@ -465,9 +470,11 @@ class Agent:
             highest_fence=self._identity.fence,
             resumption=self._link.resumption,
             supports_tunnels=self._tunnels is not None,
-            supports_upcoming=self._components.is_used and not self._settings.connect_interval_s,
-            pin_successions_digest=self._successions.digest() if self._components.is_used else None,
-            supports_replicas=self._learn is not None,
+            supports_upcoming=self._components.is_enabled and not self._settings.connect_interval_s,
+            pin_successions_digest=self._successions.digest()
+            if self._components.is_enabled
+            else None,
+            supports_replicas=self._learn_addresses is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )
         if self._settings.connect_interval_s:

@@ -66,7 +66,7 @@ class LimitedLink:
         finally:
             await self._save(self._saved.waits, 1)
 
-    async def carry(self, size_bytes: int) -> None:
+    async def meter_traffic(self, size_bytes: int) -> None:
         """Counts tunnel traffic against the link's limits and waits as long as the rate limit requires.
 
         A size of 0 saves the usage to disk. Raises `PayloadPostponed` if a limit forbids the traffic, or `OSError`.
@@ -120,7 +120,7 @@ def apply_link_limits(
         await link.check(digest)
         return await find_delta(digest, bases)
 
-    return link.fetch, find_if_open, link.carry
+    return link.fetch, find_if_open, link.meter_traffic
 
 
 def read_usage(directory: Path) -> LinkUsage:

@@ -74,10 +74,12 @@ class ReceiveWindow:
             self._round_trip_s = min(self._round_trip_s, elapsed_s)
             # The first window follows immediately, so timing it from here measures throughput without latency.
             self._round = (start, end, now_s)
-        elif position >= end or elapsed_s > 2 * self._span_s:
+        elif position >= end or elapsed_s > 2 * self._window_duration_s:
             rate = (position - start) / elapsed_s
             limit_bytes = min(MAX_GROWTH * self._window_bytes, self._max_window_bytes)
-            self._window_bytes = int(min(max(rate * self._span_s, MIN_WINDOW_BYTES), limit_bytes))
+            self._window_bytes = int(
+                min(max(rate * self._window_duration_s, MIN_WINDOW_BYTES), limit_bytes)
+            )
             self._chunk_bytes = int(
                 max(min(rate * CHUNK_DURATION_S, limit_bytes / 2), MIN_CHUNK_BYTES)
             )
@@ -89,7 +91,7 @@ class ReceiveWindow:
         return is_due
 
     @property
-    def _span_s(self) -> float:
+    def _window_duration_s(self) -> float:
         return 1.5 * self._round_trip_s + QUEUE_S
 
 

@@ -57,7 +57,7 @@ class TimeWindows:
         periods = _periods_from(self, now.astimezone(self.zone).date())
         return next(period for period in periods if period.end > now)
 
-    def all_from(self, today: date) -> Iterator[Period]:
+    def iter_periods(self, today: date) -> Iterator[Period]:
         """Yields the periods starting from the day before `today`, omitting any that a DST change skips."""
         for day in (today + timedelta(days=number) for number in range(-1, _SEARCHED_DAYS)):
             midnight = datetime.combine(day, time(), self.zone)
@@ -74,7 +74,7 @@ class TimeWindows:
 def _periods_from(windows: TimeWindows, today: date) -> list[Period]:
     """Returns the sorted and merged periods from the day before `today`. Cached because nodes share windows."""
     merged: list[Period] = []
-    for start, end in sorted(windows.all_from(today)):
+    for start, end in sorted(windows.iter_periods(today)):
         if merged and start <= merged[-1].end:
             merged[-1] = Period(merged[-1].start, max(end, merged[-1].end))
         else:

@@ -94,7 +94,7 @@ class PathEstimate:
 
     def record_round_trip(self, elapsed_s: float, now_s: float) -> None:
         """Records the RTT of a small message that had no data queued ahead of it."""
-        self._smooth(elapsed_s)
+        self._update_smoothed_rtt(elapsed_s)
         self._update_min_round_trip(elapsed_s, now_s, may_rise=True)
 
     def record_delivery(
@@ -109,7 +109,7 @@ class PathEstimate:
             return_queue_s: The time that the acknowledgement spent queued behind the peer's own data. It is subtracted,
                 because it belongs to the opposite direction.
         """
-        self._smooth(elapsed_s)
+        self._update_smoothed_rtt(elapsed_s)
         if return_queue_s:
             elapsed_s = max(
                 elapsed_s - return_queue_s, min(elapsed_s, self.min_round_trip_s or elapsed_s)
@@ -144,7 +144,7 @@ class PathEstimate:
         self.window_bytes = max(MIN_WINDOW_BYTES, min(INITIAL_WINDOW_BYTES, self.window_bytes // 2))
         self._backoff = min(2 * self._backoff, 64)
 
-    def _smooth(self, elapsed_s: float) -> None:
+    def _update_smoothed_rtt(self, elapsed_s: float) -> None:
         self._backoff = 1
         if self.round_trip_s is None:
             self.round_trip_s, self._variation_s = elapsed_s, elapsed_s / 2

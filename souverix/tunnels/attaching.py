@@ -77,7 +77,7 @@ class _DialledStream:
     """
 
     def __init__(self, attacher: Attacher, call: Any) -> None:
-        self._link, self._call = attacher, call
+        self._attacher, self._call = attacher, call
         self._incoming = asyncio.Queue[TunnelFrame](1)
         self._outgoing = asyncio.Queue[TunnelFrame](1)
 
@@ -100,9 +100,11 @@ class _DialledStream:
 
     async def _charge_uplink(self, size_bytes: int) -> None:
         try:
-            await self._link.carry(size_bytes)
+            await self._attacher.carry(size_bytes)
         except (PayloadPostponed, OSError) as error:
-            message = f"the tunnel is blocked by the uplink limits of {self._link.name}: {error}"
+            message = (
+                f"the tunnel is blocked by the uplink limits of {self._attacher.name}: {error}"
+            )
             raise TunnelError(message, grpc.StatusCode.RESOURCE_EXHAUSTED) from error
 
     async def _serve(self, handler: TunnelHandler) -> None:

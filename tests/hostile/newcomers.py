@@ -30,7 +30,7 @@ from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import TokenApplicant, admit
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.stages import EnrollmentStage
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.rpc.host import Host
 from federation.errors import InvalidWrite
 from federation.events.aspects import JOIN_TOKEN

@@ -232,7 +232,7 @@ def test_a_log_is_read_at_any_level_and_cannot_control_the_terminal(site: Site, 
         ("logs n1 app --since 1h", "USAGE", "is a plain file"),
         ("port-forward n1 22", "NOT_FOUND", "available ports: closed, echo, ssh"),
         ("port-forward relay-1 ssh", "NOT_FOUND", "available ports: none"),
-        ("port-forward n1 closed", "UNAVAILABLE", "port closed of n1: Connection refused"),
+        ("port-forward n1 closed", "UNAVAILABLE", "port closed on n1: Connection refused"),
         ("logs nobody", "DENIED", "not allowed to view it"),
     ],
 )

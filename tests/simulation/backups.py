@@ -284,7 +284,7 @@ class Backups:
 
     # Checking.
 
-    def _is_excused(self, event: Event) -> bool:
+    def _is_failure_ignored(self, event: Event) -> bool:
         """Returns whether a lost event's writer was restored twice, and a record names the event or counts it."""
         name = (event.controller, event.stamp, event.subject, event.aspect)
         return self._restores[event.controller] > 1 and any(
@@ -307,7 +307,7 @@ class Backups:
         removed = (c.log.complete for c in self._fleet.controllers)
         found = self._events_in(chain(root.log.commits, *removed))
         lost = (self.kept | self._below_only) - set(found)
-        missing = {event for event in lost if not self._is_excused(event)}
+        missing = {event for event in lost if not self._is_failure_ignored(event)}
         self._fleet.history.figures.dropped += len(lost)
         self.kept -= lost
         if missing:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from controller.fleet.assignment.membership import assignment_after_reparenting
-from controller.fleet.facts import find_node_home
+from controller.fleet.state_view import find_node_placement
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT, POLICY
 from federation.events.causality import covers
 from federation.events.codec import Write
@@ -269,7 +269,7 @@ class Moving:
             if not _has(state, key, write):
                 _fail(f"{self._coordinator.name} lacks {key} of {write.dot}")
             if key.aspect == PLACEMENT:
-                home = find_node_home(there, key.subject)
+                home = find_node_placement(there, key.subject)
                 if home is None or home.domain != self._domain:
                     _fail(f"{key.subject} lives in {home}")
             elif key.domain == move.source:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from controller.fleet.facts import exists, find_node_home
+from controller.fleet.state_view import exists, find_node_placement
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
@@ -176,7 +176,7 @@ class Namesakes:
     def _check_own_node(self, state: FederationState) -> None:
         own = self._fleet.by_name[state.controller].domain
         if state.winner(Key(own, NODE, PLACEMENT)) is not None:
-            home = find_node_home(state, NODE)
+            home = find_node_placement(state, NODE)
             spec = NODE_SPEC.require(state, home.domain, NODE) if home else None
             if spec is None or spec.display_name != state.controller:
                 _fail(f"{state.controller} has lost its own {NODE} to {home}")
@@ -211,7 +211,7 @@ def _check_node_owner(root: FederationState) -> None:
     owners = {creator for creator in visible if not places[creator] & lost}
     if len(owners) > 1:
         _fail(f"the nodes of {sorted(owners)} have one id, and no clash is recorded")
-    home = find_node_home(root, NODE)
+    home = find_node_placement(root, NODE)
     if home is not None and not exists(root, home.domain, NODE):
         _fail(f"{NODE} has fallen to {home.domain}, where it never was")
     if owners and (home is None or home.domain not in places[owners.pop()]):

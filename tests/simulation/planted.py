@@ -357,7 +357,7 @@ PLANTED: dict[str, PlantedBug] = {
         "I34", membership, "pin_stable", rollout_bugs.enroll_on_current
     ),
     "pruned-at-once": PlantedBug("I35", users_module, "prune_blockers", _always([])),
-    "finished-runs-wake": PlantedBug("I36", Engine, "note_rows", rollout_bugs.wake_all_runs),
+    "finished-runs-wake": PlantedBug("I36", Engine, "on_rows_changed", rollout_bugs.wake_all_runs),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_known_parents", _always(())),
     "epochs-across-chains": PlantedBug(

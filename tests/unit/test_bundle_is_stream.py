@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.facts import compute_resource_etag, siblings_by_key
+from controller.fleet.state_view import compute_resource_etag, siblings_by_key
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, StreamId

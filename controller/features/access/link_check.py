@@ -5,7 +5,7 @@ Diagnostics use this check because opening a second connection would disrupt the
 
 from __future__ import annotations
 
-from controller.fleet.facts import find_node_home
+from controller.fleet.state_view import find_node_placement
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import ConnectionRejected, locate_served_node
 from controller.replica.children import child_controllers
@@ -36,8 +36,8 @@ def _check_node(replica: Replica, caller: Identity) -> access_pb2.LinkCheck:
     """Predicts whether the controller would accept a connection from a node or relay."""
     config, state, node = replica.config, replica.state, caller.name
     # Do not reveal details of nodes outside the certificate's domain.
-    recorded_home = find_node_home(state, f"nodes/{node}")
-    domain = recorded_home.domain if recorded_home else config.controller.domain
+    recorded_placement = find_node_placement(state, f"nodes/{node}")
+    domain = recorded_placement.domain if recorded_placement else config.controller.domain
     if domain != caller.domain and not state.authority.is_within(domain, caller.domain):
         return access_pb2.LinkCheck(
             rejection=f"this controller does not accept a certificate from domain {caller.domain} for "
@@ -45,11 +45,11 @@ def _check_node(replica: Replica, caller: Identity) -> access_pb2.LinkCheck:
             "controller"
         )
     try:
-        home = locate_served_node(state, config.controller.id, node)
+        placement = locate_served_node(state, config.controller.id, node)
     except ConnectionRejected as rejection:
         return access_pb2.LinkCheck(rejection=str(rejection))
-    if home is not None:
-        return access_pb2.LinkCheck(agent_key=pinned_key(state, home.domain, node))
+    if placement is not None:
+        return access_pb2.LinkCheck(agent_key=pinned_key(state, placement.domain, node))
     if config.agents.enrollment == "open":
         return access_pb2.LinkCheck()
     return access_pb2.LinkCheck(

@@ -9,7 +9,6 @@ import grpc
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
-from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.revocation.entries import MAX_ACTIVE_REVOCATIONS, read_revocation
 from controller.fleet.revocation.nodes import revoked_principals
@@ -21,6 +20,7 @@ from controller.fleet.revocation.targets import (
     is_revocation_subject,
     parse_revocation_request,
 )
+from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.node_rules import check_etag
@@ -83,25 +83,27 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
         subject = revocation_request.subject
 
         def decide(context: WriteContext) -> None:
-            facts = context.proposal
-            check_domain(facts, domain)
+            state_view = context.proposal
+            check_domain(state_view, domain)
             name = self.kind.name(domain, subject)
-            check_etag(request.etag, self.kind.etag(facts, domain, subject), name)
+            check_etag(request.etag, self.kind.etag(state_view, domain, subject), name)
             self._check_quota(domain, subject)
             context.write(
                 domain,
                 subject,
                 REVOCATION,
-                build_revocation_spec(revocation_request, request.reason, facts.wall_ms),
+                build_revocation_spec(revocation_request, request.reason, state_view.wall_ms),
             )
 
         return await self.write(request, caller, domain, subject, decide)
 
-    def read(self, facts: Facts, domain: str, subject: str) -> revocation_pb2.Revocation | None:
+    def read(
+        self, state_view: StateView, domain: str, subject: str
+    ) -> revocation_pb2.Revocation | None:
         """Returns a revocation with its concurrent values merged, or None if it does not exist."""
         revocation, entry = (
-            super().read(facts, domain, subject),
-            read_revocation(facts, domain, subject),
+            super().read(state_view, domain, subject),
+            read_revocation(state_view, domain, subject),
         )
         if revocation is None or entry is None:
             return None

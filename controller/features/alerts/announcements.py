@@ -16,7 +16,7 @@ from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Cause
 from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import attention_pb2
 

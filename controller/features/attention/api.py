@@ -23,7 +23,7 @@ from controller.features.attention.marks import check_mark, new_mark
 from controller.features.attention.point_in_time import UNKNOWN_KINDS, build_historical_reader
 from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import Facts, timestamp
+from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.fields import check_id, check_text, parse_resource_id
 from controller.replica.node_rules import check_etag, current_freshness
 from controller.replica.replica import Replica
@@ -132,8 +132,10 @@ class AttentionService(ServicePart):
             mark = new_mark(item, previous, request.state, request.reason, snooze_ms, now_ms)
             context.write(*mark_key(item), mark)
 
-        def fill_reply(facts: Facts, reply: attention_pb2.MarkAttentionItemResponse) -> None:
-            reply.item.CopyFrom(self._to_message(item, facts))
+        def fill_reply(
+            state_view: StateView, reply: attention_pb2.MarkAttentionItemResponse
+        ) -> None:
+            reply.item.CopyFrom(self._to_message(item, state_view))
 
         resource = f"domains/{item.domain}/{request.name}"
         return await write(
@@ -154,10 +156,10 @@ class AttentionService(ServicePart):
         return item
 
     def _to_message(
-        self, item: QueueItem, facts: Facts | None = None
+        self, item: QueueItem, state_view: StateView | None = None
     ) -> attention_pb2.AttentionItem:
-        scored = self._reader.score(item, wall_clock_ms(), facts or self._replica.state)
-        return next(self._reader.to_messages([scored], facts))
+        scored = self._reader.score(item, wall_clock_ms(), state_view or self._replica.state)
+        return next(self._reader.to_messages([scored], state_view))
 
 
 def _create_live_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:

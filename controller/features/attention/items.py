@@ -12,15 +12,15 @@ from controller.features.attention.marks import MarkState, applies_to, get_mark_
 from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.features.attention.scores import Score, compute_score
 from controller.fleet.attention.rules import AttentionWeights
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.state_view import (
+    StateView,
     compute_resource_etag,
     effective_time,
     optional_timestamp,
     siblings_by_key,
     timestamp,
 )
-from controller.fleet.facts import committed_state as committed
+from controller.fleet.state_view import committed_state as committed
 from controller.fleet.twin.freshness import Freshness
 from controller.replica.replica import Replica
 from controller.rpc.scopes import DomainScope
@@ -95,12 +95,12 @@ class ItemReader:
         self,
         queue: AttentionQueue,
         weights: AttentionWeights,
-        facts: Facts,
+        state_view: StateView,
         freshness: Callable[[], Freshness],
     ) -> None:
         self._queue = queue
         self._weights = weights
-        self._facts = facts
+        self._state_view = state_view
         self._freshness = freshness
 
     def select(
@@ -114,7 +114,7 @@ class ItemReader:
         selected = []
         for item in self._queue.items():
             if is_status_known(item, freshness) and item_filter.matches_kind_and_domain(item):
-                scored = self.score(item, now_ms, self._facts)
+                scored = self.score(item, now_ms, self._state_view)
                 if nodes is not None:
                     scored = scored._replace(
                         matching_node_count=self._queue.count_covered_nodes(item, nodes)
@@ -125,13 +125,13 @@ class ItemReader:
                     selected.append(scored)
         return sorted(selected, key=attrgetter("sort_key"))
 
-    def score(self, item: QueueItem, now_ms: int, facts: Facts) -> ScoredItem:
+    def score(self, item: QueueItem, now_ms: int, state_view: StateView) -> ScoredItem:
         """Returns an attention item with its current score, state, and acknowledgement or snooze record."""
-        mark = facts.winner(mark_key(item))
+        mark = state_view.winner(mark_key(item))
         path: Sequence[str] = ()
         # Skip the path lookup in the common case that no domain weights are configured.
         if self._weights.domains:
-            path = committed(facts).authority.path_of(item.domain) or (item.domain,)
+            path = committed(state_view).authority.path_of(item.domain) or (item.domain,)
         score = compute_score(
             self._weights,
             item.kind,
@@ -146,12 +146,12 @@ class ItemReader:
         )
 
     def to_messages(
-        self, scored_items: Iterable[ScoredItem], facts: Facts | None = None
+        self, scored_items: Iterable[ScoredItem], state_view: StateView | None = None
     ) -> Iterator[attention_pb2.AttentionItem]:
-        """Converts items to API messages. `facts` overrides the state from which etags and mark times are read."""
+        """Converts items to API messages. `state_view` overrides the state from which etags and mark times are read."""
         freshness = self._freshness()
         for scored_item in scored_items:
-            yield _item_to_message(facts or self._facts, scored_item, freshness)
+            yield _item_to_message(state_view or self._state_view, scored_item, freshness)
 
 
 def is_status_known(item: QueueItem, freshness: Freshness) -> bool:
@@ -166,7 +166,7 @@ def is_status_known(item: QueueItem, freshness: Freshness) -> bool:
 
 
 def _item_to_message(
-    facts: Facts, scored: ScoredItem, freshness: Freshness
+    state_view: StateView, scored: ScoredItem, freshness: Freshness
 ) -> attention_pb2.AttentionItem:
     item, score = scored.item, scored.score
     message = attention_pb2.AttentionItem(
@@ -186,14 +186,16 @@ def _item_to_message(
         matching_node_count=scored.matching_node_count,
         examples=item.examples,
         state=int(scored.state),  # type: ignore[arg-type]
-        etag=item_etag(facts, item),
+        etag=item_etag(state_view, item),
         as_of_time=optional_timestamp(freshness.as_of_ms(item.domain)),
         unreachable_since_time=optional_timestamp(freshness.unreachable_since_ms(item.domain)),
     )
     if scored.mark is not None and applies_to(scored.mark.body(), item):
         message.mark.CopyFrom(scored.mark.body())
         message.mark_principal = scored.mark.principal
-        message.mark_time.CopyFrom(effective_time(committed(facts), mark_key(item), scored.mark))
+        message.mark_time.CopyFrom(
+            effective_time(committed(state_view), mark_key(item), scored.mark)
+        )
     return message
 
 
@@ -207,8 +209,8 @@ def item_name(id_: str) -> str:
     return f"attention/{id_}"
 
 
-def item_etag(facts: Facts, item: QueueItem) -> str:
+def item_etag(state_view: StateView, item: QueueItem) -> str:
     """Returns an attention item's etag, which changes whenever the item is acknowledged, snoozed or reopened."""
     return compute_resource_etag(
-        facts, siblings_by_key(facts, item.domain, item_name(item.id), [ATTENTION_MARK])
+        state_view, siblings_by_key(state_view, item.domain, item_name(item.id), [ATTENTION_MARK])
     )

@@ -13,7 +13,7 @@ import enum
 from typing import Final
 
 from controller.features.attention.queue import QueueItem
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attention_pb2
 

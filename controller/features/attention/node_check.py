@@ -14,8 +14,8 @@ from google.protobuf.message import Message
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import effective_ms, field_or_effective_ms
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage, get_lifecycle_stage
+from controller.fleet.state_view import effective_ms, field_or_effective_ms
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.measurements import NodeChange

@@ -33,8 +33,8 @@ async def build_historical_reader(
     Raises `ServiceError` or `LogError` if the historical state cannot be loaded.
     """
     settings = replica.config.attention
-    facts, weights = await all_records_at(replica, domains, time_ms), settings.weights()
-    freshness = freshness_at(replica, facts, time_ms)
+    state_view, weights = await all_records_at(replica, domains, time_ms), settings.weights()
+    freshness = freshness_at(replica, state_view, time_ms)
 
     def history(subject: str, aspect: Aspect) -> list[Write]:
         transitions = replica.histories.get_transitions(subject, aspect)
@@ -43,7 +43,9 @@ async def build_historical_reader(
     def describe(source: str) -> Sequence[Condition]:
         return evaluator.evaluate(source)[1].conditions
 
-    evaluator = SourceEvaluator(facts, history, settings.limits(), replica.config.controller.domain)
+    evaluator = SourceEvaluator(
+        state_view, history, settings.limits(), replica.config.controller.domain
+    )
     evaluator.start_slice(time_ms)
     queue = AttentionQueue(describe, settings.group_threshold)
     nodes = (
@@ -65,4 +67,4 @@ async def build_historical_reader(
         if count % SOURCES_PER_SLICE == 0:
             await asyncio.sleep(0)
     queue.refresh()
-    return ItemReader(queue, weights, facts, lambda: freshness)
+    return ItemReader(queue, weights, state_view, lambda: freshness)

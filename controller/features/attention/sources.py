@@ -19,7 +19,7 @@ from controller.features.attention.state_check import (
     Tracker,
 )
 from controller.fleet.attention.rules import AttentionLimits
-from controller.fleet.facts import Facts, committed_state, get_authority_table
+from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
@@ -45,11 +45,15 @@ class SourceEvaluator:
     """Lists and evaluates the sources in current or historical state. Call `start_slice` before each time slice."""
 
     def __init__(
-        self, facts: Facts, history: HistoryReader, limits: AttentionLimits, own_domain: str
+        self,
+        state_view: StateView,
+        history: HistoryReader,
+        limits: AttentionLimits,
+        own_domain: str,
     ) -> None:
-        self._context = CheckContext(facts, limits, own_domain, 0)
+        self._context = CheckContext(state_view, limits, own_domain, 0)
         self._history = history
-        self._trackers: dict[str, Tracker] = {cls.__name__: cls(facts) for cls in _TRACKERS}
+        self._trackers: dict[str, Tracker] = {cls.__name__: cls(state_view) for cls in _TRACKERS}
         self.start_slice(0)
 
     def start_slice(self, now_ms: int) -> None:
@@ -59,14 +63,14 @@ class SourceEvaluator:
         """
         self._context = context = self._context._replace(now_ms=now_ms)
         # Use a scan so that checking nodes does not pollute the state cache.
-        facts = (
-            StateScan(context.facts)
-            if isinstance(context.facts, FederationState)
-            else context.facts
+        state_view = (
+            StateScan(context.state_view)
+            if isinstance(context.state_view, FederationState)
+            else context.state_view
         )
-        self._node_context = context._replace(facts=facts)
-        self._analyzer = DriftAnalyzer(facts, now_ms)
-        self._supply_policy = AdmissionPolicy(facts, now_ms)
+        self._node_context = context._replace(state_view=state_view)
+        self._analyzer = DriftAnalyzer(state_view, now_ms)
+        self._supply_policy = AdmissionPolicy(state_view, now_ms)
 
     @property
     def context(self) -> CheckContext:
@@ -91,7 +95,7 @@ class SourceEvaluator:
         """Yields the sources of all trackers and subject checks."""
         for name, tracker in self._trackers.items():
             yield from (f"{name}/{source}" for source in tracker.all_sources())
-        state = committed_state(self._context.facts)
+        state = committed_state(self._context.state_view)
         for domain in self._domains():
             for name, check in _SUBJECT_CHECKS.items():
                 for subject in state.subjects_of(domain, check.collection):
@@ -118,10 +122,10 @@ class SourceEvaluator:
         return f"{name}/{tracker.owning_source(target)}", tracker.evaluate(self._context, target)
 
     def _domains(self) -> list[str]:
-        return list(get_authority_table(self._context.facts).records)
+        return list(get_authority_table(self._context.state_view).records)
 
     def _check_node(self, subject: str, checks: list[NodeCheck]) -> CheckResult:
-        node_at = find_node(self._node_context.facts, subject)
+        node_at = find_node(self._node_context.state_view, subject)
         if node_at is None:
             return CheckResult()
         node = CheckedNode(

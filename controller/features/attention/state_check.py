@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from controller.features.attention.conditions import CheckResult
 from controller.fleet.attention.rules import AttentionLimits
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
 
@@ -19,7 +19,7 @@ from federation.state.applied import AppliedCommit
 class CheckContext(NamedTuple):
     """The input to a check: current or historical state, as seen by the controller of `own_domain`."""
 
-    facts: Facts
+    state_view: StateView
     limits: AttentionLimits
     own_domain: str
     now_ms: int
@@ -62,8 +62,8 @@ class Tracker(ABC):
     Subclasses are discovered automatically, and are instantiated once per attention queue.
     """
 
-    def __init__(self, facts: Facts) -> None:
-        self.facts = facts
+    def __init__(self, state_view: StateView) -> None:
+        self.state_view = state_view
 
     @abstractmethod
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:

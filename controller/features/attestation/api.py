@@ -23,8 +23,8 @@ from controller.fleet.attestation.policy import (
 from controller.fleet.attestation.record import installed_baseline, integrity_at, recorded_integrity
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
 from controller.fleet.enrollment.hardware import current_tpm_evidence
-from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import SingletonKind
+from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.fields import check_size, check_text, parse_resource_id
 from controller.nodelink.attestation_results import baseline_message
 from controller.replica.node_rules import (
@@ -81,10 +81,10 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         _check_durations(spec)
 
     def fill_computed_fields(
-        self, resource: attestation_pb2.AttestationPolicy, facts: Facts, subject: str
+        self, resource: attestation_pb2.AttestationPolicy, state_view: StateView, subject: str
     ) -> None:
         """Sets the domain's effective policy, which includes inherited rules."""
-        resource.effective.CopyFrom(effective_policy_spec(facts, resource.domain))
+        resource.effective.CopyFrom(effective_policy_spec(state_view, resource.domain))
 
     async def attest_node(
         self, request: attestation_pb2.AttestNodeRequest, caller: Caller
@@ -98,8 +98,8 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             require_node_in_domain(context.proposal, subject, domain)
             _write_trigger(context, domain, subject, request.reason)
 
-        def fill_reply(facts: Facts, reply: attestation_pb2.AttestNodeResponse) -> None:
-            trigger = ATTESTATION_TRIGGER.require(facts, domain, subject)
+        def fill_reply(state_view: StateView, reply: attestation_pb2.AttestNodeResponse) -> None:
+            trigger = ATTESTATION_TRIGGER.require(state_view, domain, subject)
             reply.trigger_time.CopyFrom(trigger.time)
 
         return await write(self._replica, request, caller, domain, subject, decide, fill_reply)
@@ -151,9 +151,11 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             context.write(domain, subject, ATTESTATION_BASELINE, message)
             _write_trigger(context, domain, subject, "measurements were accepted")
 
-        def fill_reply(facts: Facts, reply: attestation_pb2.AcceptMeasurementsResponse) -> None:
+        def fill_reply(
+            state_view: StateView, reply: attestation_pb2.AcceptMeasurementsResponse
+        ) -> None:
             now_ms = current_freshness(self._replica).now_ms
-            reply.attestation.CopyFrom(_attestation_message(facts, subject, domain, now_ms))
+            reply.attestation.CopyFrom(_attestation_message(state_view, subject, domain, now_ms))
 
         return await write(self._replica, request, caller, domain, subject, decide, fill_reply)
 
@@ -180,10 +182,10 @@ def _write_trigger(context: WriteContext, domain: str, subject: str, reason: str
 
 
 def _require_attestation(
-    facts: Facts, domain: str, subject: str, digest: str
+    state_view: StateView, domain: str, subject: str, digest: str
 ) -> attestation_pb2.NodeAttestation:
     """Returns a node's latest attestation. Raises `WrongState` if there is none or it does not match `digest`."""
-    recorded: attestation_pb2.NodeAttestation | None = ATTESTATION.read(facts, domain, subject)
+    recorded: attestation_pb2.NodeAttestation | None = ATTESTATION.read(state_view, domain, subject)
     if recorded is None or not recorded.measurements_digest:
         raise WrongState(
             f"this controller has no measurements for {subject}; request them with 'souverixctl "
@@ -201,30 +203,30 @@ def _require_attestation(
 
 
 def _attestation_message(
-    facts: Facts, subject: str, domain: str, now_ms: int
+    state_view: StateView, subject: str, domain: str, now_ms: int
 ) -> attestation_pb2.Attestation:
     reply = attestation_pb2.Attestation(
-        name=subject, domain=domain, effective_policy=effective_policy_spec(facts, domain)
+        name=subject, domain=domain, effective_policy=effective_policy_spec(state_view, domain)
     )
-    recorded = ATTESTATION.read(facts, domain, subject)
+    recorded = ATTESTATION.read(state_view, domain, subject)
     if recorded is not None:
         reply.attestation.CopyFrom(recorded)
         node = subject.partition("/")[2]
-        binding = read_active_binding(facts, domain, node)
+        binding = read_active_binding(state_view, domain, node)
         if binding and hashlib.sha256(binding.attestation_key).digest() == recorded.public_key:
             reply.binding.CopyFrom(binding)
-            reply.binding.evidence = current_tpm_evidence(facts, domain, node, binding)
+            reply.binding.evidence = current_tpm_evidence(state_view, domain, node, binding)
         state = integrity_at(recorded, now_ms)
         if state is not recorded_integrity(recorded):
             reply.attestation.previous_state = recorded.state
             reply.attestation.state = int(state)  # type: ignore[assignment]
             reply.attestation.transition_time.CopyFrom(recorded.expire_time)
             reply.attestation.reason = "TOO_OLD"
-    baseline = facts.winner(Key(domain, subject, ATTESTATION_BASELINE))
+    baseline = state_view.winner(Key(domain, subject, ATTESTATION_BASELINE))
     if baseline is not None:
         reply.baseline.CopyFrom(baseline.body())
         reply.baseline_writer = baseline.principal
-    trigger = ATTESTATION_TRIGGER.read(facts, domain, subject)
+    trigger = ATTESTATION_TRIGGER.read(state_view, domain, subject)
     if trigger is not None:
         reply.trigger.CopyFrom(trigger)
     return reply

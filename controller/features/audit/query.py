@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from controller.fleet.audit.names import audit_resource_name, canonical_name, matches_resource_name
-from controller.fleet.facts import optional_ms
+from controller.fleet.state_view import optional_ms
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import COMMAND, DECLARED
 from federation.state.state import FederationState

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from controller.fleet.audit.names import canonical_name
 from controller.fleet.audit.verbs import action_verb
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.replica.replica import Replica
 from controller.rpc.paging import invalid_token_error
 from federation.events.clock import hlc_to_ms, ms_to_hlc

@@ -29,7 +29,7 @@ from controller.fleet.commands.messages import (
     list_targets,
 )
 from controller.fleet.commands.targets import resolve_targets
-from controller.fleet.facts import Facts, is_retired
+from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.twin.fields import check_text, parse_resource_id
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, current_freshness
@@ -121,7 +121,7 @@ class CommandService(ServicePart):
             if request.override_constraints:
                 audit_override(context, caller, records, subject, request.override_constraints)
 
-        def fill_reply(current_facts: Facts, reply: command_pb2.IssueCommandResponse) -> None:
+        def fill_reply(current_facts: StateView, reply: command_pb2.IssueCommandResponse) -> None:
             reply.command.CopyFrom(_require_command(current_facts, command_id, records, is_visible))
             if existing_targets:
                 self._add_waits(reply.command, is_visible)
@@ -209,8 +209,8 @@ class CommandService(ServicePart):
                 if context.proposal.winner(key) is None:
                     context.write(*key, cancel_request)
 
-        def fill_reply(facts: Facts, reply: command_pb2.CancelCommandResponse) -> None:
-            reply.command.CopyFrom(_require_command(facts, command_id))
+        def fill_reply(state_view: StateView, reply: command_pb2.CancelCommandResponse) -> None:
+            reply.command.CopyFrom(_require_command(state_view, command_id))
 
         domain = next(domain for domain, _ in command_facts(self._state, command_id))
         return await write(
@@ -354,10 +354,10 @@ class CommandService(ServicePart):
         Raises `DomainOutOfScope` if there are none.
         """
         table = self._state.authority
-        facts = context.proposal
-        targets = list_targets(facts, command_id)
+        state_view = context.proposal
+        targets = list_targets(state_view, command_id)
         unfinished_targets = [
-            target for target in targets if get_delivery(facts, target).state not in FINISHED
+            target for target in targets if get_delivery(state_view, target).state not in FINISHED
         ]
         domains = list(dict.fromkeys(target.domain for target in unfinished_targets))
         subtree_domains = [
@@ -430,12 +430,12 @@ class _DeliveryView:
 
 
 def _require_command(
-    facts: Facts,
+    state_view: StateView,
     command_id: str,
     extra_domains: Iterable[str] = (),
     is_visible: DomainVisibility = is_always_visible,
 ) -> command_pb2.Command:
-    command = build_command_view(facts, command_id, extra_domains, is_visible)
+    command = build_command_view(state_view, command_id, extra_domains, is_visible)
     if command is None:
         raise _not_found_error(command_id)
     return command

@@ -19,9 +19,9 @@ from controller.fleet.desired.change_rules import (
     required_battery_pct,
     without_windows,
 )
-from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
 from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
+from controller.fleet.state_view import StateView
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.v1 import command_pb2, node_pb2
@@ -41,7 +41,7 @@ def find_matching_nodes(
 
 
 def forecast_targets(
-    snapshot: Snapshot, facts: Facts, command: CommandForNodes
+    snapshot: Snapshot, state_view: StateView, command: CommandForNodes
 ) -> command_pb2.TargetForecast:
     """Counts how many of a command's targets in one domain are ready, blocked, offline or isolated."""
     domain, action = command.domain, command.action.WhichOneof("action")
@@ -50,9 +50,9 @@ def forecast_targets(
     connected = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
     ready = connected.copy()
     if command.obeys_constraints:
-        ready &= can_start_update(snapshot, rows, inherited_constraints(facts, domain))
+        ready &= can_start_update(snapshot, rows, inherited_constraints(state_view, domain))
     elif command.needs_permission:
-        freezes = inherited_freezes(facts, domain, command.override_domain)
+        freezes = inherited_freezes(state_view, domain, command.override_domain)
         ready &= not check_levels(freezes, snapshot.now_ms).reasons
     return command_pb2.TargetForecast(
         domain=domain,

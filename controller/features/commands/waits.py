@@ -10,7 +10,7 @@ import numpy as np
 
 from controller.fleet.connectivity.schedule import Schedule, grace_s, node_schedule
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness

@@ -11,10 +11,10 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.conflicts.comparison import compare_conflict, find_merge_blocker
 from controller.fleet.assignment.membership import reassign_on_change
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
-    find_node_home,
+    find_node_placement,
     get_conflict_ledger,
     timestamp,
 )
@@ -66,21 +66,23 @@ class ConflictService(ServicePart):
     ) -> conflict_pb2.ListConflictsResponse:
         """Returns a page of recorded conflicts, newest first. Supports point-in-time queries with `as_of_time`."""
         is_domain_in_scope = _conflict_domain_filter(self._replica, request)
-        facts: Facts = self._state
+        state_view: StateView = self._state
         if request.HasField("as_of_time"):
-            facts = await conflicts_at(
+            state_view = await conflicts_at(
                 self._replica, is_domain_in_scope, parse_as_of_time_ms(request)
             )
         newest_first = sorted(
             f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
-            for conflict_id, (key, write) in get_conflict_ledger(facts).recorded.items()
+            for conflict_id, (key, write) in get_conflict_ledger(state_view).recorded.items()
             if is_domain_in_scope(key.domain)
-            and (not request.states or _get_conflict_state(facts, conflict_id) in request.states)
+            and (
+                not request.states or _get_conflict_state(state_view, conflict_id) in request.states
+            )
         )
         return paginate(
             request,
             newest_first,
-            lambda sort_key: build_conflict_message(facts, sort_key.partition("/")[2]),
+            lambda sort_key: build_conflict_message(state_view, sort_key.partition("/")[2]),
             total_size=len(newest_first),
         )
 
@@ -180,7 +182,7 @@ class ConflictService(ServicePart):
                 )
             _write_resolution(context, key, merged)
 
-        def fill_reply(facts: Facts, reply: conflict_pb2.MergeConflictResponse) -> None:
+        def fill_reply(state_view: StateView, reply: conflict_pb2.MergeConflictResponse) -> None:
             reply.conflict.CopyFrom(build_conflict_message(self._state, conflict_id))
             if merged is not None:
                 reply.merged.CopyFrom(comparison.merged)
@@ -188,19 +190,21 @@ class ConflictService(ServicePart):
         resource = f"domains/{key.domain}/{key.subject}"
         return await write(self._replica, request, caller, key.domain, resource, decide, fill_reply)
 
-    def _check_moved_node(self, facts: Facts, key: Key, caller: Caller, *, is_winner: bool) -> None:
+    def _check_moved_node(
+        self, state_view: StateView, key: Key, caller: Caller, *, is_winner: bool
+    ) -> None:
         """Restricts restoring a value in a domain that the node has moved out of.
 
         Such a write is copied to the node's current domain and bypasses that domain's rules. Therefore only the winning
         value may be restored, and the caller needs the role in both domains. Raises `AccessDenied` or `WrongState`.
         """
-        home = find_node_home(facts, key.subject, lived_in=key.domain)
-        if home is None or home.domain == key.domain or key.aspect == PLACEMENT:
+        placement = find_node_placement(state_view, key.subject, lived_in=key.domain)
+        if placement is None or placement.domain == key.domain or key.aspect == PLACEMENT:
             return
         role = RULES[aspects_to_check(key)[0]].role
         if not (
-            is_known_domain(facts, home.domain)
-            and self._replica.authorizer.allows(role, caller, home.domain)
+            is_known_domain(state_view, placement.domain)
+            and self._replica.authorizer.allows(role, caller, placement.domain)
         ):
             raise AccessDenied(
                 f"{key.subject} has moved out of domain {key.domain}; resolving this conflict "
@@ -211,10 +215,10 @@ class ConflictService(ServicePart):
             )
         if not is_winner:
             raise WrongState(
-                f"{key.subject} has moved to domain {home.domain}; make the change in that domain, "
+                f"{key.subject} has moved to domain {placement.domain}; make the change in that domain, "
                 "and restore the winning value to resolve this conflict",
                 subject=key.subject,
-                domain=home.domain,
+                domain=placement.domain,
             )
 
     def _find_conflict(self, name: str) -> tuple[str, Key]:
@@ -306,38 +310,38 @@ class _ConflictView:
         return conflict
 
 
-def _get_conflict_state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
-    conflicts = get_conflict_ledger(facts)
+def _get_conflict_state(state_view: StateView, conflict_id: str) -> conflict_pb2.ConflictState:
+    conflicts = get_conflict_ledger(state_view)
     key, _ = conflicts.recorded[conflict_id]
     is_open = conflicts.open_keys.get(key) == conflict_id
     return conflict_pb2.CONFLICT_STATE_OPEN if is_open else conflict_pb2.CONFLICT_STATE_RESOLVED
 
 
-def build_conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
+def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_pb2.Conflict:
     """Builds the API message for a recorded conflict."""
-    key, write = get_conflict_ledger(facts).recorded[conflict_id]
+    key, write = get_conflict_ledger(state_view).recorded[conflict_id]
     is_globally_named = key.subject.startswith(("nodes/", "domains/"))
     conflict = conflict_pb2.Conflict(
         name=f"conflicts/{conflict_id}",
         domain=key.domain,
         resource=key.subject if is_globally_named else f"domains/{key.domain}/{key.subject}",
         aspect=key.aspect,
-        state=_get_conflict_state(facts, conflict_id),
+        state=_get_conflict_state(state_view, conflict_id),
         record_time=timestamp(hlc_to_ms(write.stamp)),
     )
     values = list(write.body_as(CONFLICT).siblings)
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or an authority transfer may have changed the winner since the conflict was recorded.
-        rank = committed_state(facts).rank
-        values = conflict_values(key, conflicting_writes(key, facts.siblings(key), rank), rank)
-    conflict.values.extend(_build_value_message(facts, key, value) for value in values)
+        rank = committed_state(state_view).rank
+        values = conflict_values(key, conflicting_writes(key, state_view.siblings(key), rank), rank)
+    conflict.values.extend(_build_value_message(state_view, key, value) for value in values)
     if reason := recorded_win_reason(values):
         conflict.win_reason, conflict.win_explanation = reason, WIN_EXPLANATIONS[reason]
     return conflict
 
 
 def _build_value_message(
-    facts: Facts, key: Key, recorded: facts_pb2.RecordedValue
+    state_view: StateView, key: Key, recorded: facts_pb2.RecordedValue
 ) -> conflict_pb2.ConflictValue:
     value = conflict_pb2.ConflictValue(
         principal=recorded.principal,
@@ -348,7 +352,7 @@ def _build_value_message(
     )
     if recorded.effective_stamp:
         value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded.effective_stamp)))
-    event = _find_event(facts, key, recorded)
+    event = _find_event(state_view, key, recorded)
     if event.WhichOneof("body") == key.aspect:
         body = getattr(event, key.aspect)
         remove_invalid(body)
@@ -357,9 +361,13 @@ def _build_value_message(
     return value
 
 
-def _find_event(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> event_pb2.Event:
+def _find_event(
+    state_view: StateView, key: Key, recorded: facts_pb2.RecordedValue
+) -> event_pb2.Event:
     """Finds a value's event in the conflict record or among the current writes. Returns an empty event if not found."""
-    raw_events = (write.raw for write in facts.siblings(key) if _is_same_write(write, recorded))
+    raw_events = (
+        write.raw for write in state_view.siblings(key) if _is_same_write(write, recorded)
+    )
     return event_pb2.Event.FromString(recorded.event or next(raw_events, b""))
 
 
@@ -368,12 +376,12 @@ def _is_same_write(write: Write, recorded: facts_pb2.RecordedValue) -> bool:
     return event_id == (recorded.controller, recorded.incarnation, recorded.sequence)
 
 
-def _require_open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
+def _require_open_values(state_view: StateView, conflict_id: str, key: Key) -> Siblings:
     """Returns the concurrent values of an open conflict. Raises `WrongState` if the conflict is resolved."""
-    values = conflicting_writes(key, facts.siblings(key), committed_state(facts).rank)
+    values = conflicting_writes(key, state_view.siblings(key), committed_state(state_view).rank)
     if values and compute_conflict_id(key, tuple(value.dot for value in values)) == conflict_id:
         return values
-    newer_id = committed_state(facts).conflicts.open_keys.get(key) if values else None
+    newer_id = committed_state(state_view).conflicts.open_keys.get(key) if values else None
     next_step = f"see the newer conflicts/{newer_id}" if newer_id else "write a new value instead"
     raise WrongState(
         f"conflicts/{conflict_id} was already resolved by a later write to {key.subject}; {next_step}",
@@ -382,9 +390,9 @@ def _require_open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
     )
 
 
-def _check_etag(facts: Facts, key: Key, expected: str) -> None:
-    siblings = facts.siblings(key)
-    etag = compute_etag(siblings, pick_winner(key, siblings, committed_state(facts).rank))
+def _check_etag(state_view: StateView, key: Key, expected: str) -> None:
+    siblings = state_view.siblings(key)
+    etag = compute_etag(siblings, pick_winner(key, siblings, committed_state(state_view).rank))
     check_etag(expected, etag, f"{key.subject} {key.aspect}")
 
 

@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from controller.fleet.audit.changes import changes_between, truncate_value
-from controller.fleet.facts import Facts, exists, find_node_home
+from controller.fleet.state_view import StateView, exists, find_node_placement
 from controller.fleet.three_way_merge import Document, Path, merge_documents
 from controller.fleet.twin.fields import (
     check_desired_state,
@@ -135,7 +135,7 @@ async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResu
     return ComparisonResult(message, merged)
 
 
-def find_merge_blocker(facts: Facts, key: Key) -> str:
+def find_merge_blocker(state_view: StateView, key: Key) -> str:
     """Returns why the resource at `key` cannot be merged regardless of its values, or an empty string if it can be."""
     domain, subject, aspect = key
     if aspect == EXISTENCE:
@@ -143,10 +143,12 @@ def find_merge_blocker(facts: Facts, key: Key) -> str:
     has_labels = "labels" in aspect.message.DESCRIPTOR.fields_by_name
     if aspect not in _VALIDATORS and not (aspect in RULES and has_labels):
         return f"{aspect} values cannot be merged"
-    home = find_node_home(facts, subject, lived_in=domain)
-    if home is not None and home.domain != domain:
+    placement = find_node_placement(state_view, subject, lived_in=domain)
+    if placement is not None and placement.domain != domain:
         return f"the node has moved out of domain {domain}"
-    if facts.siblings(Key(domain, subject, EXISTENCE)) and not exists(facts, domain, subject):
+    if state_view.siblings(Key(domain, subject, EXISTENCE)) and not exists(
+        state_view, domain, subject
+    ):
         return "the resource has been deleted"
     return ""
 

@@ -29,7 +29,7 @@ from controller.features.domains.node_counts import NodeCountRecorder, NodeCount
 from controller.features.domains.summaries import DomainSummaryBuilder
 from controller.features.nodes.reads import fill_read_model_lag
 from controller.fleet.desired.effective import policies_on_path
-from controller.fleet.facts import Facts, committed_state, get_authority_table, timestamp
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
     authority_etag,
@@ -88,7 +88,7 @@ MAX_DEPTH = 16
 class DomainReader:
     """Builds the Domain messages for one response."""
 
-    facts: Facts
+    state_view: StateView
     freshness: Freshness
     summaries: DomainSummaries | None
     #: The latest sync lag measurements, by controller ID.
@@ -98,16 +98,16 @@ class DomainReader:
 
     def read(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted, retired or unknown, or if none of its nodes match the filter."""
-        if domain not in get_authority_table(self.facts).records or not is_known_domain(
-            self.facts, domain
+        if domain not in get_authority_table(self.state_view).records or not is_known_domain(
+            self.state_view, domain
         ):
             return None
-        resource = compose_domain(self.facts, domain, self.freshness)
+        resource = compose_domain(self.state_view, domain, self.freshness)
         if self.summaries is not None:
             if self.summaries.is_filtered_out(domain):
                 return None
             self.summaries.fill(resource)
-        lag = self.lags.get(find_serving_controller(committed_state(self.facts), domain))
+        lag = self.lags.get(find_serving_controller(committed_state(self.state_view), domain))
         if lag is not None:
             resource.lag.CopyFrom(to_lag_message(lag))
         baseline = self.baselines.get(domain)
@@ -121,8 +121,8 @@ class DomainReader:
 
     def read_retired(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a retired domain, or None if the domain is not retired."""
-        is_retired = domain in get_authority_table(self.facts).retired
-        return compose_domain(self.facts, domain, self.freshness) if is_retired else None
+        is_retired = domain in get_authority_table(self.state_view).retired
+        return compose_domain(self.state_view, domain, self.freshness) if is_retired else None
 
     def derived_status(self, domain: str) -> tuple[object, ...]:
         """Returns the summaries and reachability of a domain, which change without any write to the domain."""
@@ -443,14 +443,14 @@ class DomainMethods(ServicePart):
             raise InvalidField("node_filter", "requires the SUMMARY view")
         if is_historical_request(request):
             time_ms = parse_as_of_time_ms(request)
-            facts = await domains_at(replica, domains, time_ms)
-            freshness = freshness_at(replica, facts, time_ms)
+            state_view = await domains_at(replica, domains, time_ms)
+            freshness = freshness_at(replica, state_view, time_ms)
             historical_summaries = (
                 None
                 if is_basic_view
                 else await self._summaries.build_historical(request, domains, is_visible, freshness)
             )
-            return DomainReader(facts, freshness, historical_summaries)
+            return DomainReader(state_view, freshness, historical_summaries)
         if is_basic_view:
             return DomainReader(self._state, current_freshness(replica), None)
         summaries = await self._summaries.build_current(request, domains, is_visible)
@@ -489,14 +489,14 @@ def check_new_spec(spec: domain_pb2.DomainSpec) -> None:
         raise InvalidField("spec.kind", "can be GLOBAL only for the root domain")
 
 
-def require_unused_domain_id(facts: Facts, domain: str, parent: str) -> None:
+def require_unused_domain_id(state_view: StateView, domain: str, parent: str) -> None:
     """Raises `AlreadyExists` unless the ID `domain` is available for a new child of `parent`."""
     subject = f"domains/{domain}"
-    state = committed_state(facts)
+    state = committed_state(state_view)
     is_taken = state.authority.record_of(domain) is not None or domains_with_collision(
         state, subject
     )
-    if is_taken or facts.siblings(authority_key(domain)):
+    if is_taken or state_view.siblings(authority_key(domain)):
         raise AlreadyExists(
             f"{subject} already exists or existed previously; domain IDs cannot be reused",
             subject=subject,

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from controller.auth.authorizer import is_always_visible
 from controller.eventlog.errors import LogError
-from controller.fleet.facts import effective_ms, timestamp
+from controller.fleet.state_view import effective_ms, timestamp
 from controller.readmodel.lineage import head_refs
 from controller.replica.replica import Replica
 from controller.rpc.history import HistoryReader, HistoryWalk, ReadLimitExceeded

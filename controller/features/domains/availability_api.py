@@ -18,10 +18,10 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.domains.availability import AvailabilityTally
 from controller.features.domains.outage_recorder import outage_key
-from controller.fleet.facts import (
+from controller.fleet.state_view import (
     effective_ms,
     exists,
-    find_node_home,
+    find_node_placement,
     optional_ms,
     set_duration,
     timestamp,
@@ -179,9 +179,9 @@ class _AvailabilityReport:
             subjects = [node_key for node_key in subjects if self._nodes.has(node_key[1])]
         scan = StateScan(self._state, [subject for _, subject in subjects])
         for domain, subject in subjects:
-            home, key = find_node_home(scan, subject), Key(domain, subject, LINK_STATE)
+            placement, key = find_node_placement(scan, subject), Key(domain, subject, LINK_STATE)
             write = scan.winner(key)
-            if home is None or home.domain != domain or write is None:
+            if placement is None or placement.domain != domain or write is None:
                 continue
             end_ms, existence = self._end_ms, Key(domain, subject, EXISTENCE)
             if not exists(scan, domain, subject) and (tombstone := scan.winner(existence)):

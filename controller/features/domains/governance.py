@@ -8,7 +8,7 @@ from typing import Any
 
 from controller.auth.caller import Caller
 from controller.fleet.connectivity.schedule import MAX_INTERVAL_S
-from controller.fleet.facts import Facts, summarize_names, timestamp
+from controller.fleet.state_view import StateView, summarize_names, timestamp
 from controller.fleet.twin.domain import (
     authority_etag,
     compose_domain,
@@ -183,9 +183,9 @@ async def write_domain(
         parent: If set, this domain's master-of-record performs the write instead of the changed domain's.
     """
 
-    def fill_reply(facts: Facts, reply: Any) -> None:
+    def fill_reply(state_view: StateView, reply: Any) -> None:
         if "domain" in reply.DESCRIPTOR.fields_by_name:
-            reply.domain.CopyFrom(compose_domain(facts, domain, current_freshness(replica)))
+            reply.domain.CopyFrom(compose_domain(state_view, domain, current_freshness(replica)))
 
     write_function, governing_domain = (write_as_parent, parent) if parent else (write, domain)
     resource = f"domains/{domain}"

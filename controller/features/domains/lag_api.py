@@ -7,7 +7,7 @@ import asyncio
 from controller.auth.caller import Caller
 from controller.features.domains.lag_history import RETENTION_MINUTES, Lag
 from controller.features.domains.lag_recorder import LagRecorder
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.replica.replica import Replica

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica

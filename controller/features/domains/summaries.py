@@ -66,8 +66,8 @@ class DomainSummaryBuilder:
         tree = DomainTree(replica.state, retired_since(replica.state, request))
         clusters = await self._find_cluster_members(domains, tree, is_visible)
         selection = await select_nodes(replica, request, _domains_to_count(domains, tree, clusters))
-        facts = await conflicts_at(replica, lambda _: True, freshness.now_ms)
-        conflicts = Counter(key.domain for key in facts.conflicts.open_keys)
+        state_view = await conflicts_at(replica, lambda _: True, freshness.now_ms)
+        conflicts = Counter(key.domain for key in state_view.conflicts.open_keys)
         columns = selection.columns
         if clusters:  # Freshness also depends on the controllers of the cluster members.
             freshness = selection.freshness

@@ -13,8 +13,8 @@ from controller.auth.roles import Role
 from controller.features.endorsement.entries import KeyImportValidator, NodeKeyIndex
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.enrollment import hardware
-from controller.fleet.facts import Facts, get_authority_table, timestamp
 from controller.fleet.resource import ResourceKind
+from controller.fleet.state_view import StateView, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.fleet.twin.node import find_node
@@ -60,9 +60,11 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         can_view = partial(self._replica.authorizer.allows, Role.VIEWER, caller)
         result = endorsement_pb2.ImportEndorsementKeysResponse()
 
-        def validate(facts: Facts) -> bool:
-            check_domain(facts, domain)
-            validator = KeyImportValidator(facts, self._index, domain, request.replace, can_view)
+        def validate(state_view: StateView) -> bool:
+            check_domain(state_view, domain)
+            validator = KeyImportValidator(
+                state_view, self._index, domain, request.replace, can_view
+            )
             problems = validator.find_problems(request.entries)
             if problems and not request.validate_only:
                 position, problem = min(problems.items())
@@ -91,7 +93,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
             domain,
             f"domains/{domain}",
             decide,
-            lambda facts, reply: reply.MergeFrom(result),
+            lambda state_view, reply: reply.MergeFrom(result),
         )
 
     async def list_endorsement_keys(self, request: Any, caller: Caller) -> Any:
@@ -108,12 +110,14 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         return sorted(self.kind.name(*entry) for entry in entries if scope.covers(entry[0]))
 
     def fill_computed_fields(
-        self, resource: endorsement_pb2.EndorsementKey, facts: Facts, subject: str
+        self, resource: endorsement_pb2.EndorsementKey, state_view: StateView, subject: str
     ) -> None:
         """Sets `enroll_time` if the TPM has enrolled."""
-        node_at = find_node(facts, f"nodes/{resource.spec.node}", resource.domain)
-        if node_at and get_authority_table(facts).is_within(node_at.home.domain, resource.domain):
-            binding = read_active_binding(facts, node_at.home.domain, node_at.node_id)
+        node_at = find_node(state_view, f"nodes/{resource.spec.node}", resource.domain)
+        if node_at and get_authority_table(state_view).is_within(
+            node_at.home.domain, resource.domain
+        ):
+            binding = read_active_binding(state_view, node_at.home.domain, node_at.node_id)
             if binding and binding.endorsement_key == resource.spec.fingerprint:
                 resource.enroll_time.CopyFrom(binding.time)
 
@@ -170,8 +174,8 @@ class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
             raise InvalidField("spec.certificates", str(error)) from error
 
     def fill_computed_fields(
-        self, resource: endorsement_pb2.TpmManufacturer, facts: Facts, subject: str
+        self, resource: endorsement_pb2.TpmManufacturer, state_view: StateView, subject: str
     ) -> None:
         """Lists the manufacturer's root CAs in `roots`."""
-        if cas := hardware.read_manufacturer_cas(facts, resource.domain, subject):
+        if cas := hardware.read_manufacturer_cas(state_view, resource.domain, subject):
             resource.roots.update(cas.roots)

@@ -14,7 +14,7 @@ from controller.fleet.enrollment.hardware import (
     iter_listings,
     read_key_entry,
 )
-from controller.fleet.facts import Facts, exists, find_node_home, get_authority_table
+from controller.fleet.state_view import StateView, exists, find_node_placement, get_authority_table
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import check_id, check_node_spec
 from federation.errors import InvalidField, InvalidWrite, WrongState
@@ -31,26 +31,26 @@ class NodeKeyIndex:
     def __init__(self) -> None:
         self._entries: dict[str, tuple[tuple[str, str], ...]] = {}
 
-    def add(self, facts: Facts, domain: str, subject: str) -> None:
+    def add(self, state_view: StateView, domain: str, subject: str) -> None:
         """Indexes an entry after it has been written."""
-        entry = ENDORSEMENT_KEY.read(facts, domain, subject)
+        entry = ENDORSEMENT_KEY.read(state_view, domain, subject)
         if entry is not None and (domain, subject) not in (
             entries := self._entries.get(entry.node, ())
         ):
             self._entries[entry.node] = (*entries, (domain, subject))
 
-    def find(self, facts: Facts, node: str) -> Iterator[tuple[str, str]]:
+    def find(self, state_view: StateView, node: str) -> Iterator[tuple[str, str]]:
         """Yields (domain, subject) for each of a node's entries."""
         for domain, subject in self._entries.get(node, ()):
-            entry = read_key_entry(facts, domain, subject)
-            if entry is not None and entry.node == node and is_known_domain(facts, domain):
+            entry = read_key_entry(state_view, domain, subject)
+            if entry is not None and entry.node == node and is_known_domain(state_view, domain):
                 yield domain, subject
 
 
 class KeyImportValidator(NamedTuple):
     """Validates entries before they are imported into a domain's allowlist."""
 
-    facts: Facts
+    state_view: StateView
     by_node: NodeKeyIndex
     domain: str
     #: Whether conflicting entries and existing nodes may be replaced.
@@ -67,7 +67,7 @@ class KeyImportValidator(NamedTuple):
                 _validate_fields(entry)
                 if subject in seen or entry.node in seen:
                     raise WrongState("duplicates the key or node of an earlier entry")
-                if read_key_entry(self.facts, self.domain, subject) != entry:
+                if read_key_entry(self.state_view, self.domain, subject) != entry:
                     self._check_existing_entries(entry, subject)
                     self._check_node(entry)
             except (InvalidWrite, WrongState) as error:
@@ -76,9 +76,9 @@ class KeyImportValidator(NamedTuple):
         return problems
 
     def _check_existing_entries(self, entry: EndorsementKeySpec, subject: str) -> None:
-        for listing in iter_listings(self.facts, entry.fingerprint):
+        for listing in iter_listings(self.state_view, entry.fingerprint):
             self._require_same_domain(listing.domain, "the key")
-        if not self.replace and (existing := read_key_entry(self.facts, self.domain, subject)):
+        if not self.replace and (existing := read_key_entry(self.state_view, self.domain, subject)):
             difference = (
                 "with different labels or tags"
                 if existing.node == entry.node
@@ -87,7 +87,7 @@ class KeyImportValidator(NamedTuple):
             raise WrongState(
                 f"the key is already registered {difference}; use --replace to update the entry"
             )
-        for domain, _ in self.by_node.find(self.facts, entry.node):
+        for domain, _ in self.by_node.find(self.state_view, entry.node):
             self._require_same_domain(domain, f"node {entry.node}")
             if not self.replace:
                 raise WrongState(
@@ -103,22 +103,22 @@ class KeyImportValidator(NamedTuple):
 
     def _check_node(self, entry: EndorsementKeySpec) -> None:
         """Raises `WrongState` if the node ID is deleted, is out of scope, or would be taken over without `replace`."""
-        facts, node = self.facts, entry.node
-        site = enrolling_domain(facts, self.domain)
-        home = find_node_home(facts, f"nodes/{node}", site)
-        if home is None:
+        state_view, node = self.state_view, entry.node
+        site = enrolling_domain(state_view, self.domain)
+        placement = find_node_placement(state_view, f"nodes/{node}", site)
+        if placement is None:
             return
-        domain = home.domain
-        if enrolling_domain(facts, domain) != site or not get_authority_table(facts).is_within(
-            domain, self.domain
-        ):
+        domain = placement.domain
+        if enrolling_domain(state_view, domain) != site or not get_authority_table(
+            state_view
+        ).is_within(domain, self.domain):
             raise WrongState(
                 f"node ID {node} is already in use in {self._describe_domain(domain)}; register the key in that "
                 "domain, or choose another ID"
             )
-        if not exists(facts, domain, f"nodes/{node}"):
+        if not exists(state_view, domain, f"nodes/{node}"):
             raise WrongState(f"node {node} was deleted, and node IDs cannot be reused")
-        binding = read_active_binding(facts, domain, node)
+        binding = read_active_binding(state_view, domain, node)
         if not self.replace and not (binding and binding.endorsement_key == entry.fingerprint):
             raise WrongState(
                 f"node {node} already exists; use --replace to allow this TPM to enroll as that node"

@@ -29,9 +29,9 @@ from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.fleet.enrollment.errors import CaUnavailable, QueueFull
 from controller.fleet.enrollment.stages import EnrollmentStep, stage_at
-from controller.fleet.facts import Facts, subject_domains, timestamp
 from controller.fleet.log_rollback import restored_incarnation
 from controller.fleet.resource import ResourceKind
+from controller.fleet.state_view import StateView, subject_domains, timestamp
 from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import DOMAIN_KINDS, id_conflict_reason
@@ -260,10 +260,10 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         return await self.replace(request, caller, request, revoke)
 
     def fill_computed_fields(
-        self, resource: enrollment_pb2.JoinToken, facts: Facts, subject: str
+        self, resource: enrollment_pb2.JoinToken, state_view: StateView, subject: str
     ) -> None:
         """Fills in the token's current state, and its encrypted fields if this controller can decrypt them."""
-        record = JOIN_TOKEN.require(facts, resource.domain, subject)
+        record = JOIN_TOKEN.require(state_view, resource.domain, subject)
         if decrypted := decrypt_record(record, self._replica.signer):
             resource.spec.CopyFrom(decrypted.spec)
             resource.used_by = decrypted.used_by
@@ -274,7 +274,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
         is_open = resource.state == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
         if is_open and (
-            record.incarnation < restored_incarnation(facts, resource.domain)
+            record.incarnation < restored_incarnation(state_view, resource.domain)
             or predates_revocation(self._state, resource.domain, subject)
         ):
             resource.state = enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
@@ -371,10 +371,10 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         return await self.replace(request, caller, request, decide)
 
     def fill_computed_fields(
-        self, resource: enrollment_pb2.Enrollment, facts: Facts, subject: str
+        self, resource: enrollment_pb2.Enrollment, state_view: StateView, subject: str
     ) -> None:
         """Fills in the node ID, the current stage, and the key and certificate fingerprints."""
-        record: enrollments.Record = ENROLLMENT.require(facts, resource.domain, subject)
+        record: enrollments.Record = ENROLLMENT.require(state_view, resource.domain, subject)
         resource.node = record.tpm.node or subject.partition("/")[2]
         resource.stage = stage_at(record, wall_clock_ms())  # type: ignore[assignment]
         resource.key_fingerprint = record.key_hash.hex()

@@ -19,7 +19,7 @@ from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import CaUnavailable, EnrollmentRejected
-from controller.fleet.facts import Facts, resource_name
+from controller.fleet.state_view import StateView, resource_name
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import check_public_key
@@ -129,9 +129,9 @@ class ChildAdmission:
         driver = self._links.active_sessions().get(controller_id_for_domain(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None
 
-    def _read_token(self, facts: Facts, token: tokens.PresentedToken) -> tokens.Record:
+    def _read_token(self, state_view: StateView, token: tokens.PresentedToken) -> tokens.Record:
         """Authenticates a child's token and returns its decrypted record. Raises `EnrollmentRejected` on failure."""
-        encrypted_record = tokens.authenticate_token(facts, token, self._own_domain, _KIND)
+        encrypted_record = tokens.authenticate_token(state_view, token, self._own_domain, _KIND)
         record = decrypt_record(encrypted_record, self._replica.signer)
         if record is None:
             raise EnrollmentRejected(

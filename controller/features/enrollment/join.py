@@ -43,7 +43,7 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.stages import EnrollmentStage
-from controller.fleet.facts import exists, find_node_home, resource_name, subject_domains
+from controller.fleet.state_view import exists, find_node_placement, resource_name, subject_domains
 from controller.fleet.trust import WithdrawnCa
 from controller.fleet.twin.fields import check_id
 from controller.nodelink.agent_keys import (
@@ -378,23 +378,23 @@ class JoinService(ServicePart):
 def _release_tpm(proposal: Proposal, applicant: TokenApplicant, leaf: x509.Certificate) -> None:
     """Releases the TPM binding of a node that has re-enrolled with a token and a file-based key."""
     subject, principal = f"nodes/{applicant.node}", f"token:{applicant.token.id}"
-    home = find_node_home(proposal, subject, applicant.token.domain)
-    binding = None if home is None else TPM_BINDING.read(proposal, home.domain, subject)
-    if home is None or binding is None:
+    placement = find_node_placement(proposal, subject, applicant.token.domain)
+    binding = None if placement is None else TPM_BINDING.read(proposal, placement.domain, subject)
+    if placement is None or binding is None:
         return
     context = WriteContext(proposal, principal, False)
     issued_ms = int((leaf.not_valid_before_utc + BACKDATE_MARGIN).timestamp() * 1000)
-    draft_tpm_release(context, home.domain, subject, issued_ms)
+    draft_tpm_release(context, placement.domain, subject, issued_ms)
     if binding.endorsement_key:
         record = audit_pb2.AuditRecord(
             principal=principal,
             action="node.tpm_released",
-            resource=resource_name(home.domain, subject),
+            resource=resource_name(placement.domain, subject),
             source=applicant.source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details={"endorsement_key": binding.endorsement_key},
         )
-        write_audit(proposal, record, domain=home.domain)
+        write_audit(proposal, record, domain=placement.domain)
 
 
 def _build_audit_record(
@@ -434,13 +434,13 @@ def check_pinned_key(
     """
     state, node = replica.state, client.identity.name
     subject = f"nodes/{node}"
-    home = find_node_home(state, subject)
-    agent_key = None if home is None else AGENT_KEY.read(state, home.domain, subject)
+    placement = find_node_placement(state, subject)
+    agent_key = None if placement is None else AGENT_KEY.read(state, placement.domain, subject)
     if (
-        home is None
+        placement is None
         or agent_key is None
         or not agent_key.public_key
-        or not exists(state, home.domain, subject)
+        or not exists(state, placement.domain, subject)
     ):
         raise _recovery_error(node, "the node has no pinned key")
     message = pinned_key_message(request.nonce, request.request)
@@ -452,11 +452,11 @@ def check_pinned_key(
         raise _recovery_error(
             node, f"the node's key was not pinned for {client.principal} in domain {client.domain}"
         )
-    if not is_bound_to_certificate(state, replica.revocations, home.domain, node):
+    if not is_bound_to_certificate(state, replica.revocations, placement.domain, node):
         raise _recovery_error(node, "the node's key was pinned for a certificate that is revoked")
     compromised_ms = withdrawn.earliest_compromise_ms(former_domains.withdrawn_keys().values())
     if compromised_ms is not None and not is_pinned_before(
-        state, home.domain, node, compromised_ms
+        state, placement.domain, node, compromised_ms
     ):
         raise _recovery_error(node, "the node's key was pinned after the CA was compromised")
 

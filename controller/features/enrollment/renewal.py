@@ -23,7 +23,7 @@ from controller.fleet.attestation.bindings import (
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.enrollments import read_issued_certificate
 from controller.fleet.enrollment.errors import CertificateRequestRejected, EnrollmentRejected
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
@@ -213,10 +213,10 @@ class RenewalService(ServicePart):
         return renewal_pb2.RenewCertificateResponse(issued=issued)
 
 
-def check_not_superseded(facts: Facts, client: ClientIdentity) -> None:
+def check_not_superseded(state_view: StateView, client: ClientIdentity) -> None:
     """Raises `EnrollmentRejected` if the node has been re-enrolled since the client's certificate was issued."""
     identity = client.identity
-    latest_certificate = read_issued_certificate(facts, identity.domain, identity.name)
+    latest_certificate = read_issued_certificate(state_view, identity.domain, identity.name)
     if (
         latest_certificate
         and client.not_before < parse_der(latest_certificate).not_valid_before_utc

@@ -15,7 +15,7 @@ from cryptography import x509
 from controller.fleet.declared_secrets import secrets_in_domain
 from controller.fleet.enrollment.enrollments import read_issued_certificate
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.facts import exists
+from controller.fleet.state_view import exists
 from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, read_domain_trust, trust_key
 from controller.fleet.twin.domain import is_known_domain
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
@@ -133,13 +133,13 @@ async def build_key_loss_report(replica: Replica, domain: str) -> join_pb2.Repla
     for served_domain in sorted(served_domains):
         for subject in sorted(state.subjects_of(served_domain, "nodes")):
             await asyncio.sleep(0)
-            facts, node = StateScan(state), subject.removeprefix("nodes/")
-            if not exists(facts, served_domain, subject):
+            state_view, node = StateScan(state), subject.removeprefix("nodes/")
+            if not exists(state_view, served_domain, subject):
                 continue
-            if is_bound_to_certificate(facts, replica.revocations, served_domain, node):
+            if is_bound_to_certificate(state_view, replica.revocations, served_domain, node):
                 _append_within_limit(report.recoverable_nodes, node)
-            elif pinned_key(facts, served_domain, node) or read_issued_certificate(
-                facts, domain, node
+            elif pinned_key(state_view, served_domain, node) or read_issued_certificate(
+                state_view, domain, node
             ):
                 _append_within_limit(report.nodes_to_enroll, node)
     return report

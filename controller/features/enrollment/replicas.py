@@ -21,7 +21,7 @@ from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.pki.issuing import Issuer
 from controller.replica.configured_log import read_membership
 from controller.replica.directory import ReplicaDirectory
@@ -162,7 +162,7 @@ class ReplicaAdmission:
                 self._slot = None
 
     def _redeem(
-        self, facts: Facts, request: join_pb2.JoinReplicaRequest
+        self, state_view: StateView, request: join_pb2.JoinReplicaRequest
     ) -> tuple[tokens.Record, bool]:
         """Validates the token, and returns its updated record and whether the request is a retry.
 
@@ -171,7 +171,7 @@ class ReplicaAdmission:
         """
         token, now_ms = tokens.parse_token(request.token), wall_clock_ms()
         request_hash = hashlib.sha256(request.SerializeToString(deterministic=True)).digest()
-        record = tokens.authenticate_token(facts, token, self._own_domain, _KIND)
+        record = tokens.authenticate_token(state_view, token, self._own_domain, _KIND)
         record, is_retry = tokens.redeem(record, token, request_hash, now_ms)
         if not tokens.is_revocable(record, now_ms):
             tokens.check_active(record, token, now_ms)

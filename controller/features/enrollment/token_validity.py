@@ -10,7 +10,7 @@ from controller.auth.roles import Role
 from controller.fleet import recovery
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.facts import resource_name
+from controller.fleet.state_view import resource_name
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import JOIN_TOKEN

@@ -41,7 +41,7 @@ from controller.fleet.enrollment.tpm_admission import (
     TpmAdmissionDecision,
     TpmApplicant,
 )
-from controller.fleet.facts import Facts, exists, find_node_home, resource_name
+from controller.fleet.state_view import StateView, exists, find_node_placement, resource_name
 from controller.nodelink.agent_keys import draft_key_release, pinned_key
 from controller.nodelink.links import Links
 from controller.pki.issuing import Issuer
@@ -88,7 +88,7 @@ class TpmEnrollments(ServicePart):
         self._authenticator = authenticator
         self._enrollment_index = get_enrollment_index
         self._links = links
-        self._is_open = replica.config.agents.enrollment == "open"
+        self._is_open_enrollment = replica.config.agents.enrollment == "open"
         self._nonces = NonceIssuer(os.urandom(NONCE_BYTES), CHALLENGE_LIFETIME_MS)
         self._challenge_key = os.urandom(NONCE_BYTES)
         self._rate_limiter = AttemptLimiter(ISSUES_PER_S, CHANGES_BURST)
@@ -117,7 +117,7 @@ class TpmEnrollments(ServicePart):
         if self._needs_certificate(record) or record != self._read_stored_record(
             self._state, record
         ):
-            decide = partial(self._draft_enrollment, applicant=applicant, claim=claim)
+            decide = partial(self._write_enrollment, applicant=applicant, claim=claim)
             record = (await self._issuer.submit(journal.submit, decide)).value
         if record.certificate:
             return join_pb2.EnrollByTpmResponse(
@@ -165,8 +165,10 @@ class TpmEnrollments(ServicePart):
         self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest
     ) -> bool:
         """Returns whether the request is signed with the node's pinned agent key."""
-        home = find_node_home(self._state, f"nodes/{claim.node}", self._own_domain)
-        public_key = pinned_key(self._state, home.domain, claim.node) if home is not None else b""
+        placement = find_node_placement(self._state, f"nodes/{claim.node}", self._own_domain)
+        public_key = (
+            pinned_key(self._state, placement.domain, claim.node) if placement is not None else b""
+        )
         message = tpm_claim_message(request.nonce, request.claim)
         return bool(public_key) and Ed25519Verifier().verify(
             public_key, message, request.agent_signature
@@ -200,7 +202,9 @@ class TpmEnrollments(ServicePart):
             )
         )
 
-    def _decide(self, facts: Facts, applicant: TpmApplicant, now_ms: int) -> TpmAdmissionDecision:
+    def _decide(
+        self, state_view: StateView, applicant: TpmApplicant, now_ms: int
+    ) -> TpmAdmissionDecision:
         """Returns the admission decision for a TPM enrollment.
 
         Raises `QueueFull` if the approval queue is full, or `ServiceError` if this controller cannot enroll nodes yet.
@@ -210,14 +214,14 @@ class TpmEnrollments(ServicePart):
         context = TpmAdmissionContext(
             self._own_domain,
             self._replica.revocations,
-            self._is_open,
+            self._is_open_enrollment,
             is_node_listed,
             self._is_other_agent_active,
         )
-        decision = TpmAdmission(facts, context, applicant, now_ms).decide()
+        decision = TpmAdmission(state_view, context, applicant, now_ms).decide()
         record = decision.record
         if record.stage == int(EnrollmentStage.PENDING):
-            previous, queue = self._read_stored_record(facts, record), select_queue(record)
+            previous, queue = self._read_stored_record(state_view, record), select_queue(record)
             is_already_queued = (
                 previous
                 and stage_at(previous, now_ms) is EnrollmentStage.PENDING
@@ -234,7 +238,7 @@ class TpmEnrollments(ServicePart):
                     f"{record.tpm.endorsement_key} to the list of trusted keys",
                     domain=self._own_domain,
                 )
-        elif not exists(facts, decision.domain, f"nodes/{record.tpm.node}"):
+        elif not exists(state_view, decision.domain, f"nodes/{record.tpm.node}"):
             check_can_create_nodes(self._replica)
         return decision
 
@@ -244,9 +248,11 @@ class TpmEnrollments(ServicePart):
         if link is not None:
             last_seen_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
             return link.run not in ignored_runs and last_seen_ms > after_ms
-        home = find_node_home(self._state, f"nodes/{node}", self._own_domain)
+        placement = find_node_placement(self._state, f"nodes/{node}", self._own_domain)
         link_state = (
-            None if home is None else LINK_STATE.read(self._state, home.domain, f"nodes/{node}")
+            None
+            if placement is None
+            else LINK_STATE.read(self._state, placement.domain, f"nodes/{node}")
         )
         return (
             link_state is not None
@@ -254,9 +260,9 @@ class TpmEnrollments(ServicePart):
             and link_state.last_seen_time.ToMilliseconds() > after_ms
         )
 
-    def _read_stored_record(self, facts: Facts, record: Record) -> Record | None:
+    def _read_stored_record(self, state_view: StateView, record: Record) -> Record | None:
         return ENROLLMENT.read(
-            facts, self._own_domain, tpm_enrollment_subject(record.tpm.endorsement_key)
+            state_view, self._own_domain, tpm_enrollment_subject(record.tpm.endorsement_key)
         )
 
     def _needs_certificate(self, record: Record) -> bool:
@@ -280,7 +286,7 @@ class TpmEnrollments(ServicePart):
                 retry_after_ms=int(wait_s * 1000) + 1,
             )
 
-    def _draft_enrollment(
+    def _write_enrollment(
         self, proposal: Proposal, applicant: TpmApplicant, claim: ParsedTpmClaim
     ) -> Record:
         """Writes an enrollment in a single commit. Repeats the decision first, because the state may have changed."""

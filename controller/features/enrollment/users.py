@@ -13,7 +13,7 @@ from controller.errors.exceptions import JournalClosed
 from controller.features.enrollment.renewal import parse_csr_key
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
-from controller.fleet.facts import resource_name, timestamp
+from controller.fleet.state_view import resource_name, timestamp
 from controller.pki.issuing import Issuer
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica

@@ -14,11 +14,11 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.facts import Facts, resource_name
 from controller.fleet.lifecycle.decommissioning import decommission_start_ms
 from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revocation.nodes import certificate_owner
+from controller.fleet.state_view import StateView, resource_name
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
@@ -116,7 +116,7 @@ class WipeHandler(ServicePart):
         )
         write_audit(proposal, record, domain=key.domain)
 
-    def _find_target(self, facts: Facts, certificate: bytes) -> _WipeTarget:
+    def _find_target(self, state_view: StateView, certificate: bytes) -> _WipeTarget:
         """Finds the node that owns a revoked certificate. This controller must be the node's master-of-record."""
         # Accept a withdrawn CA, because the node may have been offline during a rotation, but not a compromised CA,
         # which could forge the confirmation.
@@ -132,12 +132,12 @@ class WipeHandler(ServicePart):
             client = rejection.client
         else:
             raise _no_wipe_error(client.principal)
-        node = find_node(facts, f"nodes/{client.identity.name}")
+        node = find_node(state_view, f"nodes/{client.identity.name}")
         own_id = self._replica.config.controller.id
         if node is None or not self._state.authority.is_master_of_record(own_id, node.home.domain):
             raise _no_wipe_error(client.principal)
         # A user, or a node in another domain, can have a certificate with the same name.
-        if certificate_owner(facts, node.home.domain, node.subject) != (
+        if certificate_owner(state_view, node.home.domain, node.subject) != (
             client.principal,
             client.identity.domain,
         ):
@@ -153,8 +153,8 @@ class WipeHandler(ServicePart):
         )
 
 
-def _is_wipe_pending(facts: Facts, target: _WipeTarget) -> bool:
-    lifecycle = target.lifecycle.read(facts)
+def _is_wipe_pending(state_view: StateView, target: _WipeTarget) -> bool:
+    lifecycle = target.lifecycle.read(state_view)
     return lifecycle is not None and lifecycle.wipe_not_confirmed
 
 

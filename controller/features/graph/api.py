@@ -21,8 +21,8 @@ from controller.fleet.edges import (
     declared_edge,
     load_declared_edges,
 )
-from controller.fleet.facts import Facts, committed_state, find_node_home
 from controller.fleet.resource import ResourceKind
+from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.fields import check_relationship
 from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints
 from controller.readmodel.domain_summaries import DomainTree
@@ -74,10 +74,10 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         return await super().create(resolved_request, caller)
 
     def fill_computed_fields(
-        self, resource: graph_pb2.Relationship, facts: Facts, subject: str
+        self, resource: graph_pb2.Relationship, state_view: StateView, subject: str
     ) -> None:
         """Sets the relationship's health."""
-        edge = declared_edge(facts, resource.domain, subject)
+        edge = declared_edge(state_view, resource.domain, subject)
         # Anyone who can read the edge may see its health, even if an endpoint has moved out of the edge's domain.
         condition = (
             self._create_reader(is_always_visible).evaluator.evaluate(edge)
@@ -125,10 +125,12 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         domains = DomainTree(self._state, domains_retired_after(self._state, time_ms)).subtree(
             domain
         )
-        facts = await all_records_at(self._replica, domains, time_ms)
-        freshness = freshness_at(self._replica, facts, time_ms)
+        state_view = await all_records_at(self._replica, domains, time_ms)
+        freshness = freshness_at(self._replica, state_view, time_ms)
         nodes = await self._apply_node_filter(request, domains, can_view)
-        reader = GraphReader(facts, load_declared_edges(facts), freshness, can_view, nodes=nodes)
+        reader = GraphReader(
+            state_view, load_declared_edges(state_view), freshness, can_view, nodes=nodes
+        )
         return reader.get_graph(request)
 
     async def get_grouped_graph(
@@ -139,10 +141,13 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         request.domain = request.domain or replica.config.controller.domain
         domains = DomainScope(replica, request).domains()
         if request.HasField("as_of_time"):
-            facts = await all_records_at(replica, domains, parse_as_of_time_ms(request))
+            state_view = await all_records_at(replica, domains, parse_as_of_time_ms(request))
             nodes = await select_nodes(replica, request, domains)
-            freshness = freshness_at(replica, facts, parse_as_of_time_ms(request))
-            reader, pending = GraphReader(facts, load_declared_edges(facts), freshness, can_view), 0
+            freshness = freshness_at(replica, state_view, parse_as_of_time_ms(request))
+            reader, pending = (
+                GraphReader(state_view, load_declared_edges(state_view), freshness, can_view),
+                0,
+            )
         else:
             nodes = await select_nodes(replica, request, domains)
             reader, pending = self._create_reader(can_view), replica.nodes.freshness().pending
@@ -204,8 +209,8 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Returns the domain that contains or last contained a vertex. For a domain vertex, returns that domain."""
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
-            home = find_node_home(self._state, vertex)
-            return home.domain if home is not None else ""
+            placement = find_node_placement(self._state, vertex)
+            return placement.domain if placement is not None else ""
         if collection == CONTROLLERS:
             return min(self._state.authority.domains_represented_by(vertex_id), default="")
         return vertex_id or self._replica.config.controller.domain
@@ -233,14 +238,14 @@ def generated_id(spec: graph_pb2.RelationshipSpec) -> str:
     return f"r-{hashlib.sha256(preimage).hexdigest()[:GENERATED_ID_DIGITS]}"
 
 
-def _owning_domain(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
+def _owning_domain(state_view: StateView, spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the domain that should store a relationship. Raises `NotFound` if an endpoint is unknown."""
     try:
-        start_domain, end_domain = endpoint_domains(facts, spec)
+        start_domain, end_domain = endpoint_domains(state_view, spec)
     except NotFound as error:
         raise NotFound(
             f"{error}; specify the domain that contains both endpoints, or send the request to the "
             "controller of a common ancestor domain",
             **error.metadata,
         ) from error
-    return common_ancestor(committed_state(facts).authority, start_domain, end_domain)
+    return common_ancestor(committed_state(state_view).authority, start_domain, end_domain)

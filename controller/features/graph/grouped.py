@@ -19,7 +19,7 @@ from controller.features.graph.health import (
     fill_health,
 )
 from controller.features.graph.reads import GraphReader
-from controller.fleet.facts import set_time
+from controller.fleet.state_view import set_time
 from controller.fleet.vertices import (
     CONTROLLERS,
     DOMAINS,
@@ -63,7 +63,7 @@ class GroupedGraph:
 
     def __init__(self, reader: GraphReader, nodes: NodeSelection, domains: Sequence[str]) -> None:
         self.topology = reader.topology
-        self._reads, self._nodes = reader, nodes
+        self._reader, self._nodes = reader, nodes
         self._budget = PageBudget()
         self.reply = graph_pb2.GetGroupedGraphResponse(
             as_of_time=nodes.freshness.oldest_as_of(domains)
@@ -205,7 +205,7 @@ class GroupedGraph:
 
     def _count_edge(self, aggregate: Edge, edge: Edge) -> None:
         """Counts the health of `edge` towards the aggregated edge that represents it."""
-        if condition := self._reads.evaluator.evaluate(edge):
+        if condition := self._reader.evaluator.evaluate(edge):
             self._edges[aggregate][condition] += 1
 
     def _add_edge(self, edge: Edge, conditions: Counter[HealthCondition]) -> None:
@@ -235,7 +235,7 @@ class GroupedGraph:
         if name in self.vertices:
             return True
         vertex = graph_pb2.Vertex()
-        self._reads.fill_vertex(vertex, name)
+        self._reader.fill_vertex(vertex, name)
         return self._try_append_vertex(vertex)
 
     def _try_append_vertex(self, vertex: graph_pb2.Vertex) -> bool:

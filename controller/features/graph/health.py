@@ -13,8 +13,8 @@ from typing import NamedTuple
 from controller.features.graph.topology import FleetTopology
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import declaring_domain
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     get_authority_table,
     subject_domains,
@@ -75,7 +75,7 @@ TYPES_WITH_HEALTH = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL, EdgeT
 class EdgeEvaluator:
     """Computes edge health for a single request."""
 
-    facts: Facts
+    state_view: StateView
     topology: FleetTopology
     freshness: Freshness
     #: The connected peer controllers that are still catching up.
@@ -102,11 +102,11 @@ class EdgeEvaluator:
 
     def _endpoint_condition(self, edge: Edge, vertex: str) -> HealthCondition:
         if not self.topology.exists(vertex):
-            is_inherited = not get_authority_table(self.facts).is_within(
+            is_inherited = not get_authority_table(self.state_view).is_within(
                 declaring_domain(edge), self.freshness.own_domain
             )
             if is_inherited and not subject_domains(
-                self.facts, vertex
+                self.state_view, vertex
             ):  # The vertex may be in a sibling domain.
                 return HealthCondition(
                     HealthState.UNKNOWN, f"{vertex} is unknown to this controller"
@@ -117,7 +117,7 @@ class EdgeEvaluator:
         if not vertex.startswith(f"{NODES}/"):
             return self._unreachable_condition(vertex, parse_vertex_id(vertex)) or HEALTHY
         domain = self.topology.vertex_domain(vertex)
-        phase = LIFECYCLE.read(self.facts, domain, vertex)
+        phase = LIFECYCLE.read(self.state_view, domain, vertex)
         if phase is not None and phase.phase in _OUT_OF_SERVICE:
             return HealthCondition(HealthState.DOWN, f"{vertex} is {_OUT_OF_SERVICE[phase.phase]}")
         return self._unreachable_condition(vertex, domain) or self._node_condition(vertex, domain)
@@ -132,7 +132,7 @@ class EdgeEvaluator:
             return HealthCondition(HealthState.DOWN, f"{vertex} is DISCONNECTED")
         if mode in (Mode.AUTONOMOUS, Mode.UNKNOWN):
             return HealthCondition(HealthState.UNKNOWN, f"{vertex} is not reporting", since_ms)
-        report = ACTUAL_STATE.read(self.facts, domain, vertex)
+        report = ACTUAL_STATE.read(self.state_view, domain, vertex)
         health = report.runtime.health if report is not None else 0
         if health == node_pb2.RUNTIME_HEALTH_FAILED:
             return HealthCondition(HealthState.DOWN, f"{vertex} reports FAILED")
@@ -161,10 +161,10 @@ class EdgeEvaluator:
 
     def _session_condition(self, child: str, parent: str) -> HealthCondition:
         """Returns the condition of a sync session, as reported by the endpoint closer to this controller."""
-        local_controller = committed_state(self.facts).controller
+        local_controller = committed_state(self.state_view).controller
         domain = self.topology.vertex_domain(f"{CONTROLLERS}/{child}")
         parent_domain = self.topology.vertex_domain(f"{CONTROLLERS}/{parent}")
-        is_downstream = get_authority_table(self.facts).is_within(
+        is_downstream = get_authority_table(self.state_view).is_within(
             parent_domain, self.freshness.own_domain
         )
         reporter, peer = (parent, child) if is_downstream else (child, parent)
@@ -201,7 +201,7 @@ class EdgeEvaluator:
         )
 
     def _read_mode(self, vertex: str, domain: str) -> tuple[Mode, int | None]:
-        link = LINK_STATE.read(self.facts, domain, vertex)
+        link = LINK_STATE.read(self.state_view, domain, vertex)
         if link is None or int(link.mode) not in set(Mode):
             return Mode.UNKNOWN, None
         since = link.last_seen_time if link.HasField("last_seen_time") else link.since

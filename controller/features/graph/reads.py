@@ -19,8 +19,8 @@ from controller.features.graph.traversal import (
 )
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import DeclaredEdges
-from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.updates import display_lifecycle
+from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.connectivity import controller_mode, current_node_mode
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.vertices import (
@@ -72,7 +72,7 @@ class GraphReader:
 
     def __init__(
         self,
-        facts: Facts,
+        state_view: StateView,
         declared: DeclaredEdges,
         freshness: Freshness,
         can_view: DomainVisibility,
@@ -80,10 +80,10 @@ class GraphReader:
         nodes: NodeSelection | None = None,
     ) -> None:
         self._nodes = nodes
-        self._facts = facts
+        self._state_view = state_view
         self._freshness = freshness
-        self.topology = FleetTopology(facts, declared, can_view)
-        self.evaluator = EdgeEvaluator(facts, self.topology, freshness, catching_up)
+        self.topology = FleetTopology(state_view, declared, can_view)
+        self.evaluator = EdgeEvaluator(state_view, self.topology, freshness, catching_up)
 
     def get_graph(self, request: Any) -> graph_pb2.GetGraphResponse:
         """Implements `GraphService.GetGraph`."""
@@ -256,7 +256,7 @@ class GraphReader:
         elif collection == CONTROLLERS:
             message.mode = controller_mode(message.domain, self._freshness)
         elif collection == DOMAINS:
-            spec = DOMAIN_SPEC.read(self._facts, parse_vertex_id(vertex), vertex)
+            spec = DOMAIN_SPEC.read(self._state_view, parse_vertex_id(vertex), vertex)
             if spec is not None:
                 message.display_name = spec.display_name
                 message.domain_kind = spec.kind
@@ -267,16 +267,16 @@ class GraphReader:
 
     def _fill_node(self, message: graph_pb2.Vertex, vertex: str) -> None:
         domain = message.domain
-        mode = current_node_mode(self._facts, domain, vertex, self._freshness)
+        mode = current_node_mode(self._state_view, domain, vertex, self._freshness)
         if int(mode) in set(map(int, Mode)):
             message.mode = mode
-        spec = NODE_SPEC.read(self._facts, domain, vertex)
+        spec = NODE_SPEC.read(self._state_view, domain, vertex)
         if spec is not None:
             message.display_name = spec.display_name
-        report = ACTUAL_STATE.read(self._facts, domain, vertex)
+        report = ACTUAL_STATE.read(self._state_view, domain, vertex)
         if report is not None:
             message.runtime_health = report.runtime.health
-        lifecycle = LIFECYCLE.read(self._facts, domain, vertex)
+        lifecycle = LIFECYCLE.read(self._state_view, domain, vertex)
         if lifecycle is not None:
             message.phase = display_lifecycle(lifecycle, report).phase
 

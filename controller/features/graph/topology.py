@@ -12,7 +12,12 @@ from heapq import nsmallest
 
 from controller.features.graph.traversal import MAX_VERTICES
 from controller.fleet.edges import DeclaredEdges, declaring_domain
-from controller.fleet.facts import Facts, committed_state, get_authority_table, subject_domains
+from controller.fleet.state_view import (
+    StateView,
+    committed_state,
+    get_authority_table,
+    subject_domains,
+)
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.vertices import (
@@ -47,11 +52,11 @@ class FleetTopology:
     """
 
     def __init__(
-        self, facts: Facts, declared: DeclaredEdges, can_view: Callable[[str], bool]
+        self, state_view: StateView, declared: DeclaredEdges, can_view: Callable[[str], bool]
     ) -> None:
         self._can_view = cache(can_view)
-        self._facts = facts
-        self._authority = get_authority_table(facts)
+        self._state_view = state_view
+        self._authority = get_authority_table(state_view)
         self.declared = declared
         records = self._authority.records
         self._children: dict[str, list[str]] = {}
@@ -71,7 +76,7 @@ class FleetTopology:
     def node(self, vertex: str) -> NodeAt | None:
         """Returns the node for a vertex name, or None if it is deleted, unknown or hidden from the caller."""
         if vertex not in self._nodes:
-            node_at = find_node(self._facts, vertex)
+            node_at = find_node(self._state_view, vertex)
             self._nodes[vertex] = (
                 node_at if node_at is not None and self._can_view(node_at.home.domain) else None
             )
@@ -85,7 +90,7 @@ class FleetTopology:
         if collection == CONTROLLERS:
             return vertex_id in self._domains_by_controller
         domain_exists = vertex_id in self._authority.records and is_known_domain(
-            self._facts, vertex_id
+            self._state_view, vertex_id
         )
         if collection == TRUST_DOMAINS:
             return domain_exists and bool(self._authority.records[vertex_id].controller)
@@ -182,7 +187,7 @@ class FleetTopology:
         """
         edge_domain = declaring_domain(edge)
         for end in (edge.start, edge.end):
-            domains = subject_domains(self._facts, end)
+            domains = subject_domains(self._state_view, end)
             if domains and not any(
                 self._authority.is_within(domain, edge_domain) for domain in domains
             ):
@@ -203,7 +208,7 @@ class FleetTopology:
         if not self._can_view(domain):
             return
         subjects = nsmallest(
-            MAX_NODES_READ + 1, committed_state(self._facts).subjects_of(domain, NODES)
+            MAX_NODES_READ + 1, committed_state(self._state_view).subjects_of(domain, NODES)
         )
         if len(subjects) > MAX_NODES_READ:
             self.truncated = True
@@ -215,12 +220,14 @@ class FleetTopology:
 
     def _child_domains(self, domain: str) -> list[str]:
         return sorted(
-            child for child in self._children.get(domain, ()) if is_known_domain(self._facts, child)
+            child
+            for child in self._children.get(domain, ())
+            if is_known_domain(self._state_view, child)
         )
 
     def last_relay(self, node_at: NodeAt) -> str:
         """Returns the ID of the relay through which a node last connected, or an empty string if there was none."""
-        link = LINK_STATE.read(self._facts, node_at.home.domain, node_at.subject)
+        link = LINK_STATE.read(self._state_view, node_at.home.domain, node_at.subject)
         relay: str = link.relay if link is not None else ""
         return relay
 
@@ -307,7 +314,7 @@ class FleetTopology:
         node_at = self.node(vertex)
         if node_at is None:
             return False
-        spec = NODE_SPEC.read(self._facts, node_at.home.domain, vertex)
+        spec = NODE_SPEC.read(self._state_view, node_at.home.domain, vertex)
         return spec is not None and spec.kind == node_pb2.NODE_KIND_RELAY
 
     # Vertices that fail together.

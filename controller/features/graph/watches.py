@@ -39,7 +39,7 @@ class GraphWatch:
         change_marker: Callable[[], Hashable],
         request: Any,
     ) -> None:
-        self._reads = create_reader
+        self._create_reader = create_reader
         self._change_marker = change_marker
         self._request = request
         self._query = query_digest(request)
@@ -70,7 +70,7 @@ class GraphWatch:
                 yield self._bookmark(snapshot)
 
     async def _snapshot(self) -> GraphSnapshot:
-        return (await self._reads()).snapshot(
+        return (await self._create_reader()).snapshot(
             self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES
         )
 

@@ -20,11 +20,11 @@ from controller.fleet.commands.decommission_steps import (
 )
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import command_subject, get_delivery
-from controller.fleet.facts import Facts, find_conflicted_aspects, resource_name
 from controller.fleet.lifecycle.decommissioning import decommission_start_ms, next_step
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revocation.nodes import build_node_revocation
+from controller.fleet.state_view import StateView, find_conflicted_aspects, resource_name
 from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import COMMAND, LIFECYCLE
@@ -80,22 +80,22 @@ class DecommissionReconciler(Reconciler[str]):
         is_due = self._plan_action(StateScan(self.state), key) is not None
         return partial(self._advance, subject=key) if is_due else None
 
-    def _plan_action(self, facts: Facts, subject: str) -> _DecommissionAction | None:
+    def _plan_action(self, state_view: StateView, subject: str) -> _DecommissionAction | None:
         """Returns the next action, or None if progress depends on the node, a user or another controller."""
-        location = find_node(facts, subject)
+        location = find_node(state_view, subject)
         if location is None or not self.has_authority(location.home.domain):
             return None
         key = Key(location.home.domain, subject, LIFECYCLE)
-        step = next_step(key.read(facts))
-        if step is None or find_conflicted_aspects(facts, [(key, facts.siblings(key))]):
+        step = next_step(key.read(state_view))
+        if step is None or find_conflicted_aspects(state_view, [(key, state_view.siblings(key))]):
             return None
         if step in NODE_STEPS:
-            return self._plan_node_step(facts, key, step)
+            return self._plan_node_step(state_view, key, step)
         if step != _REVOKE_CERTIFICATES_STEP or self.replica.credentials is None:
             return _DecommissionAction(key, None, step, {})
         now_ms = self.replica.steady_clock.now_ms()
         revocation_key, spec = build_node_revocation(
-            facts, *key[:2], "the node is decommissioned", now_ms
+            state_view, *key[:2], "the node is decommissioned", now_ms
         )
         # Only the issuing domain's controller or an upstream controller can revoke the certificates.
         can_revoke = self.state.authority.is_within(
@@ -108,7 +108,7 @@ class DecommissionReconciler(Reconciler[str]):
         )
 
     def _plan_node_step(
-        self, facts: Facts, key: Key, step: lifecycle_pb2.DecommissionStep
+        self, state_view: StateView, key: Key, step: lifecycle_pb2.DecommissionStep
     ) -> _DecommissionAction | None:
         """Plans a step that runs on the node: sends its command, or completes it once the command has succeeded."""
         node = key.subject.partition("/")[2]
@@ -119,9 +119,9 @@ class DecommissionReconciler(Reconciler[str]):
             node, step, start_ms, self.controller_id, self.replica.steady_clock.now_ms()
         )
         command_key = Key(key.domain, command_subject(command.command_id), COMMAND)
-        if facts.winner(command_key) is None:
+        if state_view.winner(command_key) is None:
             return _DecommissionAction(key, (command_key, command), None, {})
-        delivery = get_delivery(facts, DeliveryTarget(key.domain, command.command_id, node))
+        delivery = get_delivery(state_view, DeliveryTarget(key.domain, command.command_id, node))
         is_done = delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED
         return _DecommissionAction(key, None, step, extract_evidence(delivery)) if is_done else None
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from controller.fleet.facts import Facts, exists, find_node_home
 from controller.fleet.lifecycle.transitions import end_expired_maintenance
 from controller.fleet.node_flags import EXPIRES, may_have_flags
+from controller.fleet.state_view import StateView, exists, find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
@@ -64,13 +64,17 @@ class MaintenanceExpiry(Reconciler[Key]):
             )
             self.audit(proposal, key.domain, record)
 
-    def _read_lifecycle(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
+    def _read_lifecycle(
+        self, state_view: StateView, key: Key
+    ) -> lifecycle_pb2.LifecycleState | None:
         """Returns a node's lifecycle state.
 
         Returns None if the node was deleted or moved, or if this controller is not its master-of-record.
         """
-        home = find_node_home(facts, key.subject) if self.has_authority(key.domain) else None
-        if home is None or home.domain != key.domain or not exists(facts, *key[:2]):
+        placement = (
+            find_node_placement(state_view, key.subject) if self.has_authority(key.domain) else None
+        )
+        if placement is None or placement.domain != key.domain or not exists(state_view, *key[:2]):
             return None
-        lifecycle: lifecycle_pb2.LifecycleState | None = key.read(facts)
+        lifecycle: lifecycle_pb2.LifecycleState | None = key.read(state_view)
         return lifecycle

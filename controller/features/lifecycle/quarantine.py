@@ -16,7 +16,6 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.domain_rules import effective_quarantine_rules
-from controller.fleet.facts import Facts, find_conflicted_aspects
 from controller.fleet.lifecycle.evidence import CURRENT_REPORT_MODES, read_lifecycle_evidence
 from controller.fleet.lifecycle.quarantine import (
     SERVING_STAGES,
@@ -25,6 +24,7 @@ from controller.fleet.lifecycle.quarantine import (
     quarantine_for_breach,
 )
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
+from controller.fleet.state_view import StateView, find_conflicted_aspects
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
@@ -158,23 +158,25 @@ class QuarantineReconciler(Reconciler[str]):
         )
         self.audit(proposal, key.domain, record)
 
-    def _plan_quarantine(self, facts: Facts, subject: str) -> tuple[Key, TransitionRequest] | None:
+    def _plan_quarantine(
+        self, state_view: StateView, subject: str
+    ) -> tuple[Key, TransitionRequest] | None:
         """Returns a node's lifecycle key and quarantine transition, or None if it should not be quarantined."""
-        location, breach = find_node(facts, subject), self._overdue_breaches.get(subject)
+        location, breach = find_node(state_view, subject), self._overdue_breaches.get(subject)
         if location is None or breach is None or not self.has_authority(location.home.domain):
             return None
         key = Key(location.home.domain, subject, LIFECYCLE)
-        rules = effective_quarantine_rules(facts, key.domain)
+        rules = effective_quarantine_rules(state_view, key.domain)
         now_ms = wall_clock_ms()
         evidence = read_lifecycle_evidence(
-            facts, key.domain, subject, self.replica.histories.get_transitions, now_ms
+            state_view, key.domain, subject, self.replica.histories.get_transitions, now_ms
         )
         if (
             rules is None
             or evidence is None
-            or find_conflicted_aspects(facts, [(key, facts.siblings(key))])
+            or find_conflicted_aspects(state_view, [(key, state_view.siblings(key))])
         ):
             return None
-        score = DriftAnalyzer(facts, now_ms).compute_drift(location).score
+        score = DriftAnalyzer(state_view, now_ms).compute_drift(location).score
         request = quarantine_for_breach(evidence, rules, breach, score)
         return (key, replace(request, decided_by=self.principal)) if request is not None else None

@@ -13,13 +13,6 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from controller.fleet.facts import (
-    Facts,
-    arrived_ms,
-    exists,
-    find_conflicted_aspects,
-    find_node_home,
-)
 from controller.fleet.lifecycle.evidence import (
     REPORTED_WITHIN_MS,
     immediate_transitions,
@@ -31,6 +24,13 @@ from controller.fleet.lifecycle.evidence import (
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.node_flags import MAY_TRANSITION, may_have_flags
+from controller.fleet.state_view import (
+    StateView,
+    arrived_ms,
+    exists,
+    find_conflicted_aspects,
+    find_node_placement,
+)
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -125,23 +125,25 @@ class LifecycleReconciler(Reconciler[str]):
 
     def _apply_transitions(self, proposal: Proposal, subject: str) -> None:
         transitions = self._due_transitions(proposal, subject)
-        home = find_node_home(proposal, subject)
-        if home is None or not isinstance(transitions, list):
+        placement = find_node_placement(proposal, subject)
+        if placement is None or not isinstance(transitions, list):
             return
-        key = Key(home.domain, subject, LIFECYCLE)
+        key = Key(placement.domain, subject, LIFECYCLE)
         for request in transitions:
             attributed_request = replace(request, decided_by=self.principal)
             new_state = apply_transition(key.read(proposal), attributed_request, proposal.wall_ms)
             proposal.write(*key, new_state, principal=self.principal)
 
     def _due_transitions(
-        self, facts: Facts, subject: str
+        self, state_view: StateView, subject: str
     ) -> list[TransitionRequest] | float | None:
         """Returns the transitions that are due now, the seconds until the next check, or None if nothing is pending."""
-        domain = self._find_managed_domain(facts, subject)
+        domain = self._find_managed_domain(state_view, subject)
         history, now_ms = self.replica.histories.get_transitions, wall_clock_ms()
         evidence = (
-            read_lifecycle_evidence(facts, domain, subject, history, now_ms) if domain else None
+            read_lifecycle_evidence(state_view, domain, subject, history, now_ms)
+            if domain
+            else None
         )
         if domain is None or evidence is None:
             self._timers.pop(subject, None)
@@ -155,7 +157,7 @@ class LifecycleReconciler(Reconciler[str]):
             return REPORTED_WITHIN_MS / 1000 if will_report_become_current(evidence) else None
         timer = self._timers.get(subject)
         if timer is None or timer.transition is not pending.transition:
-            since_s = _evidence_arrival_s(facts, domain, subject)
+            since_s = _evidence_arrival_s(state_view, domain, subject)
             timer = self._timers[subject] = _TransitionTimer(pending.transition, since_s)
         remaining_s = timer.since_s + pending.after_s - time.monotonic()
         return (
@@ -164,25 +166,31 @@ class LifecycleReconciler(Reconciler[str]):
             else [TransitionRequest(pending.transition, pending.reason)]
         )
 
-    def _find_managed_domain(self, facts: Facts, subject: str) -> str | None:
+    def _find_managed_domain(self, state_view: StateView, subject: str) -> str | None:
         """Returns the node's domain if this controller may change the node's lifecycle, and otherwise None.
 
         This controller must be master-of-record, and the lifecycle state must have no open conflict.
         """
-        home = find_node_home(facts, subject)
-        if home is None or home.domain not in self._domains:
+        placement = find_node_placement(state_view, subject)
+        if placement is None or placement.domain not in self._domains:
             return None
-        if not exists(facts, home.domain, subject):
+        if not exists(state_view, placement.domain, subject):
             return None
-        key = Key(home.domain, subject, LIFECYCLE)
-        return None if find_conflicted_aspects(facts, [(key, facts.siblings(key))]) else home.domain
+        key = Key(placement.domain, subject, LIFECYCLE)
+        return (
+            None
+            if find_conflicted_aspects(state_view, [(key, state_view.siblings(key))])
+            else placement.domain
+        )
 
 
-def _evidence_arrival_s(facts: Facts, domain: str, subject: str) -> float:
+def _evidence_arrival_s(state_view: StateView, domain: str, subject: str) -> float:
     """Returns when a node's latest link state and report had both arrived at this controller, in monotonic seconds."""
     keys = [Key(domain, subject, aspect) for aspect in (LINK_STATE, ACTUAL_STATE)]
     wall_ms = wall_clock_ms()
     arrivals_ms = [
-        arrived_ms(facts, key, winner) or wall_ms for key in keys if (winner := facts.winner(key))
+        arrived_ms(state_view, key, winner) or wall_ms
+        for key in keys
+        if (winner := state_view.winner(key))
     ]
     return time.monotonic() - max(0, wall_ms - max(arrivals_ms, default=wall_ms)) / 1000

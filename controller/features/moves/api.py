@@ -26,7 +26,7 @@ from controller.features.moves.effects import (
 from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import build_move_message, find_unmigrated_nodes
 from controller.fleet.domain_rules import find_approval_domain
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.children import successor_id_conflict_reason
@@ -103,7 +103,7 @@ class MoveService(ServicePart):
                 move.authority = to_der(published_cas(state, source)[0])
             moves.start_move(context.proposal, move)
 
-        def fill_reply(facts: Facts, reply: Any) -> None:
+        def fill_reply(state_view: StateView, reply: Any) -> None:
             reply.move.CopyFrom(build_move_message(state, move))
             reply.effects.extend(describe_effects(state, move, changes, wall_clock_ms()))
             reply.node_count = len(nodes)
@@ -180,7 +180,7 @@ class MoveService(ServicePart):
             move.CopyFrom(moves.reload_move(self._state, move))
             change(context.proposal, move)
 
-        def fill_reply(facts: Facts, reply: Any) -> None:
+        def fill_reply(state_view: StateView, reply: Any) -> None:
             reply.move.CopyFrom(build_move_message(self._state, move))
 
         resource = f"domains/{move.source}"

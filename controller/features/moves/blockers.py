@@ -11,9 +11,9 @@ from itertools import islice
 from controller.fleet.assignment.record import read_assignment, step_in_progress
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryState, DeliveryTarget
 from controller.fleet.commands.messages import delivery_key, get_delivery_state
-from controller.fleet.facts import Facts, exists, summarize_names
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.rollouts.runs import runs_in
+from controller.fleet.state_view import StateView, exists, summarize_names
 from controller.fleet.trust import trust_on_path
 from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import (
@@ -117,23 +117,29 @@ def find_rotation_blockers(state: FederationState, domain: str) -> Iterator[str]
             yield f"the CA of {trust.fact.domain} is being rotated (finish the rotation first)"
 
 
-def is_placed_in(facts: Facts, domain: str, subject: str) -> bool:
+def is_placed_in(state_view: StateView, domain: str, subject: str) -> bool:
     """Returns whether a node is placed in a domain and has not been deleted."""
-    placement = PLACEMENT.read(facts, domain, subject)
-    return placement is not None and placement.domain == domain and exists(facts, domain, subject)
+    placement = PLACEMENT.read(state_view, domain, subject)
+    return (
+        placement is not None and placement.domain == domain and exists(state_view, domain, subject)
+    )
 
 
-def must_migrate(facts: Facts, domain: str, subject: str) -> bool:
+def must_migrate(state_view: StateView, domain: str, subject: str) -> bool:
     """Returns whether a node must migrate with its domain, because it is placed there and may still have an agent."""
-    stage = get_lifecycle_stage(LIFECYCLE.read(facts, domain, subject))
-    return is_placed_in(facts, domain, subject) and stage not in _REVOKED_STAGES
+    stage = get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject))
+    return is_placed_in(state_view, domain, subject) and stage not in _REVOKED_STAGES
 
 
-def find_stranded_nodes(facts: Facts, domain: str, subjects: list[str]) -> Iterator[str]:
+def find_stranded_nodes(state_view: StateView, domain: str, subjects: list[str]) -> Iterator[str]:
     """Yields the IDs of the nodes whose agents cannot obtain a certificate from the successor domain."""
     for subject in subjects:
-        report = ACTUAL_STATE.read(facts, domain, subject)
-        if report is not None and not report.follows_moves and must_migrate(facts, domain, subject):
+        report = ACTUAL_STATE.read(state_view, domain, subject)
+        if (
+            report is not None
+            and not report.follows_moves
+            and must_migrate(state_view, domain, subject)
+        ):
             yield subject.partition("/")[2]
 
 
@@ -185,8 +191,8 @@ def _find_unfinished_rollouts(state: FederationState, source: str, ancestor: str
 def _find_updating_rollouts(state: FederationState, domain: str) -> Iterator[str]:
     """Yields the rollouts that are currently updating a node. Even an aborted rollout completes updates in progress."""
     has_rollouts = any(state.subjects_of(domain, kind) for kind in ("runs", "jobruns"))
-    facts = StateScan(state)
+    state_view = StateScan(state)
     for subject in state.subjects_of(domain, "nodes") if has_rollouts else ():
-        step = step_in_progress(read_assignment(facts, domain, subject))
-        if step is not None and is_placed_in(facts, domain, subject):
+        step = step_in_progress(read_assignment(state_view, domain, subject))
+        if step is not None and is_placed_in(state_view, domain, subject):
             yield "/".join(islice(step.source.split("/"), 1, None, 2))

@@ -9,9 +9,9 @@ from controller.features.moves.blockers import MAX_LISTED_IDS
 from controller.features.moves.node_scan import scan_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.domain_rules import find_approval_domain
-from controller.fleet.facts import summarize_names
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.revisions.marks import draft_exemption
+from controller.fleet.state_view import summarize_names
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT

@@ -15,8 +15,8 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.domain_rules import domains_requiring_approval, path_to
 from controller.fleet.enrollment import tokens
-from controller.fleet.facts import Facts, exists, summarize_names
 from controller.fleet.revisions.history import histories_on_path
+from controller.fleet.state_view import StateView, exists, summarize_names
 from federation.events.aspects import ATTESTATION_POLICY, DOMAIN_SPEC, JOIN_TOKEN, SUPPLY_POLICY
 from federation.state.state import FederationState
 from souverix.formatting import format_count
@@ -76,13 +76,13 @@ class NodeChangePreview:
             *source_policies,
         ]
 
-    def find_changes(self, facts: Facts, subjects: list[str]) -> Iterator[NodeChange]:
+    def find_changes(self, state_view: StateView, subjects: list[str]) -> Iterator[NodeChange]:
         """Yields the desired state fields that would change for the nodes in `subjects`."""
         for subject in subjects:
-            if not is_placed_in(facts, self._source, subject):
+            if not is_placed_in(state_view, self._source, subject):
                 continue
             old, new = (
-                effective_state(facts, self._source, subject, policies).desired
+                effective_state(state_view, self._source, subject, policies).desired
                 for policies in (self._old_policies, self._new_policies)
             )
             for field in dict.fromkeys((*list_declared_fields(old), *list_declared_fields(new))):

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from controller.features.moves.blockers import must_migrate
 from controller.fleet.attestation.bindings import binding_if_active
 from controller.fleet.enrollment import enrollments
-from controller.fleet.facts import Facts
 from controller.fleet.revocation.nodes import is_node_revoked
+from controller.fleet.state_view import StateView
 from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
 from federation.events.identifiers import Key, controller_id_for_domain
 from federation.state.moves import read_reply
@@ -37,31 +37,33 @@ def build_move_message(state: FederationState, move: DomainMove) -> move_pb2.Mov
     )
 
 
-def find_unmigrated_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -> Iterator[str]:
+def find_unmigrated_nodes(
+    state_view: StateView, move: DomainMove, subjects: list[str]
+) -> Iterator[str]:
     """Yields the IDs of the nodes whose agents have not yet presented a certificate issued by the successor.
 
     Nodes with a revoked certificate are skipped, because they can never obtain a new one.
     """
     for subject in subjects:
-        chain_write = facts.winner(Key(move.successor, subject, TRUST_CHAIN))
+        chain_write = state_view.winner(Key(move.successor, subject, TRUST_CHAIN))
         node = subject.partition("/")[2]
         has_old_certificate = (
             chain_write.event().HasField("moved_from")
             if chain_write
-            else _has_enrolled(facts, move, node)
+            else _has_enrolled(state_view, move, node)
         )
-        if has_old_certificate and must_migrate(facts, move.successor, subject):
+        if has_old_certificate and must_migrate(state_view, move.successor, subject):
             chain = chain_write.body() if chain_write else None
-            if not is_node_revoked(facts, move.successor, subject, chain):
+            if not is_node_revoked(state_view, move.successor, subject, chain):
                 yield node
 
 
-def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
+def _has_enrolled(state_view: StateView, move: DomainMove, node: str) -> bool:
     """Returns whether a node obtained its certificate by enrolling in the source domain."""
-    tpm_binding = facts.winner(Key(move.successor, f"nodes/{node}", TPM_BINDING))
+    tpm_binding = state_view.winner(Key(move.successor, f"nodes/{node}", TPM_BINDING))
     if tpm_binding is not None and binding_if_active(tpm_binding.body()):
         return tpm_binding.event().HasField("moved_from")
-    write = facts.winner(Key(move.successor, f"{enrollments.COLLECTION}/{node}", ENROLLMENT))
+    write = state_view.winner(Key(move.successor, f"{enrollments.COLLECTION}/{node}", ENROLLMENT))
     return (
         write is not None
         and write.event().HasField("moved_from")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from controller.fleet.facts import set_time
+from controller.fleet.state_view import set_time
 from controller.fleet.twin.component_views import (
-    VIEW,
+    PRIMARY_COMPONENT,
     ComponentVersions,
     fill_target_versions,
     reported_versions,
@@ -47,7 +47,7 @@ def reduce_to_basic_view(node: node_pb2.Node) -> None:
 
 def _fill_reported_versions(actual: node_pb2.ActualState, versions: ComponentVersions) -> None:
     for name, version in versions:
-        if name == VIEW:
+        if name == PRIMARY_COMPONENT:
             actual.reported_version = version
         else:
             actual.components.add(name=name, version=version)

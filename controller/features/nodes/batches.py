@@ -21,7 +21,7 @@ from controller.auth.methods import create_response, method_for_request
 from controller.errors.exceptions import ForwardedStatus, ServiceError, partial_write
 from controller.errors.status import error_to_status
 from controller.features.nodes.writes import NodeWrite, prepare_create, prepare_update
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import node_etag
 from controller.replica.retrying_commits import split_submissions
 from controller.replica.writes import (
@@ -176,14 +176,14 @@ class NodeBatches(ServicePart):
                     context.proposal.revert(savepoint)
                     errors[change.subject] = error
 
-        def fill_reply(facts: Facts, reply: Any) -> None:
+        def fill_reply(state_view: StateView, reply: Any) -> None:
             for change, _ in items:
                 result = reply.results.add(name=change.subject)
                 if change.subject in errors:
                     result.status.CopyFrom(to_item_status(errors[change.subject]))
                 else:
                     result.status.SetInParent()
-                    result.etag = node_etag(facts, domain, change.subject)
+                    result.etag = node_etag(state_view, domain, change.subject)
 
         first_subject = items[0].change.subject
         try:

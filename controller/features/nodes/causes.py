@@ -18,7 +18,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.desired.sources import contributions_by_key, winning_contributions
 from controller.fleet.documents import Keys, is_within, leaf_paths
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
-from controller.fleet.facts import summarize_names
+from controller.fleet.state_view import summarize_names
 
 #: Maximum number of keys listed in a note, which must fit in one table row.
 MAX_LISTED: Final = 5

@@ -33,8 +33,8 @@ class NodeCounting(ServicePart):
         reply = node_pb2.CountNodesResponse()
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
-            facts, columns = await columns_at(replica, selection.domains(), time_ms)
-            freshness = freshness_at(replica, facts, time_ms)
+            state_view, columns = await columns_at(replica, selection.domains(), time_ms)
+            freshness = freshness_at(replica, state_view, time_ms)
             snapshot = Snapshot(
                 columns, time_ms, freshness.unreachable_domains(selection.domains())
             )

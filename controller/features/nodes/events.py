@@ -23,7 +23,7 @@ from controller.features.nodes.timeline import (
     compare_drift,
     find_report_time,
 )
-from controller.fleet.facts import set_time, subject_domains, timestamp
+from controller.fleet.state_view import set_time, subject_domains, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.replica.node_rules import current_freshness
@@ -121,7 +121,7 @@ class FleetEvents(ServicePart):
         if search is None or search.domains != set(domains):
             if start_cursor.steps:  # Restarting an interrupted rewind might never make progress.
                 raise InvalidField("page_token", "has expired; restart from the first page")
-            node_names = await self._select_subjects(request, selection)
+            node_names = await self._select_node_names(request, selection)
             search = _EventSearch(
                 self._replica, node_names, set(domains), kinds, start_cursor, start_ms
             )
@@ -174,7 +174,7 @@ class FleetEvents(ServicePart):
             as_of_time=freshness.oldest_as_of(domains), restricted_data=restrictions.values()
         )
 
-    async def _select_subjects(
+    async def _select_node_names(
         self, request: node_pb2.ListEventsRequest, selection: NodeSelector
     ) -> list[str]:
         """Returns the sorted resource names of the nodes that the request selects."""
@@ -221,7 +221,7 @@ class _EventSearch:
         self.domains, self._kinds, self._start_ms = domains, kinds, max(1, start_ms)
         self._aspects = {aspect for kind in kinds for aspect in TIMELINE_SOURCES[kind].aspects}
         self.cursor = start_cursor
-        self._unopened = subjects
+        self._unloaded_nodes = subjects
         self._policy_periods: dict[str, StatePeriod] = {}
         self._heap: list[tuple[int, str, _Timeline]] = []
         #: The events at the cursor that have not been returned yet.
@@ -230,7 +230,7 @@ class _EventSearch:
     @property
     def node_count(self) -> int:
         """The number of nodes that may have more events."""
-        return len(self._unopened) + len(self._heap)
+        return len(self._unloaded_nodes) + len(self._heap)
 
     @property
     def is_done(self) -> bool:
@@ -250,7 +250,7 @@ class _EventSearch:
         while not self.is_done:
             if not self._buffered_events:
                 self._reader.reset_limits()
-                await (self._open_next() if self._unopened else self._advance())
+                await (self._load_next_timeline() if self._unloaded_nodes else self._advance())
             elif len(reply.events) < size and budget.try_add(self._buffered_events[0]):
                 reply.events.append(self._buffered_events.popleft())
                 self.cursor = self.cursor._replace(
@@ -278,19 +278,19 @@ class _EventSearch:
             self._buffered_events.extend(events[self.cursor.returned_count :])
         self._push(subject, timeline, time_ms)
 
-    async def _open_next(self) -> None:
+    async def _load_next_timeline(self) -> None:
         reader, cursor = self._reader, self.cursor
-        if not cursor.steps and len(self._unopened) > READ_AHEAD_THRESHOLD:
+        if not cursor.steps and len(self._unloaded_nodes) > READ_AHEAD_THRESHOLD:
             with suppress(ReadLimitExceeded):  # The remaining events are read individually.
                 await reader.read_ahead(cursor.time_ms, self.domains)
         self.cursor = cursor._replace(steps=cursor.steps + 1)
-        await self._open(self._unopened.pop(), cursor.time_ms)
-        if not self._unopened:
+        await self._load_timeline(self._unloaded_nodes.pop(), cursor.time_ms)
+        if not self._unloaded_nodes:
             reader.clear_prefetched()
             # Frees memory: a period references all earlier periods read so far.
             self._policy_periods.clear()
 
-    async def _open(self, subject: str, time_ms: int) -> None:
+    async def _load_timeline(self, subject: str, time_ms: int) -> None:
         """Loads a node's state as of `time_ms` and adds its timeline to the merge heap."""
         state, reader, policy_periods = self._state, self._reader, self._policy_periods
         node_domains = subject_domains(state, subject)
@@ -300,7 +300,7 @@ class _EventSearch:
         keys = [
             Key(domain, subject, aspect)
             for domain in node_domains
-            for aspect in reader.present.aspects(domain, subject)
+            for aspect in reader.current_state.aspects(domain, subject)
             if aspect in (PLACEMENT, EXISTENCE)
             or (domain in selected_domains and aspect in self._aspects)
         ]
@@ -402,14 +402,14 @@ class _Timeline:
             else max(state_period.since for state_period in periods)
         )
         siblings = ChainMap(*(period.siblings for period in periods))
-        facts = HistoricalView(state, siblings, state.authority, state.conflicts)
-        location = find_node(facts, self._subject)
+        state_view = HistoricalView(state, siblings, state.authority, state.conflicts)
+        location = find_node(state_view, self._subject)
         location = (
             location if location is not None and location.home.domain in self._domains else None
         )
         missing_aspects = {key.aspect for period in periods for key in period.missing_keys}
         self.node = HistoricalNode(
-            facts, location, self._since.receive_ms, until_ms, missing_aspects
+            state_view, location, self._since.receive_ms, until_ms, missing_aspects
         )
         #: (before, after) pairs for drift changes caused only by the passage of time, oldest first.
         self._timed_drift_changes = (

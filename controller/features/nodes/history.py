@@ -8,7 +8,7 @@ import math
 from google.protobuf.json_format import MessageToDict
 
 from controller.auth.caller import Caller
-from controller.fleet.facts import effective_ms, find_node_home, set_time, subject_domains
+from controller.fleet.state_view import effective_ms, find_node_placement, set_time, subject_domains
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
 from controller.readmodel.lineage import EventRef, head_refs
@@ -47,7 +47,9 @@ class NodeHistory(ServicePart):
         end_ms = request.end_time.ToMilliseconds() if request.HasField("end_time") else math.inf
         if end_ms < start_ms:
             raise InvalidField("end_time", "must not be before start_time")
-        home = find_node_home(self._state, subject) or require_node(self._state, subject).home
+        placement = (
+            find_node_placement(self._state, subject) or require_node(self._state, subject).home
+        )
         for aspect in request.aspects:
             if aspect not in LISTED_ASPECTS:
                 raise InvalidField(
@@ -67,7 +69,7 @@ class NodeHistory(ServicePart):
         )
         walk, budget, has_more = HistoryWalk(reader, start_refs, is_visible), PageBudget(), False
         reply = node_pb2.ListNodeEventsResponse(
-            as_of_time=current_freshness(self._replica).as_of(home.domain)
+            as_of_time=current_freshness(self._replica).as_of(placement.domain)
         )
         try:
             async for history_entry in walk.events():
@@ -148,8 +150,10 @@ def _is_below_severity(event: event_pb2.Event, min_severity: observation_pb2.Eve
 
 def _get_event_status(state: FederationState, key: Key, dot: Dot) -> history_pb2.EventStatus:
     """Returns whether the event identified by `dot` is current, superseded, or on the losing side of a conflict."""
-    home = find_node_home(state, key.subject) if key.subject.startswith("nodes/") else None
-    has_moved = home is not None and home.domain != key.domain
+    placement = (
+        find_node_placement(state, key.subject) if key.subject.startswith("nodes/") else None
+    )
+    has_moved = placement is not None and placement.domain != key.domain
     if has_moved or all(write.dot != dot for write in state.siblings(key)):
         return history_pb2.EVENT_STATUS_SUPERSEDED
     winner = state.winner(key)

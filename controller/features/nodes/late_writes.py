@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from functools import partial
 
 from controller.fleet.assignment.membership import reassign_on_change
-from controller.fleet.facts import find_node_home
+from controller.fleet.state_view import find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.state.applied import AppliedCommit
 from federation.writes.placement import (
@@ -60,10 +60,10 @@ class LateWriteReconciler(Reconciler[str]):
 
     def _copy_writes(self, proposal: Proposal, subject: str) -> None:
         """Copies writes that reached a node's former domain to its current domain, and records an audit entry."""
-        home = find_node_home(proposal, subject)
+        placement = find_node_placement(proposal, subject)
         with (
-            reassign_on_change(proposal, home.domain, subject, self.principal)
-            if home
+            reassign_on_change(proposal, placement.domain, subject, self.principal)
+            if placement
             else nullcontext()
         ):
             copied_count = copy_late_writes(proposal, subject)

@@ -9,12 +9,12 @@ from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.nodes.writes import prepare_change, write_node
 from controller.fleet.attestation.record import verified_ms
-from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.decommissioning import decommission_start_ms
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revocation.nodes import build_node_revocation, certificate_owner
 from controller.fleet.revocation.targets import identity_subject
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.hardware import effective_hardware
 from controller.fleet.twin.fields import check_node_spec, check_text
 from controller.fleet.twin.node import NodeAt
@@ -129,14 +129,14 @@ class NodeLifecycle(ServicePart):
             # A revocation is valid even if the master-of-record has not confirmed the isolation yet.
             context._replace(unconfirmed=False).write(*key, spec)
 
-    def _check_revoked(self, facts: Facts, domain: str, subject: str) -> None:
+    def _check_revoked(self, state_view: StateView, domain: str, subject: str) -> None:
         """Raises `WrongState` unless a node's certificates have been revoked since its decommissioning started.
 
         The check is skipped without TLS, because nodes then have no certificates.
         """
         if self._replica.credentials is None:
             return
-        principal, _ = certificate_owner(facts, domain, subject)
+        principal, _ = certificate_owner(state_view, domain, subject)
         start_s = (
             decommission_start_ms(self._replica.histories.get_transitions(subject, LIFECYCLE))
             // 1000

@@ -42,31 +42,36 @@ class StatePeriod:
     #: The start of the period.
     since: WritePosition = START_OF_HISTORY
     #: The last write of each key that has a value.
-    _last: dict[Key, tuple[WritePosition, Dot]] = field(default_factory=dict)
-    _earlier: StatePeriod | None = None
+    _last_writes: dict[Key, tuple[WritePosition, Dot]] = field(default_factory=dict)
+    _previous_period: StatePeriod | None = None
 
     @classmethod
     async def read_at(cls, reader: HistoryReader, keys: Iterable[Key], time_ms: int) -> StatePeriod:
         """Returns the period that contains `time_ms` (since the epoch). Raises `ReadLimitExceeded` or `LogError`."""
         period = cls(reader)
-        await period._rewind({key: reader.present.siblings(key) for key in keys}, time_ms, {})
+        await period._rewind({key: reader.current_state.siblings(key) for key in keys}, time_ms, {})
         return period
 
     async def read_previous(self) -> StatePeriod:
         """Returns the preceding period, which is cached after the first call. Raises `ReadLimitExceeded` or
         `LogError`.
         """
-        if self._earlier is None:
+        if self._previous_period is None:
             dots_to_undo = {
-                key: dot for key, (position, dot) in self._last.items() if position == self.since
+                key: dot
+                for key, (position, dot) in self._last_writes.items()
+                if position == self.since
             }
             period = StatePeriod(
-                self.reader, {**self.siblings}, {*self.missing_keys}, _last={**self._last}
+                self.reader,
+                {**self.siblings},
+                {*self.missing_keys},
+                _last_writes={**self._last_writes},
             )
             changed_siblings = {key: self.siblings[key] for key in dots_to_undo}
             await period._rewind(changed_siblings, self.since.receive_ms, dots_to_undo)
-            self._earlier = period
-        return self._earlier
+            self._previous_period = period
+        return self._previous_period
 
     async def _rewind(
         self, later_siblings: dict[Key, Siblings], time_ms: int, dots_to_undo: dict[Key, Dot]
@@ -82,13 +87,13 @@ class StatePeriod:
                 self.missing_keys.add(key)
                 writes = ()
             self.siblings[key] = writes
-            self._last.pop(key, None)
+            self._last_writes.pop(key, None)
             if writes:
-                self._last[key] = max(
+                self._last_writes[key] = max(
                     (self._get_position(key, write), write.dot) for write in writes
                 )
         self.since = max(
-            (position for position, _ in self._last.values()), default=START_OF_HISTORY
+            (position for position, _ in self._last_writes.values()), default=START_OF_HISTORY
         )
 
     def _get_position(self, key: Key, write: Write) -> WritePosition:

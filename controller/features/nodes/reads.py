@@ -23,7 +23,6 @@ from controller.fleet.desired.change_rules import check_change_allowed
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
-from controller.fleet.facts import Facts, find_node_home, set_duration, set_time, subject_domains
 from controller.fleet.lifecycle.stages import (
     LifecycleStage,
     LifecycleTrigger,
@@ -31,6 +30,13 @@ from controller.fleet.lifecycle.stages import (
     get_lifecycle_stage,
 )
 from controller.fleet.revisions.history import history_keys as policy_keys
+from controller.fleet.state_view import (
+    StateView,
+    find_node_placement,
+    set_duration,
+    set_time,
+    subject_domains,
+)
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
 from controller.fleet.trust_score import build_trust_message, fill_trust
@@ -96,18 +102,18 @@ class NodeReads(ServicePart):
         """Returns a node. Supports point-in-time queries with `as_of_time`."""
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
-        facts: Facts = self._replica.state
+        state_view: StateView = self._replica.state
         freshness = current_freshness(self._replica)
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
-            facts = await nodes_at(self._replica, [subject], time_ms)
-            freshness = freshness_at(self._replica, facts, time_ms)
-            if (past_home := find_node_home(facts, subject)) is not None:
+            state_view = await nodes_at(self._replica, [subject], time_ms)
+            freshness = freshness_at(self._replica, state_view, time_ms)
+            if (past_home := find_node_placement(state_view, subject)) is not None:
                 self._replica.authorizer.check_domain(
                     method_for_request(request), caller, past_home.domain
                 )
         with_drift = _needs_drift(request.read_mask)
-        node = build_full_node(facts, subject, freshness, with_drift=with_drift)
+        node = build_full_node(state_view, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
             local_events = self._replica.histories.get_transitions(subject, LOCAL_EVENT)
             fill_update_history(node, (write.body() for write in local_events))
@@ -115,7 +121,7 @@ class NodeReads(ServicePart):
                 self._explain_waits(node, freshness)
                 self._fill_pending_rollouts(node, freshness.now_ms)
         transitions = allowed_transitions(
-            get_lifecycle_stage(LIFECYCLE.read(facts, node.domain, subject))
+            get_lifecycle_stage(LIFECYCLE.read(state_view, node.domain, subject))
         )
         if get_lifecycle_stage(node.lifecycle) is LifecycleStage.DEGRADED:
             transitions = sorted({*transitions, LifecycleTrigger.RECOVER})
@@ -168,16 +174,16 @@ class NodeReads(ServicePart):
             query.members = await find_cluster_members(replica, query.domains(), is_visible)
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
-            facts, columns = await columns_at(replica, query.domains(), time_ms)
-            freshness = freshness_at(replica, facts, time_ms)
+            state_view, columns = await columns_at(replica, query.domains(), time_ms)
+            freshness = freshness_at(replica, state_view, time_ms)
             snapshot = Snapshot(columns, time_ms, freshness.unreachable_domains(query.domains()))
-            reply = page.build_response(facts, snapshot, freshness, fill_node)
+            reply = page.build_response(state_view, snapshot, freshness, fill_node)
             reply.read_model.next_offset = replica.state.next_offset
             return reply
         read_model_lag = await replica.nodes.catch_up()
         freshness = current_freshness(replica)
         snapshot = take_node_snapshot(replica, freshness, query.domains())
-        outdated_names = replica.nodes.outdated_subjects() if page.is_basic else None
+        outdated_names = replica.nodes.outdated_subjects() if page.is_basic_view else None
         outdated_nodes = None if outdated_names is None else set(outdated_names)
         reply = page.build_response(
             replica.state, snapshot, freshness, self._node_cache.fill, outdated_nodes
@@ -210,12 +216,12 @@ class NodeReads(ServicePart):
 
 
 def build_full_node(
-    facts: Facts, subject: str, freshness: Freshness, *, with_drift: bool = True
+    state_view: StateView, subject: str, freshness: Freshness, *, with_drift: bool = True
 ) -> node_pb2.Node:
     """Builds the full view of a node, including its effective desired state.
 
     Args:
-        facts: The current or historical state to read.
+        state_view: The current or historical state to read.
         subject: The node's resource name, "nodes/{id}".
         freshness: The query time, and how current this controller's data about each domain is.
         with_drift: Whether to compute the node's detailed drift.
@@ -223,9 +229,9 @@ def build_full_node(
     Raises:
         NotFound: If the node does not exist.
     """
-    location = require_node(facts, subject)
-    node = compose_node(facts, location, freshness)
-    analyzer = DriftAnalyzer(facts, freshness.now_ms)
+    location = require_node(state_view, subject)
+    node = compose_node(state_view, location, freshness)
+    analyzer = DriftAnalyzer(state_view, freshness.now_ms)
     assignments = analyzer.assignments(node.domain)
     assignment, supply_policy = assignments.read_node(subject), assignments.supply_policy
     desired_state = assignment.desired
@@ -236,9 +242,9 @@ def build_full_node(
     node.assigned_revisions.update(
         {policy.name: policy.revision for policy in assignment.effective.policies}
     )
-    node.steps.extend(describe_steps(facts, node.domain, subject))
+    node.steps.extend(describe_steps(state_view, node.domain, subject))
     verdict = check_change_allowed(
-        facts, location.home.domain, subject, desired_state, freshness.now_ms
+        state_view, location.home.domain, subject, desired_state, freshness.now_ms
     )
     if verdict.reasons:
         blocker = node.effective_desired_state.change_blocker
@@ -265,8 +271,8 @@ def build_full_node(
             )
     fill_artifacts(node, supply_policy)
     node.supply_chain.hardware_check.CopyFrom(check_hardware(node.spec, node.inventory))
-    fill_trust(node, facts, freshness)
-    fill_trust_chain(node, facts, freshness.now_ms)
+    fill_trust(node, state_view, freshness)
+    fill_trust_chain(node, state_view, freshness.now_ms)
     explain_unknown(node.connectivity, node.domain)
     if with_drift:
         drift = analyzer.compute_drift(location)
@@ -275,7 +281,7 @@ def build_full_node(
         node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
         node.drift.delays.extend(explain_delays(drift))
         pending_updates(drift).fill(node)
-    fill_last_known_good(node, ACTUAL_STATE.read(facts, node.domain, subject), supply_policy)
+    fill_last_known_good(node, ACTUAL_STATE.read(state_view, node.domain, subject), supply_policy)
     return node
 
 
@@ -356,20 +362,20 @@ class _NodePage:
         self._query = query
         self._read_mask = request.read_mask
         default = node_pb2.NODE_VIEW_FULL if request.read_mask.paths else node_pb2.NODE_VIEW_BASIC
-        self.is_basic = (request.view or default) == node_pb2.NODE_VIEW_BASIC
+        self.is_basic_view = (request.view or default) == node_pb2.NODE_VIEW_BASIC
         self._order = parse_order(request.order_by)
         self._page = parse_page(request)
         self._after = read_cursor(self._page.after, self._order) if self._page.after else None
 
     def build_response(
         self,
-        facts: Facts,
+        state_view: StateView,
         snapshot: Snapshot,
         freshness: Freshness,
         fill: NodeFiller,
         outdated_nodes: Container[str] | None = None,
     ) -> node_pb2.ListNodesResponse:
-        """Builds the response. `snapshot` must be derived from `facts`.
+        """Builds the response. `snapshot` must be derived from `state_view`.
 
         `outdated_nodes` names the nodes whose read model rows are stale. If it is given, the BASIC view of all other
         nodes is built directly from the read model.
@@ -387,7 +393,7 @@ class _NodePage:
             reply.next_page_token = self._token_after(snapshot, rows[-1])
         summaries = snapshot.columns.summaries(np.array(rows, np.int64))
         trust_flags = (
-            [] if self.is_basic else snapshot.trust_concerns(np.array(rows, np.int64)).tolist()
+            [] if self.is_basic_view else snapshot.trust_concerns(np.array(rows, np.int64)).tolist()
         )
         budget = PageBudget()
         for index, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
@@ -403,11 +409,11 @@ class _NodePage:
             ):
                 node = reply.nodes.add()
                 fill_basic_view(node, node_id, summary, freshness)
-            elif (location := find_node(facts, subject)) is not None:
+            elif (location := find_node(state_view, subject)) is not None:
                 node = reply.nodes.add()
-                fill(node, facts, location, freshness)
+                fill(node, state_view, location, freshness)
                 self._query.fill_from_summary(node, summary, freshness)
-                if self.is_basic:
+                if self.is_basic_view:
                     reduce_to_basic_view(node)
                 else:
                     node.trust.MergeFrom(build_trust_message(trust_flags[index]))
@@ -432,7 +438,7 @@ class _NodeView:
         self._replica = replica
         self._state = replica.state
         self._query = query
-        self._resumes = resumes
+        self._is_resumed = resumes
 
     def items(self) -> Iterable[str]:
         """Returns the sorted names of the nodes that may match. For a resumed watch, these are all current and former
@@ -440,7 +446,7 @@ class _NodeView:
         """
         nodes = self._replica.nodes
         pending_nodes = nodes.pending_subjects()
-        if self._resumes or pending_nodes is None:
+        if self._is_resumed or pending_nodes is None:
             domains = self._query.domains()
             return sorted(
                 {
@@ -502,10 +508,10 @@ class _NodeView:
         self, reply: node_pb2.WatchNodesResponse, is_visible: DomainVisibility
     ) -> None:
         """Fills in why a node is no longer visible."""
-        home = find_node_home(self._state, reply.deleted)
-        if home is not None and not self._query.covers_domain(home.domain):
+        placement = find_node_placement(self._state, reply.deleted)
+        if placement is not None and not self._query.covers_domain(placement.domain):
             reply.cause = reads_pb2.REMOVAL_CAUSE_MOVED
-            reply.moved_to_domain = home.domain if is_visible(home.domain) else ""
+            reply.moved_to_domain = placement.domain if is_visible(placement.domain) else ""
         elif find_node(self._state, reply.deleted) is None:
             reply.cause = reads_pb2.REMOVAL_CAUSE_DELETED
         else:

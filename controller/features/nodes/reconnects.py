@@ -7,7 +7,7 @@ import time
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.auth.caller import Caller
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.fields import check_domain_filter, check_id
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.replays import ReplayStatus

@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.fleet.facts import Facts, summarize_names, timestamp
 from controller.fleet.lifecycle.updates import display_lifecycle, format_update
+from controller.fleet.state_view import StateView, summarize_names, timestamp
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import NODE_ASPECTS, NodeAt
 from federation.events.aspects import (
@@ -43,7 +43,7 @@ class HistoricalNode:
     change.
     """
 
-    facts: Facts
+    state_view: StateView
     #: The node's location, or None if it did not exist in the requested domains.
     location: NodeAt | None
     since_ms: int
@@ -57,7 +57,7 @@ class HistoricalNode:
         return (
             None
             if location is None
-            else self.facts.winner(Key(location.home.domain, location.subject, aspect))
+            else self.state_view.winner(Key(location.home.domain, location.subject, aspect))
         )
 
     def value(self, aspect: Aspect[B]) -> B | None:
@@ -75,7 +75,7 @@ class HistoricalNode:
         """The drift at the start of the interval and at each time it could change without a write. Empty if unknown."""
         drifts, time_ms = [], self.since_ms
         while self.location is not None and not self.is_drift_unknown and time_ms <= self.until_ms:
-            drifts.append(DriftAnalyzer(self.facts, time_ms).compute_drift(self.location))
+            drifts.append(DriftAnalyzer(self.state_view, time_ms).compute_drift(self.location))
             time_ms = drifts[-1].valid_until_ms
         return drifts
 
@@ -122,7 +122,7 @@ def _find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B])
     write = new.winning_write(aspect)
     if new.location is None or write is None or write.event().HasField("moved_from"):
         return None
-    previous_write = old.facts.winner(Key(new.location.home.domain, write.subject, aspect))
+    previous_write = old.state_view.winner(Key(new.location.home.domain, write.subject, aspect))
     return None if previous_write is not None and previous_write.dot == write.dot else write
 
 

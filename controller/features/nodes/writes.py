@@ -9,7 +9,7 @@ from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import read_assignment, step_in_progress
 from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
-from controller.fleet.facts import Facts, timestamp
+from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -292,17 +292,17 @@ async def write_node(
         with_drift: Whether to include detailed drift if the response contains the node.
     """
 
-    def fill_reply(facts: Facts, reply: Any) -> None:
+    def fill_reply(state_view: StateView, reply: Any) -> None:
         if "node" not in reply.DESCRIPTOR.fields_by_name:
             return
-        location = find_node(facts, change.subject, within=change.domain)
+        location = find_node(state_view, change.subject, within=change.domain)
         if location is None:  # The node has since been deleted, so return only the receipt.
             return
         freshness = current_freshness(replica)
-        fill_node(reply.node, facts, location, freshness)
+        fill_node(reply.node, state_view, location, freshness)
         redact_restricted_data(replica.state, reply.node, caller)
         if with_drift:
-            drift = DriftAnalyzer(facts, freshness.now_ms).compute_drift(location)
+            drift = DriftAnalyzer(state_view, freshness.now_ms).compute_drift(location)
             until_ms = reported_until_ms(reply.node, drift.report_ms or 0, freshness)
             until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
             reply.node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
@@ -318,11 +318,11 @@ async def write_node(
     )
 
 
-def _check_not_updating(facts: Facts, location: NodeAt) -> None:
+def _check_not_updating(state_view: StateView, location: NodeAt) -> None:
     """Raises `WrongState` if a rollout is updating the node. Moving it would free its disruption budget slot
     too early.
     """
-    step = step_in_progress(read_assignment(facts, location.home.domain, location.subject))
+    step = step_in_progress(read_assignment(state_view, location.home.domain, location.subject))
     if step is not None:
         raise WrongState(
             f"cannot move {location.subject} while {step.source} is updating it; retry when the update "

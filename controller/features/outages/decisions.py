@@ -14,7 +14,7 @@ from controller.features.audit.reading import AuditCursor, to_audit_entry
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import UNAUDITED_ASPECTS, add_changes
 from controller.fleet.audit.names import audit_resource_name
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.readmodel.lineage import causal_predecessors, merge_writes
 from controller.replica.replica import Replica
 from controller.rpc.history import HistoricalEvent, HistoryReader
@@ -41,7 +41,7 @@ class DecisionReader:
         self.reader = HistoryReader(replica)
         self._state = replica.state
         self._own_domain = replica.config.controller.domain
-        self._domain, self._link, self._events = domain, link_domain, events
+        self._domain, self._link_domain, self._events = domain, link_domain, events
 
     def candidates(self, after: AuditCursor | None) -> Iterator[AuditCursor]:
         """Yields the positions of events that may be auditable changes, newest first, without reading the log."""
@@ -125,7 +125,7 @@ class DecisionReader:
         ):
             return None
         writer_domain = tree.domain_served_by(stream.origin.controller) or stream.domain
-        is_upstream = not tree.is_within(writer_domain, self._link)
+        is_upstream = not tree.is_within(writer_domain, self._link_domain)
         return outage_pb2.OutageDecision(entry=entry, upstream=is_upstream, derived=is_derived)
 
     def _affects_subtree(self, resource: str) -> bool:

@@ -12,7 +12,7 @@ from controller.features.outages.periods import (
     derive_periods,
     merge_periods,
 )
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.hops import Hop, controller_chain, is_manual, link_key
 from controller.readmodel.lineage import head_refs
 from controller.replica.node_rules import current_freshness

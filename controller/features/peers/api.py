@@ -11,7 +11,7 @@ from controller.auth.caller import Caller
 from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
 from controller.features.peers.site import describe_site
-from controller.fleet.facts import optional_timestamp, set_duration, timestamp
+from controller.fleet.state_view import optional_timestamp, set_duration, timestamp
 from controller.replica.replica import Replica
 from controller.replica.retention import effective_retention
 from controller.rpc.scopes import domain_filter

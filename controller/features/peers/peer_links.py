@@ -18,7 +18,7 @@ from controller.fleet.connectivity.peer_links import (
     PeerLinkState,
 )
 from controller.fleet.connectivity.spectrum import Thresholds
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.hops import Hop, link_key
 from controller.replica.children import child_controllers
 from controller.replica.journal import Journal

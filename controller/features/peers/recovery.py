@@ -12,8 +12,8 @@ from controller.features.domains.governance import write_retirement
 from controller.features.peers.signing_keys import find_last_valid_positions
 from controller.fleet import log_rollback, recovery
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.facts import ETAG_DIGITS
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
+from controller.fleet.state_view import ETAG_DIGITS
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.losses import list_losses
 from controller.replica.node_rules import OPERATE, check_autonomy, check_etag

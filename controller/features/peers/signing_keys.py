@@ -14,8 +14,8 @@ from controller.auth.methods import method_for_request
 from controller.auth.scope import UNKNOWN_DOMAIN, find_root_domain
 from controller.eventlog.errors import LogError
 from controller.features.peers.key_rotation import KeyRotation
-from controller.fleet.facts import Facts
 from controller.fleet.recovery import require_not_recovering
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.root_of_trust import succession_key
 from controller.pki.signing import Ed25519Signer, check_public_key
@@ -119,7 +119,7 @@ class SigningKeyService(ServicePart):
             last_sequence for last_sequence, _ in positions.values()
         )
 
-        def fill_reply(_: Facts, reply: signing_key_pb2.RevokeControllerResponse) -> None:
+        def fill_reply(_: StateView, reply: signing_key_pb2.RevokeControllerResponse) -> None:
             reply.stream_count = sum(last_sequence > 0 for last_sequence, _ in positions.values())
             reply.voided_event_count = invalidated_count
 
@@ -140,7 +140,7 @@ class SigningKeyService(ServicePart):
             grant = build_key_grant(self._state, request.controller, domain, request.public_key)
             _write_grant(context, grant)
 
-        def fill_reply(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
+        def fill_reply(_: StateView, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
             reply.key_id = compute_key_id(request.public_key)
 
         parent, resource = require_parent(self._state, domain), f"domains/{domain}/{subject}"
@@ -179,7 +179,7 @@ class SigningKeyService(ServicePart):
                 context.write(*key, succession)
             published_count = len(unpublished)
 
-        def fill_reply(_: Facts, reply: signing_key_pb2.PublishRootChainResponse) -> None:
+        def fill_reply(_: StateView, reply: signing_key_pb2.PublishRootChainResponse) -> None:
             reply.published_count = published_count
 
         return await write_as_parent(

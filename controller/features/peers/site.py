@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.auth.authorizer import DomainVisibility
-from controller.fleet.facts import set_time
+from controller.fleet.state_view import set_time
 from controller.fleet.twin.domain import is_known_domain
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica

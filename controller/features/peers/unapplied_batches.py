@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
-from controller.fleet.facts import optional_timestamp, timestamp
+from controller.fleet.state_view import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_text
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import paginate

@@ -34,9 +34,9 @@ from controller.fleet.desired.effective import (
     list_domain_policies,
     select_node_policies,
 )
-from controller.fleet.facts import Facts, is_retired
 from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import policy_for_key, read_policy_history
+from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_policy_spec, parse_resource_id
@@ -65,9 +65,13 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         check_policy_spec(spec)
         check_strategy(spec.strategy, "spec.strategy")
 
-    def fill_computed_fields(self, resource: policy_pb2.Policy, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(
+        self, resource: policy_pb2.Policy, state_view: StateView, subject: str
+    ) -> None:
         """Adds the policy's revision status."""
-        add_revisions(resource, facts, read_policy_history(facts, resource.domain, resource.id))
+        add_revisions(
+            resource, state_view, read_policy_history(state_view, resource.domain, resource.id)
+        )
 
     def subject_for_key(self, key: Key) -> str:
         """Returns the resource that a key affects. Rollout control records, such as approvals and pauses, map to their

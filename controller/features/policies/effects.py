@@ -183,7 +183,7 @@ class PolicyEffects:
     def _add_node_group(self, node: AssignedNode, rows: Rows, example_node_ids: list[str]) -> None:
         """Evaluates the edit on `node`, and counts the results for all equivalent nodes in `rows`."""
         old_target, new_target = before, after = self._merge_before_and_after(node, pinned=())
-        if outdated_policies := node.policies_behind():
+        if outdated_policies := node.outdated_policies():
             before, after = self._merge_before_and_after(node, pinned=outdated_policies)
         changes = [
             _Effect(path.removeprefix("."), before, after)

@@ -29,7 +29,7 @@ class _AssumedWrite(NamedTuple):
 
 
 class _AssumedFacts:
-    """A `Facts` view that overlays hypothetical values on the committed state."""
+    """A `StateView` view that overlays hypothetical values on the committed state."""
 
     def __init__(self, state: FederationState) -> None:
         self.state = state
@@ -69,18 +69,18 @@ def build_node_preview(
         request: Identifies the node, and optionally replaces its spec and its override.
         policies: Hypothetical policies in the node's domain or its ancestors.
     """
-    facts, subject = _AssumedFacts(state), request.name
+    state_view, subject = _AssumedFacts(state), request.name
     if request.HasField("spec"):
-        facts.values[Key(domain, subject, NODE_SPEC)] = request.spec
+        state_view.values[Key(domain, subject, NODE_SPEC)] = request.spec
     if request.HasField("desired_state"):
-        facts.values[Key(domain, subject, DESIRED_STATE)] = request.desired_state
+        state_view.values[Key(domain, subject, DESIRED_STATE)] = request.desired_state
     path_policies = policies_on_path(state, domain)
     for policy in policies:
         path_policies = with_policy(state, path_policies, policy)
-    supply_policy = AdmissionPolicy(facts, 0)
-    effective = effective_state(facts, domain, subject, path_policies, supply_policy)
+    supply_policy = AdmissionPolicy(state_view, 0)
+    effective = effective_state(state_view, domain, subject, path_policies, supply_policy)
     reply = policy_pb2.PreviewNodeResponse(
-        labels=get_node_labels(NODE_SPEC.read(facts, domain, subject))
+        labels=get_node_labels(NODE_SPEC.read(state_view, domain, subject))
     )
     actual = ACTUAL_STATE.read(state, domain, subject) or node_pb2.ActualState()
     running_versions = {installed.name: installed.version for installed in actual.components}

@@ -7,23 +7,23 @@ from collections.abc import Iterator
 from controller.features.rollouts.plan import format_name_list
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
-from controller.fleet.facts import Facts
 from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.revisions.edits import domain_views, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.gates import why_release_changed, why_unapproved
+from controller.fleet.state_view import StateView
 from federation.state.state import FederationState
 from souverix.v1 import policy_pb2
 
 
-def add_revisions(policy: policy_pb2.Policy, facts: Facts, history: PolicyHistory) -> None:
+def add_revisions(policy: policy_pb2.Policy, state_view: StateView, history: PolicyHistory) -> None:
     """Fills in the revision status of a policy."""
     policy.latest_revision, policy.current_revision, policy.stable_revision = (
         revision.id if revision else ""
         for revision in (history.latest, history.current, history.stable)
     )
-    policy.awaits_approval = any(view.awaits_approval for view in domain_views(facts, history))
+    policy.awaits_approval = any(view.awaits_approval for view in domain_views(state_view, history))
     if (current := history.current) and current.is_aborted:
         policy.degraded_reason = f"revision {current.id} was aborted {_stop_reason(current)}"
     elif current:
@@ -31,11 +31,11 @@ def add_revisions(policy: policy_pb2.Policy, facts: Facts, history: PolicyHistor
 
 
 def revision_message(
-    facts: Facts, history: PolicyHistory, revision: Revision
+    state_view: StateView, history: PolicyHistory, revision: Revision
 ) -> policy_pb2.PolicyRevision:
     """Converts a revision to its API message."""
     record, marks = revision.record, revision.marks
-    state, reason = _revision_state(facts, history, revision)
+    state, reason = _revision_state(state_view, history, revision)
     return policy_pb2.PolicyRevision(
         id=revision.id,
         spec=record.spec,
@@ -104,13 +104,13 @@ def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iter
 
 
 def _revision_state(
-    facts: Facts, history: PolicyHistory, revision: Revision
+    state_view: StateView, history: PolicyHistory, revision: Revision
 ) -> tuple[policy_pb2.RevisionState, str]:
     """Returns a revision's API state and the reason for that state."""
     if revision.is_aborted:
         return policy_pb2.REVISION_STATE_ABORTED, _stop_reason(revision)
     if revision in (history.latest, history.current) and not revision.is_approved:
-        return policy_pb2.REVISION_STATE_AWAITING_APPROVAL, why_unapproved(facts, history)
+        return policy_pb2.REVISION_STATE_AWAITING_APPROVAL, why_unapproved(state_view, history)
     if revision is history.stable:
         reason = f"paused {_stop_reason(revision)}" if revision.is_paused else ""
         return policy_pb2.REVISION_STATE_STABLE, reason
@@ -119,7 +119,9 @@ def _revision_state(
             policy_pb2.REVISION_STATE_SUPERSEDED,
             "lost to a concurrent edit" if revision.is_loser else "",
         )
-    reason = _stop_reason(revision) if revision.is_paused else why_release_changed(facts, revision)
+    reason = (
+        _stop_reason(revision) if revision.is_paused else why_release_changed(state_view, revision)
+    )
     return (
         policy_pb2.REVISION_STATE_PAUSED if reason else policy_pb2.REVISION_STATE_PROGRESSING,
         reason,

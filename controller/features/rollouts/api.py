@@ -17,8 +17,8 @@ from controller.features.rollouts.status import (
     parse_run_name,
     rollout_message,
 )
-from controller.fleet.facts import exists
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
+from controller.fleet.state_view import exists
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness

@@ -7,12 +7,12 @@ from collections.abc import Collection
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.status import rollout_message
-from controller.fleet.facts import Facts
 from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.jobs import Job, read_job
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
@@ -60,20 +60,20 @@ class RolloutControl(ServicePart):
 
         def decide(context: WriteContext) -> None:
             nonlocal revision
-            facts = context.proposal
-            check_domain(facts, domain)
-            check_etag(request.etag, kind.etag(facts, domain, subject), request.name)
+            state_view = context.proposal
+            check_domain(state_view, domain)
+            check_etag(request.etag, kind.etag(state_view, domain, subject), request.name)
             if not is_job:
-                history = read_policy_history(facts, domain, subject.partition("/")[2])
+                history = read_policy_history(state_view, domain, subject.partition("/")[2])
                 revision = self._control_policy(context, history, request, caller)
                 context.add_audit_details({"revision": revision})
-            elif job := read_job(facts, request.name):
+            elif job := read_job(state_view, request.name):
                 _control_job(context, job, request)
             else:
                 raise kind.not_found_error(domain, subject)
 
-        def show(facts: Facts, reply: ControlRolloutResponse) -> None:
-            if rollout := rollout_message(facts, request.name):
+        def show(state_view: StateView, reply: ControlRolloutResponse) -> None:
+            if rollout := rollout_message(state_view, request.name):
                 reply.rollout.CopyFrom(rollout)
             reply.revision = revision or reply.rollout.revision
 
@@ -90,7 +90,7 @@ class RolloutControl(ServicePart):
         caller: Caller,
     ) -> str:
         """Authorizes and records a user action on a policy's rollout. Returns the ID of the affected revision."""
-        facts, override_domain = context.proposal, ""
+        state_view, override_domain = context.proposal, ""
         if request.action not in _STOP_ACTIONS:
             check_autonomy(context, permissions_to_roll_out(history), history.owner)
         if request.action == ROLLOUT_ACTION_APPROVE:
@@ -105,7 +105,13 @@ class RolloutControl(ServicePart):
                 request.reason,
             ).domain
         return draft_policy_action(
-            facts, context.write, history, request, caller.principal, facts.wall_ms, override_domain
+            state_view,
+            context.write,
+            history,
+            request,
+            caller.principal,
+            state_view.wall_ms,
+            override_domain,
         )
 
 
@@ -123,27 +129,27 @@ def _validate(request: ControlRolloutRequest, *, is_job: bool) -> None:
 
 def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest) -> None:
     """Validates and records a pause, abort, approval, resume or retry of a job."""
-    facts, principal = context.proposal, context.principal
+    state_view, principal = context.proposal, context.principal
     if request.revision not in ("", job.revision):
         raise WrongState(f"{job.name} is now at revision {job.revision}", subject=job.name)
     if job.marks.has_abort and request.action != ROLLOUT_ACTION_ABORT:
         raise WrongState(
             f"{job.name} was aborted and cannot be restarted; create a new job", subject=job.name
         )
-    if job.has_expired(facts.wall_ms):
+    if job.has_expired(state_view.wall_ms):
         raise WrongState(f"{job.name} has expired; create a new job", subject=job.name)
     if request.action in _STOP_ACTIONS:
-        draft = draft_user_stop(facts, job.rollout, request, principal, facts.wall_ms)
+        draft = draft_user_stop(state_view, job.rollout, request, principal, state_view.wall_ms)
     else:
         check_autonomy(context, permissions_to_run(job.spec.action), job.rollout.owner)
         if request.action == ROLLOUT_ACTION_APPROVE:
             _require_second_user(principal, [job.author], job.name)
             draft = marks.draft_approval(
-                facts, job.rollout, principal, job.spec.strategy, facts.wall_ms
+                state_view, job.rollout, principal, job.spec.strategy, state_view.wall_ms
             )
         else:
             draft = marks.draft_resume(
-                facts, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY
+                state_view, job.rollout, retry=request.action == ROLLOUT_ACTION_RETRY
             )
     if draft is not None:
         context.write(*draft[0], draft[1])

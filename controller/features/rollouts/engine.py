@@ -44,9 +44,9 @@ from controller.features.rollouts.states import RolloutConditions, derive_state
 from controller.features.rollouts.step_drafts import start_job_steps, start_policy_steps
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.record import Step, find_step, read_assignment
-from controller.fleet.facts import Facts, set_time
 from controller.fleet.revisions import marks
 from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
+from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
@@ -55,7 +55,7 @@ from federation.events.identifiers import Key, Origin
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from souverix.internal.v1.assignment_pb2 import Standings
+from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
@@ -105,58 +105,60 @@ class Engine:
     """Drives the rollouts of `controller` for one leadership term. The caller keeps `roles` up to date."""
 
     def __init__(self, state: FederationState, controller: str, live: LiveColumns) -> None:
-        self._state, self._controller, self._live = state, controller, live
+        self._state, self._controller, self._read_model = state, controller, live
         self.roles = RolloutRoles(state, controller)
-        self._active: dict[str, dict[DomainRun, _ActiveRun]] = {}
+        self._active_runs: dict[str, dict[DomainRun, _ActiveRun]] = {}
         #: The nodes whose rows must be refreshed, or None for all outdated rows.
-        self._changed: set[str] | None = None
+        self._changed_nodes: set[str] | None = None
 
     def runs(self) -> list[DomainRun]:
         """Returns all rollout runs that this controller manages or was managing. The caller must re-evaluate them when
         `roles` changes.
         """
-        self._changed = None
-        domains = filter(self.roles.drives, self._state.authority.records)
+        self._changed_nodes = None
+        domains = filter(self.roles.manages_rollouts, self._state.authority.records)
         return [
             run for domain in domains for run in runs_in(self._state, domain)
         ] + self._all_active()
 
-    def active_in(self, domain: str) -> list[DomainRun]:
+    def active_runs_in(self, domain: str) -> list[DomainRun]:
         """Returns a domain's unfinished runs. Re-evaluate them when a child connects or disconnects."""
-        return list(self._active.get(domain, ()))
+        return list(self._active_runs.get(domain, ()))
 
-    def note(self, applied: AppliedCommit) -> list[DomainRun]:
+    def on_commit(self, applied: AppliedCommit) -> list[DomainRun]:
         """Returns the rollout runs that a commit affects, and queues the changed nodes for a read model refresh."""
         if applied.authority_changed or applied.keys_for(*_DOMAIN_ASPECTS):
             return self.runs()
         runs = [run for key in applied.non_node_keys() for run in self._runs_depending_on(key)]
         domains: dict[str, None] = {}
         for domain, subject, _ in applied.keys_for(*_NODE_ASPECTS):
-            if self._active.get(domain) and subject.startswith("nodes/"):
+            if self._active_runs.get(domain) and subject.startswith("nodes/"):
                 domains[domain] = None
-                if self._changed is not None:
-                    self._changed.add(subject)
+                if self._changed_nodes is not None:
+                    self._changed_nodes.add(subject)
         return list(
-            dict.fromkeys([*runs, *(run for domain in domains for run in self._active[domain])])
+            dict.fromkeys(
+                [*runs, *(run for domain in domains for run in self._active_runs[domain])]
+            )
         )
 
-    def note_rows(self, rows: Rows, change: NodeChange) -> list[DomainRun]:
+    def on_rows_changed(self, rows: Rows, change: NodeChange) -> list[DomainRun]:
         """Returns the runs that are affected by updated rows of the read model."""
-        if change is NodeChange.MEASUREMENTS and not any(self._active.values()):
+        if change is NodeChange.MEASUREMENTS and not any(self._active_runs.values()):
             return []
-        columns, runs = self._live.columns, []
+        columns, runs = self._read_model.columns, []
         codes = (columns.column(name, rows).tolist() for name in ("domain", "standings"))
         for domain_code, policy_statuses_code in sorted(set(zip(*codes, strict=True))):
             domain = columns.values["domain"].values[domain_code]
             runs += [
                 run
-                for run, active_run in self._active.get(domain, {}).items()
+                for run, active_run in self._active_runs.get(domain, {}).items()
                 if change & active_run.wakes_on
             ]
             if (
                 policy_statuses_code
                 and change is not NodeChange.MEASUREMENTS
-                and self.roles.drives(domain)
+                and self.roles.manages_rollouts(domain)
             ):
                 outdated_policies = policies_behind(
                     columns.values["standings"].values[policy_statuses_code]
@@ -168,16 +170,18 @@ class Engine:
         """Refreshes about `limit` outdated rows of the node read model. Returns True once all rows needed by `decide`
         are up to date.
         """
-        read_model = self._live
+        read_model = self._read_model
         if read_model.has_stale_rows():
             read_model.refresh_slice(limit)
             return False
-        if self._changed is None:
-            self._changed = set(read_model.outdated_subjects() or ())
-        read_model.update_now([self._changed.pop() for _ in range(min(limit, len(self._changed)))])
-        return not self._changed
+        if self._changed_nodes is None:
+            self._changed_nodes = set(read_model.outdated_subjects() or ())
+        read_model.update_now(
+            [self._changed_nodes.pop() for _ in range(min(limit, len(self._changed_nodes)))]
+        )
+        return not self._changed_nodes
 
-    def is_needed(self, run: DomainRun) -> bool:
+    def has_work(self, run: DomainRun) -> bool:
         """Returns whether a rollout run may have work to do. Finished jobs and policies without a rollout strategy
         normally do not.
         """
@@ -198,11 +202,11 @@ class Engine:
             InvalidWrite: If one of the rollout's node filters is invalid.
         """
         state, rollout = self._state, self._rollout_with_work(run)
-        active_run = self._active.get(run.domain, {}).pop(run, None)
+        active_run = self._active_runs.get(run.domain, {}).pop(run, None)
         if rollout is None:
             return None
         previous_record = read_run_record(state, run, run.domain)
-        is_acting_master = self.roles.stands_in(run.domain)
+        is_acting_master = self.roles.is_acting_master(run.domain)
         slot_holder = (
             previous_record.holder
             if is_acting_master
@@ -221,9 +225,9 @@ class Engine:
             or nodes.rollout.history is not rollout.history
         ):
             nodes = RolloutNodes(state, rollout)
-        selection = nodes.select(Snapshot(self._live.columns, now_ms, {}))
+        selection = nodes.select(Snapshot(self._read_model.columns, now_ms, {}))
         tree_view = read_tree_view(state, rollout, unreachable)
-        local_nodes = self._with_silent_children(
+        local_nodes = self._add_unreported_children(
             selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )
         if not rollout.is_stable:
@@ -248,11 +252,13 @@ class Engine:
             local_nodes,
         )
         if not update.is_finished:
-            self._active.setdefault(run.domain, {})[run] = _ActiveRun(
+            self._active_runs.setdefault(run.domain, {})[run] = _ActiveRun(
                 nodes, _wake_triggers(rollout, selection)
             )
         steps_to_start = (
-            selection.starts(update.slots, is_covered=update.is_covered) if can_deliver else []
+            selection.steps_to_start(update.slots, is_covered=update.is_within_budget)
+            if can_deliver
+            else []
         )
         if is_acting_master:
             update, steps_to_start = self._decide_as_stand_in(
@@ -266,7 +272,7 @@ class Engine:
         )
         return RolloutDecision(
             rollout,
-            update if update.record != previous_record or update.promotes else None,
+            update if update.record != previous_record or update.should_promote else None,
             steps_to_start,
             min(filter(None, deadlines_ms), default=None),
             is_acting_master,
@@ -279,7 +285,9 @@ class Engine:
         rollout, update, starts, _, unconfirmed = decision
         run, roles = rollout.run, self.roles
         # The write may have been delayed, for example by low disk space, and the role or policy may have changed since.
-        has_role = roles.drives(run.domain) and roles.stands_in(run.domain) == unconfirmed
+        has_role = (
+            roles.manages_rollouts(run.domain) and roles.is_acting_master(run.domain) == unconfirmed
+        )
         if not has_role or read_rollout(proposal, run) != rollout:
             return None
         if update is not None:
@@ -312,14 +320,14 @@ class Engine:
         return NextRun(previous_record, stop=stop), steps_to_start
 
     def _draft_stop(
-        self, facts: Facts, rollout: Rollout, stop: AutomaticStop, now_ms: int
+        self, state_view: StateView, rollout: Rollout, stop: AutomaticStop, now_ms: int
     ) -> marks.MarksDraft | None:
         """Builds the record for an automatic pause or abort. Returns None if there is nothing new to record."""
         if rollout.id is None:
             return None
         domain, principal = rollout.run.domain, f"controller:{self._controller}"
         return marks.draft_stop(
-            facts, rollout.id, domain, **stop._asdict(), principal=principal, now_ms=now_ms
+            state_view, rollout.id, domain, **stop._asdict(), principal=principal, now_ms=now_ms
         )
 
     def _write_update(
@@ -337,7 +345,7 @@ class Engine:
             if stop := update.stop:
                 write_marks(self._draft_stop(proposal, rollout, stop, now_ms))
             write_marks(child_stop_draft := marks.draft_adoption(proposal, rollout.id, run.domain))
-            if update.promotes and child_stop_draft is None:
+            if update.should_promote and child_stop_draft is None:
                 write_marks(marks.draft_promotion(proposal, rollout.id, now_ms))
             if (
                 (stop or child_stop_draft)
@@ -354,12 +362,12 @@ class Engine:
             proposal.write(*run.key_in(run.domain), record, principal=principal)
 
     def _all_active(self) -> list[DomainRun]:
-        return [run for runs in self._active.values() for run in runs]
+        return [run for runs in self._active_runs.values() for run in runs]
 
     def _rollout_with_work(self, run: DomainRun) -> Rollout | None:
         """Returns a run's rollout, or None if this controller has no work to do for the run."""
         state = self._state
-        is_driven_here = self.roles.drives(run.domain) and state.authority.is_within(
+        is_driven_here = self.roles.manages_rollouts(run.domain) and state.authority.is_within(
             run.domain, run.owner
         )
         if not is_driven_here or (rollout := read_rollout(state, run)) is None:
@@ -401,20 +409,20 @@ class Engine:
             return [
                 run._replace(domain=domain)
                 for domain in affected_domains
-                if self.roles.drives(domain)
+                if self.roles.manages_rollouts(domain)
             ]
         if owner_run := owner_run_for_key(key):
-            self._changed = None
+            self._changed_nodes = None
             return [
                 owner_run._replace(domain=domain)
                 for domain in tree.subtree_of(owner_run.owner)
-                if self.roles.drives(domain)
+                if self.roles.manages_rollouts(domain)
             ]
         if _is_release_key(key):
             return self._all_active()
         return ()
 
-    def _with_silent_children(
+    def _add_unreported_children(
         self,
         local_nodes: LocalNodeSummary,
         rollout: Rollout,
@@ -424,11 +432,11 @@ class Engine:
         """Adds the nodes of child domains that have not reported yet to the summary. These nodes are counted as
         deferred.
         """
-        if not tree_view.silent_children:
+        if not tree_view.unreported_children:
             return local_nodes
         domains = {
             domain
-            for child in tree_view.silent_children
+            for child in tree_view.unreported_children
             for domain in self._state.authority.subtree_of(child)
         }
         rows = np.flatnonzero(snapshot.columns.in_domains(domains))
@@ -471,12 +479,12 @@ def _expire_job(rollout: Rollout, previous_record: RolloutRun, holder: str) -> R
     record.state, record.reason = derive_state(RolloutConditions(rollout, is_expired=True))
     record.is_stalled = False
     record.ClearField("state_time")
-    return RolloutDecision(rollout, NextRun(record, promotes=True))
+    return RolloutDecision(rollout, NextRun(record, should_promote=True))
 
 
 def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
     """Returns the kinds of node change that should trigger re-evaluation of an unfinished run."""
-    is_behind, wakes_on = selection.flag("is_behind"), NodeChange.NOTHING
+    is_behind, wakes_on = selection.flag_mask("is_behind"), NodeChange.NOTHING
     if (
         rollout.job
         or not rollout.is_stable
@@ -492,7 +500,7 @@ def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
 @lru_cache(256)
 def policies_behind(serialized_statuses: bytes) -> list[tuple[str, str]]:
     """Returns the domain and subject of each policy whose target revision is not yet assigned to a node."""
-    policies = sorted(Standings.FromString(serialized_statuses).policies.items())
+    policies = sorted(NodePolicyStatuses.FromString(serialized_statuses).policies.items())
     names = (
         name.split("/", 2) for name, policy_status in policies if not policy_status.holds_target
     )

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from controller.features.rollouts.counts import NODE_STATES, count_nodes
 from controller.features.rollouts.rollout import read_run_record
-from controller.fleet.facts import exists
 from controller.fleet.rollouts.runs import runs_in
+from controller.fleet.state_view import exists
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from federation.state.state import FederationState

@@ -10,10 +10,10 @@ from controller.features.rollouts.plan import coverage_warnings, filter_warnings
 from controller.features.rollouts.status import rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
 from controller.fleet.commands.issuing import check_action
-from controller.fleet.facts import Facts, set_time
 from controller.fleet.resource import ResourceKind
 from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.rollouts.jobs import DAY_MS, MAX_TTL_MS, read_job
+from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size, check_text
@@ -48,11 +48,13 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
                 "spec.ttl", f"must be positive and at most {MAX_TTL_MS // DAY_MS} days"
             )
 
-    def fill_computed_fields(self, resource: job_pb2.Job, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(
+        self, resource: job_pb2.Job, state_view: StateView, subject: str
+    ) -> None:
         """Adds the job's deadline and progress."""
-        if job := read_job(facts, resource.name):
+        if job := read_job(state_view, resource.name):
             set_time(resource.expire_time, job.expire_ms)
-        if status := rollout_message(facts, resource.name):
+        if status := rollout_message(state_view, resource.name):
             resource.rollout.CopyFrom(status)
 
     async def preview_job(

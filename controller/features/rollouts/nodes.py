@@ -32,12 +32,12 @@ from controller.fleet.desired.change_rules import (
     inherited_constraints,
     without_windows,
 )
-from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import PolicyHistory, read_revision
+from controller.fleet.state_view import StateView
 from controller.readmodel.filter import rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
-from souverix.internal.v1.assignment_pb2 import Standing, Standings
+from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.internal.v1.facts_pb2 import CanaryCandidate
 from souverix.v1 import node_pb2
 
@@ -126,7 +126,7 @@ class RolloutSelection(NamedTuple):
     class_indexes: Rows
     classes: Sequence[NodeClass]
 
-    def flag(self, name: str) -> Mask:
+    def flag_mask(self, name: str) -> Mask:
         """Returns the value of the boolean `NodeClass` field `name` for every node."""
         return np.array([getattr(node_class, name) for node_class in self.classes], np.bool_)[
             self.class_indexes
@@ -136,7 +136,7 @@ class RolloutSelection(NamedTuple):
         """Returns a mask of the nodes that are in any of the given states."""
         return _state_mask(states)[self.states]
 
-    def node(self, index: int) -> str:
+    def node_id(self, index: int) -> str:
         """Returns the ID of a node."""
         return self.snapshot.columns.ids.id_at(int(self.rows[index]))
 
@@ -156,25 +156,27 @@ class RolloutSelection(NamedTuple):
         """Summarizes these nodes for the domain's run record."""
         if not len(self.rows):
             return LocalNodeSummary([Counts() for _ in range(wave_count)])
-        is_candidate = (self.in_state("ready") & self.flag("changes")) | self.in_state(*IN_PROGRESS)
+        is_candidate = (self.in_state("ready") & self.flag_mask("changes")) | self.in_state(
+            *IN_PROGRESS
+        )
         candidates = (
             CanaryCandidate(node=start.node, wave=start.wave)
             for start in self._earliest_starts(is_candidate, 1)
         )
         return LocalNodeSummary(
             self.counts(wave_count),
-            used=int(self.flag("has_slot").sum()),
+            used=int(self.flag_mask("has_slot").sum()),
             demand=int((self.startable() & self._needs_slot()).sum()),
-            has_changes=bool(self.flag("changes").any()),
+            has_changes=bool(self.flag_mask("changes").any()),
             candidate=next(candidates, None),
-            failed=sorted(map(self.node, np.flatnonzero(self.in_state(*FAILED)).tolist())),
+            failed=sorted(map(self.node_id, np.flatnonzero(self.in_state(*FAILED)).tolist())),
         )
 
     def startable(self) -> Mask:
         """Returns a mask of the nodes that can start a step now, assuming that enough slots are free."""
-        return self.in_state("ready") & self.flag("may_step")
+        return self.in_state("ready") & self.flag_mask("may_step")
 
-    def starts(self, slots: int, *, is_covered: bool) -> list[StepStart]:
+    def steps_to_start(self, slots: int, *, is_covered: bool) -> list[StepStart]:
         """Returns the node updates to start. At most `slots` of them need a new disruption budget slot.
 
         If `is_covered` is false, the domain is over budget, and only repairs and rollbacks may reuse a slot that the
@@ -184,7 +186,11 @@ class RolloutSelection(NamedTuple):
             return []
         startable, needs_slot = self.startable(), self._needs_slot()
         if not is_covered:
-            startable &= ~self.flag("has_slot") | self.flag("is_broken") | self.flag("is_rollback")
+            startable &= (
+                ~self.flag_mask("has_slot")
+                | self.flag_mask("is_broken")
+                | self.flag_mask("is_rollback")
+            )
         return [
             *self._earliest_starts(startable & ~needs_slot, MAX_STARTS),
             *self._earliest_starts(startable & needs_slot, min(slots, MAX_STARTS)),
@@ -196,20 +202,20 @@ class RolloutSelection(NamedTuple):
         These are rollbacks of nodes that already hold a slot. If `may_pin` is true, steps that assign a revision
         without changing the node are also included.
         """
-        is_free = self.flag("is_rollback") & self.flag("has_slot")
+        is_free = self.flag_mask("is_rollback") & self.flag_mask("has_slot")
         if may_pin:
-            is_free |= ~self.flag("needs_update")
+            is_free |= ~self.flag_mask("needs_update")
         return self._earliest_starts(self.startable() & is_free, MAX_STARTS)
 
     def _needs_slot(self) -> Mask:
-        return self.flag("needs_update") & ~self.flag("has_slot")
+        return self.flag_mask("needs_update") & ~self.flag_mask("has_slot")
 
     def _earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
         """Returns the steps for up to `limit` nodes in `mask`, earliest wave first."""
         indexes = np.flatnonzero(mask)
         indexes = indexes[np.argsort(self.waves[indexes], kind="stable")][:limit]
         return [
-            StepStart(self.node(i), int(self.waves[i]), self.classes[self.class_indexes[i]])
+            StepStart(self.node_id(i), int(self.waves[i]), self.classes[self.class_indexes[i]])
             for i in indexes.tolist()
         ]
 
@@ -220,8 +226,8 @@ class RolloutNodes:
     An instance caches its classes, and is valid as long as the rollout and the policy's history stay the same.
     """
 
-    def __init__(self, facts: Facts, rollout: Rollout) -> None:
-        self._facts, self.rollout = facts, rollout
+    def __init__(self, state_view: StateView, rollout: Rollout) -> None:
+        self._state_view, self.rollout = state_view, rollout
         run, strategy = rollout.run, rollout.strategy
         self.wave_count = len(strategy.waves) + 1
         self._waves = Waves(run.name, strategy)
@@ -242,9 +248,9 @@ class RolloutNodes:
         selection = self.classify(snapshot, rows)
         if all(node_class.state != "ready" for node_class in selection.classes):
             return selection
-        is_ready, is_rollback = selection.in_state("ready"), selection.flag("is_rollback")
+        is_ready, is_rollback = selection.in_state("ready"), selection.flag_mask("is_rollback")
         # A node that holds a slot rolls back immediately, despite any freeze or window.
-        is_ready &= ~(is_rollback & selection.flag("has_slot"))
+        is_ready &= ~(is_rollback & selection.flag_mask("has_slot"))
         for rolls_back in (False, True):
             if len(group := np.flatnonzero(is_ready & (is_rollback == rolls_back))):
                 can_step = self._can_step(
@@ -259,7 +265,7 @@ class RolloutNodes:
             return RolloutSelection(snapshot, rows, rows, rows, rows, [])
         rollout = self.rollout
         rows = rows[~snapshot.in_stages((LifecycleStage.RETIRED,), rows)]
-        owner_record = read_run_record(self._facts, rollout.run, rollout.run.owner)
+        owner_record = read_run_record(self._state_view, rollout.run, rollout.run.owner)
         if not rollout.matches_record(owner_record):
             owner_record.Clear()
         canaries = [
@@ -301,7 +307,7 @@ class RolloutNodes:
 
     def deadline_ms(self, selection: RolloutSelection) -> int | None:
         """Returns the next time that a window, freeze or strategy condition can change node readiness, or None."""
-        snapshot, rows = selection.snapshot, selection.rows[selection.flag("is_behind")]
+        snapshot, rows = selection.snapshot, selection.rows[selection.flag_mask("is_behind")]
         if not len(rows):
             return None
         deadlines_ms = [
@@ -313,7 +319,7 @@ class RolloutNodes:
 
     def expects_nodes(self, selection: RolloutSelection) -> bool:
         """Returns whether a deferred node is expected to become ready without user action."""
-        if selection.flag("is_busy").any():
+        if selection.flag_mask("is_busy").any():
             return True
         snapshot, rows = selection.snapshot, selection.rows[selection.in_state("deferred")]
         if not len(rows := rows[is_reachable(snapshot, rows)]):
@@ -326,7 +332,7 @@ class RolloutNodes:
         nodes.
         """
         values = snapshot.columns.values["constraints"].values
-        return inherited_constraints(self._facts, self.rollout.run.domain) + [
+        return inherited_constraints(self._state_view, self.rollout.run.domain) + [
             ConstraintLevel("", node_pb2.Constraints.FromString(values[code]))
             for code in np.unique(snapshot.column("constraints", rows)).tolist()
         ]
@@ -338,15 +344,17 @@ class RolloutNodes:
         rollout step.
         """
         snapshot, rows = selection.snapshot, selection.rows[group]
-        levels, is_emergency = step_restrictions(self._facts, self.rollout, is_rollback=is_rollback)
+        levels, is_emergency = step_restrictions(
+            self._state_view, self.rollout, is_rollback=is_rollback
+        )
         can_update = is_reachable(snapshot, rows)
         can_update &= is_permitted(
             snapshot, rows, levels, is_emergency=is_emergency, obeys_windows=obeys_windows
         )
         if not is_rollback:
-            can_update &= self._condition(snapshot, rows) | selection.flag("is_broken")[group]
+            can_update &= self._condition(snapshot, rows) | selection.flag_mask("is_broken")[group]
         can_assign_revision = not check_levels(without_windows(levels), snapshot.now_ms).reasons
-        return np.where(selection.flag("needs_update")[group], can_update, can_assign_revision)
+        return np.where(selection.flag_mask("needs_update")[group], can_update, can_assign_revision)
 
     def _group_into_classes(
         self, snapshot: Snapshot, rows: Rows, is_open: Mask, *, changes_nothing: bool
@@ -383,7 +391,7 @@ class RolloutNodes:
             )
             is_no_op = changes_nothing and not may_change
             return _classify_for_policy(
-                self._facts,
+                self._state_view,
                 rollout.history,
                 policy_status,
                 assignment,
@@ -403,17 +411,17 @@ def _state_mask(states: tuple[str, ...]) -> Mask:
     return np.array([state in states for state in NODE_STATES])
 
 
-def parse_policy_status(serialized_statuses: bytes, policy: str) -> Standing | None:
+def parse_policy_status(serialized_statuses: bytes, policy: str) -> NodePolicyStatus | None:
     """Extracts one policy's status from a node's serialized policy statuses. Returns None if the policy does
     not apply.
     """
-    return Standings.FromString(serialized_statuses).policies.get(policy)
+    return NodePolicyStatuses.FromString(serialized_statuses).policies.get(policy)
 
 
 def _classify_for_policy(
-    facts: Facts,
+    state_view: StateView,
     history: PolicyHistory,
-    policy_status: Standing | None,
+    policy_status: NodePolicyStatus | None,
     assignment: Assignment,
     *,
     is_open: bool,
@@ -428,7 +436,7 @@ def _classify_for_policy(
         return _classify_at_target(policy_status, step, target)
     is_broken = step.state in BROKEN
     assigned_revision = (
-        read_revision(facts, history, policy_status.pinned) if policy_status.pinned else None
+        read_revision(state_view, history, policy_status.pinned) if policy_status.pinned else None
     )
     is_aborted = assigned_revision is not None and assigned_revision.is_aborted
     revision = choose_revision(
@@ -456,7 +464,9 @@ def _classify_for_policy(
     )
 
 
-def _classify_at_target(policy_status: Standing | None, step: Step, target: str) -> NodeClass:
+def _classify_at_target(
+    policy_status: NodePolicyStatus | None, step: Step, target: str
+) -> NodeClass:
     """Classifies a node that needs no further update. Only an update to the target revision counts as a success or a
     failure.
     """

@@ -59,7 +59,7 @@ def pending_rollouts(
         selection = nodes.classify(
             Snapshot(columns, now_ms, {}), rows[columns.in_domains(domains, rows)]
         )
-        counts += np.isin(rows, selection.rows[selection.flag("is_behind")])
+        counts += np.isin(rows, selection.rows[selection.flag_mask("is_behind")])
     return counts
 
 

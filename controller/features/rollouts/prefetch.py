@@ -90,17 +90,17 @@ class ReleasePrefetcher:
         self._plans: dict[DomainRun, _PrefetchPlan | None] = {}
         self._has_scanned = False
         #: The nodes to re-evaluate in the next pass, and the nodes to re-evaluate after their first report.
-        self._changed: set[str] = set()
-        self._unreported: set[str] = set()
+        self._changed_nodes: set[str] = set()
+        self._nodes_without_report: set[str] = set()
         #: When to fetch each required payload, in monotonic seconds, or None if it has been fetched.
         self._due_s: dict[str, float | None] = {}
-        self._notified: set[str] = set()
+        self._notified_nodes: set[str] = set()
 
     async def run(self, _: Journal) -> None:
         """Runs until cancelled."""
         self._has_scanned = False
         fetch_task: asyncio.Task[None] | None = None
-        with self._replica.changes.listen(self.note):
+        with self._replica.changes.listen(self.on_commit):
             async with asyncio.TaskGroup() as tasks:
                 while True:
                     await asyncio.sleep(PASS_S)
@@ -112,7 +112,7 @@ class ReleasePrefetcher:
                     if self._due_s and (fetch_task is None or fetch_task.done()):
                         fetch_task = tasks.create_task(self.fetch_due())
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Invalidates the cached results that a commit affects."""
         if applied.authority_changed:
             self._has_scanned = False
@@ -124,10 +124,10 @@ class ReleasePrefetcher:
         if self._plans:
             if any(map(affects_assignments, applied.non_node_keys())):
                 self._plans = dict.fromkeys(self._plans)
-                self._unreported.clear()
-            self._changed.update(key.subject for key in applied.keys_for(*_NODE_ASPECTS))
+                self._nodes_without_report.clear()
+            self._changed_nodes.update(key.subject for key in applied.keys_for(*_NODE_ASPECTS))
             reported = (key.subject for key in applied.keys_for(aspects.ACTUAL_STATE))
-            self._changed.update(self._unreported.intersection(reported))
+            self._changed_nodes.update(self._nodes_without_report.intersection(reported))
             if applied.keys_for(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
                 for plan in filter(None, self._plans.values()):
                     plan.cached_rows = None
@@ -139,8 +139,8 @@ class ReleasePrefetcher:
             domains = filter(self._is_master_of_record, state.authority.records)
             self._plans = dict.fromkeys(run for domain in domains for run in runs_in(state, domain))
             self._has_scanned = True
-        changed_nodes, self._changed = self._changed, set()
-        self._unreported -= changed_nodes
+        changed_nodes, self._changed_nodes = self._changed_nodes, set()
+        self._nodes_without_report -= changed_nodes
         rows = [
             row
             for subject in changed_nodes
@@ -199,7 +199,7 @@ class ReleasePrefetcher:
         selection = plan.nodes.select(Snapshot(columns, wall_clock_ms(), {}), obeys_windows=False)
         new_row_codes = np.full(len(columns) - len(plan.codes), _UNKNOWN)
         codes = plan.codes = np.concatenate([plan.codes, new_row_codes])
-        rows, is_recipient = selection.rows, selection.flag("changes")
+        rows, is_recipient = selection.rows, selection.flag_mask("changes")
         if len(unevaluated_rows := rows[is_recipient & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
             assignments, desired = (
                 Assignments(self._state, rollout.run.domain),
@@ -208,14 +208,16 @@ class ReleasePrefetcher:
             for row in unevaluated_rows.tolist():
                 node = assignments.read_node(f"nodes/{(node_id := columns.ids.id_at(row))}")
                 if not node.report.actual.ByteSize():
-                    self._unreported.add(node.subject)
+                    self._nodes_without_report.add(node.subject)
                 codes[row] = plan.contents.code(
-                    desired.upcoming(node.domain, node_id, _versions_for(node, rollout))
+                    desired.serialize_upcoming_releases(
+                        node.domain, node_id, _versions_for(node, rollout)
+                    )
                 )
                 await asyncio.sleep(0)
         is_recipient &= codes[rows] > 0
         may_start = is_reachable(
-            selection.snapshot, rows[is_recipient & selection.flag("may_step")]
+            selection.snapshot, rows[is_recipient & selection.flag_mask("may_step")]
         )
         is_active = (
             len(unevaluated_rows) or may_start.any() or self._replica.nodes.freshness().pending
@@ -239,10 +241,10 @@ class ReleasePrefetcher:
     def _notify(self, releases_by_node: dict[str, bytes]) -> None:
         """Tells nodes which releases to prefetch, up to the download limit. Prefetch cancellations are always sent."""
         capacity = MAX_DOWNLOADS - self._payloads.downloads
-        for node in [*releases_by_node, *self._notified.difference(releases_by_node)]:
+        for node in [*releases_by_node, *self._notified_nodes.difference(releases_by_node)]:
             link, content = self._links.get(node), releases_by_node.get(node, b"")
             if link is None or link.upcoming is None or link.session.state is not SessionState.LIVE:
-                self._notified.discard(node)
+                self._notified_nodes.discard(node)
                 continue
             if content and content != link.upcoming:
                 if capacity > 0 and all(
@@ -255,7 +257,7 @@ class ReleasePrefetcher:
                 link.upcoming = content
                 upcoming = action_pb2.ResolvedConfig.FromString(content)
                 link.send(nodelink_pb2.ConnectResponse(upcoming=upcoming))
-            (self._notified.add if content else self._notified.discard)(node)
+            (self._notified_nodes.add if content else self._notified_nodes.discard)(node)
 
 
 @lru_cache(256)

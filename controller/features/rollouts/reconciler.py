@@ -89,7 +89,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     async def run(self, journal: Journal) -> None:
         """Runs the reconciler and listens for node read model changes until cancelled."""
-        with self.replica.nodes.listen(self._note_rows):
+        with self.replica.nodes.listen(self._on_rows_changed):
             await super().run(journal)
 
     def enqueue_initial(self) -> None:
@@ -105,7 +105,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         """Queues the rollout runs and nodes that a commit affects."""
         if applied.authority_changed or applied.keys_for(aspects.PEER_LINK):
             self.queue.add(_LINKS)
-        self.queue.add_all(self._engine.note(applied))
+        self.queue.add_all(self._engine.on_commit(applied))
         if applied.authority_changed or any(map(affects_assignments, applied.non_node_keys())):
             self._assignments.clear()
             self._review_tracked_nodes()
@@ -132,15 +132,15 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         record = key.read(self.state)
         return record is not None and bool(record.has_completed)
 
-    def _note_rows(self, rows: Rows, change: NodeChange) -> None:
-        self.queue.add_all(self._engine.note_rows(rows, change))
+    def _on_rows_changed(self, rows: Rows, change: NodeChange) -> None:
+        self.queue.add_all(self._engine.on_rows_changed(rows, change))
 
     async def reconcile(self, key: DomainRun | str) -> ReconcileResult:
         """Processes one queue key: a rollout run, a node, a connectivity change or a scan of all nodes."""
         if isinstance(key, DomainRun):
             return await self._reconcile_run(key)
         if key == _LINKS:
-            self._review_links()
+            self._on_links_changed()
             return None
         if key == _ALL_NODES:
             return self._queue_nodes_with_steps()
@@ -149,7 +149,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
     # Runs.
 
     async def _reconcile_run(self, run: DomainRun) -> ReconcileResult:
-        if self._engine.is_needed(run):
+        if self._engine.has_work(run):
             while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
         origin = Origin(self.controller_id, self.replica.incarnation)
@@ -162,12 +162,12 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             else _requeue_delay_s(decision.deadline_ms)
         )
 
-    def _review_links(self) -> None:
+    def _on_links_changed(self) -> None:
         """Queues the work that depends on a controller that has connected or disconnected."""
         if self._engine.roles.update(current_freshness(self.replica).is_disconnected):
             self.queue.scan(self._engine.runs)
             self.queue.add(_ALL_NODES)
-        for domain in filter(self._engine.active_in, self.state.authority.records):
+        for domain in filter(self._engine.active_runs_in, self.state.authority.records):
             self._check_links(domain)
 
     def _check_links(self, domain: str) -> list[str]:
@@ -180,7 +180,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         unreachable = [child for child in disconnected if not freshness.schedules(child)]
         if unreachable != self._unreachable.get(domain, []):
             self._unreachable[domain] = unreachable
-            self.queue.add_all(self._engine.active_in(domain))
+            self.queue.add_all(self._engine.active_runs_in(domain))
         return unreachable
 
     def _write(self, proposal: Proposal, decision: RolloutDecision) -> PendingWrite | None:
@@ -268,7 +268,9 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         def write(proposal: Proposal) -> None:
             if not self._engine.roles.tracks_steps(domain):
                 return
-            save = partial(write_assignment, unconfirmed=self._engine.roles.stands_in(domain))
+            save = partial(
+                write_assignment, unconfirmed=self._engine.roles.is_acting_master(domain)
+            )
             if (
                 self._assignments.get(domain) is assignments
                 and list(map(proposal.siblings, keys)) == inputs

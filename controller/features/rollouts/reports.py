@@ -47,7 +47,7 @@ from controller.rpc.paging import parse_page
 from controller.rpc.services import ServicePart
 from federation.state.state import FederationState
 from souverix.formatting import format_count
-from souverix.internal.v1.assignment_pb2 import Standing
+from souverix.internal.v1.assignment_pb2 import NodePolicyStatus
 from souverix.v1 import rollout_pb2
 
 _UP_TO_DATE: Final = ("succeeded", "unchanged")
@@ -198,7 +198,7 @@ class _DomainReport(NamedTuple):
         is_shown = ~selection.in_state(*_UP_TO_DATE)
         if job and job.has_expired(selection.snapshot.now_ms):
             # Steps of expired jobs are pruned, so a node without a step may still have run the job.
-            is_shown &= ~selection.flag("is_behind")
+            is_shown &= ~selection.flag_mask("is_behind")
         is_unknown = selection.in_state(*ACTIVE) & self.is_unreachable
         states = np.where(is_unknown, NODE_STATES.index("deferred"), selection.states)
         count = len(states)
@@ -219,7 +219,7 @@ class _DomainReport(NamedTuple):
         """Builds the API message for the node at `index` in the selection."""
         selection, run = self.selection, self.rollout.run
         node = rollout_pb2.RolloutNode(
-            node=selection.node(index),
+            node=selection.node_id(index),
             domain=run.domain,
             wave=int(selection.waves[index]) + 1,
             state=state,
@@ -231,7 +231,7 @@ class _DomainReport(NamedTuple):
         policy_statuses = columns.values["standings"].values[
             columns.column("standings")[selection.rows[index]]
         ]
-        policy_status = parse_policy_status(policy_statuses, run.name) or Standing()
+        policy_status = parse_policy_status(policy_statuses, run.name) or NodePolicyStatus()
         match state:
             case "deferred" if self.is_unreachable:
                 node.reason = f"domain {run.domain} is disconnected, so the node's state is unknown"
@@ -266,7 +266,7 @@ class _DomainReport(NamedTuple):
     def _why_deferred(self, index: int, node_class: NodeClass, desired: DesiredStates) -> str:
         """Explains why the node at `index` cannot be updated now."""
         rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.run.domain
-        node, row = self.selection.node(index), self.selection.rows[index : index + 1]
+        node, row = self.selection.node_id(index), self.selection.rows[index : index + 1]
         levels, is_emergency = step_restrictions(
             self.state, rollout, is_rollback=node_class.is_rollback
         )

@@ -41,7 +41,7 @@ class RolloutRoles:
                     self._partitioned_domains.add(domain)
         return self._partitioned_domains != previously_partitioned
 
-    def stands_in(self, domain: str) -> bool:
+    def is_acting_master(self, domain: str) -> bool:
         """Returns whether this controller acts on behalf of the domain's unreachable master-of-record. Writes made in
         this role are unconfirmed.
         """
@@ -52,18 +52,18 @@ class RolloutRoles:
         )
         return bool(record and record.master_of_record != self._controller and self._serves(domain))
 
-    def drives(self, domain: str) -> bool:
+    def manages_rollouts(self, domain: str) -> bool:
         """Returns whether this controller manages the domain's rollouts, either as the master-of-record or on its
         behalf.
         """
         is_master_of_record = self._state.authority.is_master_of_record(self._controller, domain)
-        return is_master_of_record or self.stands_in(domain)
+        return is_master_of_record or self.is_acting_master(domain)
 
     def tracks_steps(self, domain: str) -> bool:
         """Returns whether this controller tracks the update progress of the domain's nodes. Tracking requires current
         node reports.
         """
-        return self.drives(domain) and (
+        return self.manages_rollouts(domain) and (
             domain not in self._partitioned_domains or self._serves(domain)
         )
 

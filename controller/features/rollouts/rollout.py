@@ -8,11 +8,11 @@ from typing import NamedTuple
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.change_rules import ConstraintLevel, inherited_constraints
 from controller.fleet.domain_rules import domains_requiring_approval
-from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.revisions.history import PolicyHistory, policy_for_key, read_policy_history
 from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
 from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import StateView, get_authority_table
 from federation.events.identifiers import Key
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
@@ -67,13 +67,13 @@ class Restrictions(NamedTuple):
     is_emergency: bool = False
 
 
-def read_rollout(facts: Facts, run: DomainRun) -> Rollout | None:
+def read_rollout(state_view: StateView, run: DomainRun) -> Rollout | None:
     """Returns a run's rollout, or None if the job does not exist or the policy has never existed."""
     if run.is_job:
-        job = jobs.read_job(facts, run.name, run.domain)
-        return _build_job_rollout(facts, run, job) if job else None
-    history = read_policy_history(facts, run.owner, run.id, run.domain)
-    return _build_policy_rollout(facts, run, history) if history.latest else None
+        job = jobs.read_job(state_view, run.name, run.domain)
+        return _build_job_rollout(state_view, run, job) if job else None
+    history = read_policy_history(state_view, run.owner, run.id, run.domain)
+    return _build_policy_rollout(state_view, run, history) if history.latest else None
 
 
 def owner_run_for_key(key: Key) -> DomainRun | None:
@@ -85,41 +85,45 @@ def owner_run_for_key(key: Key) -> DomainRun | None:
     return None
 
 
-def read_run_record(facts: Facts, run: DomainRun, domain: str) -> RolloutRun:
+def read_run_record(state_view: StateView, run: DomainRun, domain: str) -> RolloutRun:
     """Returns a copy of a domain's progress record for a rollout, or an empty record if the domain has not
     written one.
     """
-    return run.key_in(domain).read(facts) or RolloutRun()
+    return run.key_in(domain).read(state_view) or RolloutRun()
 
 
-def step_restrictions(facts: Facts, rollout: Rollout, *, is_rollback: bool = False) -> Restrictions:
+def step_restrictions(
+    state_view: StateView, rollout: Rollout, *, is_rollback: bool = False
+) -> Restrictions:
     """Returns the freezes and constraints that apply to a node's update to the target revision, or to its rollback."""
     domain, history = rollout.run.domain, rollout.history
     if job := rollout.job:
-        return Restrictions(jobs.job_constraints(facts, job, domain), job.emergency is not None)
+        return Restrictions(
+            jobs.job_constraints(state_view, job, domain), job.emergency is not None
+        )
     if history is None or history.target is None or is_rollback:
-        return Restrictions(inherited_constraints(facts, domain))
+        return Restrictions(inherited_constraints(state_view, domain))
     target = history.target
     return Restrictions(
-        gates.revision_constraints(facts, target, domain), target.emergency is not None
+        gates.revision_constraints(state_view, target, domain), target.emergency is not None
     )
 
 
-def why_unapproved_downstream(facts: Facts, run: DomainRun) -> str:
+def why_unapproved_downstream(state_view: StateView, run: DomainRun) -> str:
     """Returns why a descendant of the run's domain is waiting for an approval, or an empty string."""
     for domain in domains_requiring_approval(
-        facts, get_authority_table(facts).subtree_of(run.domain)[1:]
+        state_view, get_authority_table(state_view).subtree_of(run.domain)[1:]
     ):
         if (
-            rollout := read_rollout(facts, run._replace(domain=domain))
+            rollout := read_rollout(state_view, run._replace(domain=domain))
         ) and rollout.approval_blocker:
             return rollout.approval_blocker
     return ""
 
 
-def _build_policy_rollout(facts: Facts, run: DomainRun, history: PolicyHistory) -> Rollout:
+def _build_policy_rollout(state_view: StateView, run: DomainRun, history: PolicyHistory) -> Rollout:
     current, target = history.current, history.target
-    approval_blocker = gates.why_unapproved(facts, history)
+    approval_blocker = gates.why_unapproved(state_view, history)
     if current is None:
         return Rollout(
             run,
@@ -147,7 +151,7 @@ def _build_policy_rollout(facts: Facts, run: DomainRun, history: PolicyHistory) 
     )
 
 
-def _build_job_rollout(facts: Facts, run: DomainRun, job: jobs.Job) -> Rollout:
+def _build_job_rollout(state_view: StateView, run: DomainRun, job: jobs.Job) -> Rollout:
     return Rollout(
         run,
         job.spec.strategy,
@@ -158,7 +162,7 @@ def _build_job_rollout(facts: Facts, run: DomainRun, job: jobs.Job) -> Rollout:
         is_paused=job.marks.is_paused,
         is_aborted=job.marks.has_abort,
         stop_reason=_stop_reason(job.marks),
-        approval_blocker=jobs.why_unapproved(facts, job, run.domain),
+        approval_blocker=jobs.why_unapproved(state_view, job, run.domain),
         epoch=f"{job.revision}/{job.marks.resumes}",
         job=job,
     )

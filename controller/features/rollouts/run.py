@@ -34,10 +34,10 @@ from controller.features.rollouts.rollout import (
 )
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import why_unsafe
-from controller.fleet.facts import summarize_names
 from controller.fleet.rollouts.gates import why_release_changed, why_release_missing
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
+from controller.fleet.state_view import summarize_names
 from federation.events.identifiers import Origin
 from federation.state.name_collisions import domains_with_collision, is_hidden_by_collision
 from federation.state.state import FederationState
@@ -61,7 +61,7 @@ class RolloutTreeView:
     parent: RolloutRun | None = None
     children: Sequence[RolloutRun] = ()
     #: The children that have not reported on the target, and how many of them are expected to report soon.
-    silent_children: Sequence[str] = ()
+    unreported_children: Sequence[str] = ()
     awaited_count: int = 0
     unreachable: Container[str] = ()
     retired: Container[str] = ()
@@ -89,8 +89,8 @@ class NextRun(NamedTuple):
     #: The number of slots available to the domain's own nodes.
     slots: int = 0
     #: Whether the domain is within its budget. It can be over budget after a transfer or a budget reduction.
-    is_covered: bool = False
-    promotes: bool = False
+    is_within_budget: bool = False
+    should_promote: bool = False
     stop: AutomaticStop | None = None
     #: Whether the whole rollout has nothing left to do.
     is_finished: bool = False
@@ -158,7 +158,7 @@ def read_tree_view(
         if run.is_owner
         else read_run_record(state, run, tree.records[run.domain].parent),
         children=[child_record for child_record in children.values() if child_record.holder],
-        silent_children=unreported_children,
+        unreported_children=unreported_children,
         awaited_count=sum(
             child_rollout is not None and child_rollout.revision == rollout.revision
             for child_rollout in child_rollouts
@@ -247,7 +247,7 @@ def _aggregate_counts(
     """Fills `run` with the combined counts of the domain's own nodes and its children."""
     reports = list(filter(rollout.matches_record, tree_view.children))
     run.waves.extend(sum_by_wave([local_nodes.waves, *(report.waves for report in reports)]))
-    run.silent_domains = len(tree_view.silent_children) + sum(
+    run.silent_domains = len(tree_view.unreported_children) + sum(
         report.silent_domains for report in reports
     )
     run.awaited_domains = tree_view.awaited_count + sum(
@@ -257,7 +257,7 @@ def _aggregate_counts(
     run.expects_nodes = local_nodes.expects_nodes or any(report.expects_nodes for report in reports)
     run.is_stable = (
         rollout.is_stable
-        and not tree_view.silent_children
+        and not tree_view.unreported_children
         and all(report.is_stable for report in reports)
     )
     reports_within_limits = (

@@ -21,10 +21,10 @@ from controller.features.rollouts.run import mark_unreachable
 from controller.features.rollouts.states import AWAITING_USER, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import why_unsafe
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.revisions.history import Revision
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
 from controller.fleet.rollouts.strategy import disruption_budget
+from controller.fleet.state_view import StateView, get_authority_table
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
 from souverix.internal.v1.facts_pb2 import RolloutRun
@@ -45,38 +45,38 @@ def parse_run_name(name: str) -> DomainRun:
     )
 
 
-def rollout_message(facts: Facts, name: str) -> rollout_pb2.Rollout | None:
+def rollout_message(state_view: StateView, name: str) -> rollout_pb2.Rollout | None:
     """Returns the status of the rollout with the given resource name, or None if not found. Raises `InvalidField`."""
-    return build_rollout_status(facts, parse_run_name(name))
+    return build_rollout_status(state_view, parse_run_name(name))
 
 
 def build_rollout_status(
-    facts: Facts, run: DomainRun, *, is_unreachable: bool = False
+    state_view: StateView, run: DomainRun, *, is_unreachable: bool = False
 ) -> rollout_pb2.Rollout | None:
     """Returns a rollout's status as seen from `run.domain`, or None if the rollout does not exist or does not involve
     that domain.
 
     Set `is_unreachable` if the domain is disconnected.
     """
-    tree = get_authority_table(facts)
+    tree = get_authority_table(state_view)
     is_known = run.domain in tree.records and tree.is_within(run.domain, run.owner)
-    if not is_known or (rollout := read_rollout(facts, run)) is None:
+    if not is_known or (rollout := read_rollout(state_view, run)) is None:
         return None
     if run.is_owner:
-        return _build_owner_status(facts, rollout)
-    record = read_run_record(facts, run, run.domain)
+        return _build_owner_status(state_view, rollout)
+    record = read_run_record(state_view, run, run.domain)
     if not (rollout.is_staged and count_nodes(record.waves, *NODE_STATES)):
         return None
     if is_unreachable:
         mark_unreachable(record, rollout)
-    return _build_share_status(facts, rollout, record)
+    return _build_share_status(state_view, rollout, record)
 
 
-def _build_owner_status(facts: Facts, rollout: Rollout) -> rollout_pb2.Rollout:
+def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.Rollout:
     """Builds the overall status of a rollout from the record of the domain that owns it."""
     run, status = rollout.run, _build_base_status(rollout)
-    owner_record = read_run_record(facts, run, run.owner)
-    approval_blocker = rollout.approval_blocker or why_unapproved_downstream(facts, run)
+    owner_record = read_run_record(state_view, run, run.owner)
+    approval_blocker = rollout.approval_blocker or why_unapproved_downstream(state_view, run)
     status.state, status.reason = _current_state(rollout, owner_record, approval_blocker)
     status.awaits_approval, status.complete = (
         bool(approval_blocker),
@@ -123,7 +123,9 @@ def _current_state(
     return owner_record.state, owner_record.reason
 
 
-def _build_share_status(facts: Facts, rollout: Rollout, record: RolloutRun) -> rollout_pb2.Rollout:
+def _build_share_status(
+    state_view: StateView, rollout: Rollout, record: RolloutRun
+) -> rollout_pb2.Rollout:
     """Builds the status of one descendant domain's part of a rollout, without revealing other domains' data."""
     run, share = rollout.run, _build_base_status(rollout)
     share.name = f"domains/{run.domain}/{run.subject.partition('/')[0]}/{run.owner}.{run.id}"
@@ -135,7 +137,7 @@ def _build_share_status(facts: Facts, rollout: Rollout, record: RolloutRun) -> r
     share.strategy.CopyFrom(
         rollout_pb2.RolloutStrategy(waves=[{"name": wave.name} for wave in rollout.strategy.waves])
     )
-    owner_record = read_run_record(facts, run, run.owner)
+    owner_record = read_run_record(state_view, run, run.owner)
     share.state, _ = _current_state(rollout, owner_record, rollout.approval_blocker)
     if rollout.matches_record(owner_record):
         share.released_waves = owner_record.released_waves

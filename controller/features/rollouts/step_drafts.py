@@ -14,10 +14,10 @@ from controller.fleet.assignment.stepping import StartResult, start_job_step, st
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.commands.messages import command_subject
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
-from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.jobs import Job
 from controller.fleet.rollouts.strategy import step_limits
+from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import COMMAND, LIFECYCLE, LINK_STATE
 from federation.writes.proposal import Proposal
@@ -144,14 +144,14 @@ def _is_wave_by_id(rollout: Rollout, start: StepStart) -> bool:
     return start.wave >= len(waves) or not waves[start.wave].node_filter
 
 
-def _is_eligible(facts: Facts, domain: str, start: StepStart) -> bool:
+def _is_eligible(state_view: StateView, domain: str, start: StepStart) -> bool:
     """Returns whether a node is still in the domain, and whether its lifecycle stage allows the step."""
     subject, node_class = f"nodes/{start.node}", start.node_class
-    node = find_node(facts, subject)
+    node = find_node(state_view, subject)
     if node is None or node.home.domain != domain:
         return False
     return (
         node_class.is_rollback
         or not node_class.needs_update
-        or accepts_desired_state(LIFECYCLE.read(facts, domain, subject))
+        or accepts_desired_state(LIFECYCLE.read(state_view, domain, subject))
     )

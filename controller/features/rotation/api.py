@@ -23,7 +23,7 @@ from controller.features.rotation.status import build_rotation_status, read_pend
 from controller.features.rotation.users import UserTracker
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.facts import Facts, optional_ms, summarize_names
+from controller.fleet.state_view import StateView, optional_ms, summarize_names
 from controller.fleet.trust import (
     DomainTrust,
     audit_record,
@@ -64,7 +64,7 @@ ID_DIGITS = 16
 MAX_LISTED_NAMES = 10
 
 #: A function from (state, current trust, time in ms) to the updated CA record and a summary of the skipped stragglers.
-CaRecordChange = Callable[[Facts, DomainTrust, int], tuple[CertificateAuthority, str]]
+CaRecordChange = Callable[[StateView, DomainTrust, int], tuple[CertificateAuthority, str]]
 
 
 class RotationNotReady(WrongState):
@@ -103,7 +103,9 @@ class RotationService(ServicePart):
             raise InvalidField("compromise_time", "must be in the past, and after 1970")
         rotation_id = generate_id(caller, request.request_id, ID_DIGITS)
 
-        def start(_: Facts, trust: DomainTrust, now_ms: int) -> tuple[CertificateAuthority, str]:
+        def start(
+            _: StateView, trust: DomainTrust, now_ms: int
+        ) -> tuple[CertificateAuthority, str]:
             if not request.HasField("new_root"):
                 return phases.start_ca_rotation(trust, rotation_id, now_ms, compromised_ms), ""
             roots = trust.roots or self._credentials().roots
@@ -124,18 +126,20 @@ class RotationService(ServicePart):
         Raises `InvalidField` if the certificate is invalid or does not match the new CA key.
         """
 
-        def sign(facts: Facts, trust: DomainTrust, _: int) -> tuple[CertificateAuthority, str]:
+        def sign(
+            state_view: StateView, trust: DomainTrust, _: int
+        ) -> tuple[CertificateAuthority, str]:
             with _raise_as_invalid_field("certificate"):
                 certificate = parse_der(request.certificate)
                 known_cas = self._credentials().ca_chain
-                chain = (certificate, *resolve_issuer_chain(facts, certificate, known_cas))
+                chain = (certificate, *resolve_issuer_chain(state_view, certificate, known_cas))
                 self._check_ca_chain(trust, chain, self._credentials().roots, "certificate")
-                csr = read_pending_csr(facts, trust)
+                csr = read_pending_csr(state_view, trust)
                 if csr and verify_csr(csr) != certificate.public_key():
                     raise InvalidField(
                         "certificate", "does not match the key that the controller generated"
                     )
-            parent_trust = read_domain_trust(facts, certificate_identity(chain[1]).domain)
+            parent_trust = read_domain_trust(state_view, certificate_identity(chain[1]).domain)
             if parent_trust is not None and parent_trust.is_withdrawn(chain[1]):
                 raise InvalidField("certificate", "is signed by a withdrawn CA")
             return phases.add_signed_ca(trust, certificate), ""
@@ -156,11 +160,11 @@ class RotationService(ServicePart):
         step = RotationStep(request.step)
 
         def advance(
-            facts: Facts, trust: DomainTrust, now_ms: int
+            state_view: StateView, trust: DomainTrust, now_ms: int
         ) -> tuple[CertificateAuthority, str]:
             if step is RotationStep.ROLL_BACK or not phases.is_step_allowed(trust, step):
                 return phases.apply_step(trust, step, now_ms), ""
-            stragglers = self._build_status(facts, trust).stragglers
+            stragglers = self._build_status(state_view, trust).stragglers
             blocker_count = (
                 stragglers.blocking_count + (not request.skip_offline) * stragglers.offline_count
             )
@@ -247,8 +251,10 @@ class RotationService(ServicePart):
             record.MergeFrom(caller.audit_record(record.action))
             write_audit(proposal, record, domain=parent or domain)
 
-        def fill_reply(facts: Facts, reply: Any) -> None:
-            reply.rotation.CopyFrom(self._build_status(facts, self._read_trust(facts, domain)))
+        def fill_reply(state_view: StateView, reply: Any) -> None:
+            reply.rotation.CopyFrom(
+                self._build_status(state_view, self._read_trust(state_view, domain))
+            )
 
         resource = f"domains/{domain}"
         return await write(
@@ -279,9 +285,9 @@ class RotationService(ServicePart):
             raise WrongState("this controller runs without TLS, so it has no CA to rotate")
         return self._authenticator.credentials.current
 
-    def _read_trust(self, facts: Facts, domain: str) -> DomainTrust:
+    def _read_trust(self, state_view: StateView, domain: str) -> DomainTrust:
         """Returns a domain's CA record. A missing record for the local domain is derived from the certificate chain."""
-        trust = read_domain_trust(facts, domain)
+        trust = read_domain_trust(state_view, domain)
         if trust is None and domain == self._own_domain:
             certificates = [to_der(ca) for ca in self._credentials().ca_chain[:-1][:1]]
             trust = DomainTrust.parse(
@@ -291,10 +297,12 @@ class RotationService(ServicePart):
             raise WrongState(f"no CA found for domain {domain}", domain=domain)
         return trust
 
-    def _build_status(self, facts: Facts, trust: DomainTrust) -> rotation_pb2.Rotation:
+    def _build_status(self, state_view: StateView, trust: DomainTrust) -> rotation_pb2.Rotation:
         reachable = current_freshness(self._replica).is_reachable
         status = build_rotation_status(
-            facts, trust, lambda domain: domain == self._own_domain or reachable(domain) is True
+            state_view,
+            trust,
+            lambda domain: domain == self._own_domain or reachable(domain) is True,
         )
         if not status.roots and not self._state.authority.records[status.domain].parent:
             status.roots.extend(map(to_der, self._credentials().roots))

@@ -21,7 +21,7 @@ from typing import Final
 
 from cryptography import x509
 
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from controller.fleet.facts import Facts, get_authority_table
+from controller.fleet.state_view import StateView, get_authority_table
 from controller.fleet.trust import DomainTrust
 from federation.events.aspects import TRUST_REPORT
 from federation.events.identifiers import Key
@@ -35,10 +35,12 @@ def report_key(domain: str) -> Key[TrustReport]:
     return Key(domain, f"trust-reports/{domain}", TRUST_REPORT)
 
 
-def read_progress(facts: Facts, domain: str, trust: DomainTrust) -> RotationProgress | None:
+def read_progress(
+    state_view: StateView, domain: str, trust: DomainTrust
+) -> RotationProgress | None:
     """Returns the progress that a domain's controller has reported for the current rotation phase, if any."""
-    write, rotation = facts.winner(report_key(domain)), trust.rotation
-    record = get_authority_table(facts).records.get(domain)
+    write, rotation = state_view.winner(report_key(domain)), trust.rotation
+    record = get_authority_table(state_view).records.get(domain)
     # Upstream controllers can also write in the domain, but only its own controller knows its stragglers and its new
     # key.
     if write is None or record is None or write.origin.controller != record.controller:
@@ -52,9 +54,9 @@ def read_progress(facts: Facts, domain: str, trust: DomainTrust) -> RotationProg
     return None
 
 
-def read_pending_csr(facts: Facts, trust: DomainTrust) -> bytes:
+def read_pending_csr(state_view: StateView, trust: DomainTrust) -> bytes:
     """Returns the CSR for a domain's new CA, or empty bytes if no valid CSR is awaiting a signature."""
-    progress = read_progress(facts, trust.fact.domain, trust)
+    progress = read_progress(state_view, trust.fact.domain, trust)
     if progress is None or not trust.awaits_signature:
         return b""
     try:
@@ -67,7 +69,7 @@ def read_pending_csr(facts: Facts, trust: DomainTrust) -> bytes:
 
 
 def build_rotation_status(
-    facts: Facts, trust: DomainTrust, is_reachable: Callable[[str], bool]
+    state_view: StateView, trust: DomainTrust, is_reachable: Callable[[str], bool]
 ) -> rotation_pb2.Rotation:
     """Builds a rotation's status. `is_reachable` returns whether the information about a domain is up to date."""
     ca_record = trust.fact
@@ -76,12 +78,12 @@ def build_rotation_status(
         certificates=ca_record.certificates,
         roots=ca_record.roots,
         withdrawn=ca_record.withdrawn,
-        request=read_pending_csr(facts, trust),
+        request=read_pending_csr(state_view, trust),
     )
     if not trust.rotation.id:
         return status
     status.state.CopyFrom(trust.rotation)
-    reports = list(_collect_stragglers(facts, trust, is_reachable))
+    reports = list(_collect_stragglers(state_view, trust, is_reachable))
     stragglers = [straggler for report in reports for straggler in report.listed]
     stragglers.sort(
         key=lambda straggler: (
@@ -97,10 +99,10 @@ def build_rotation_status(
 
 
 def _collect_stragglers(
-    facts: Facts, trust: DomainTrust, is_reachable: Callable[[str], bool]
+    state_view: StateView, trust: DomainTrust, is_reachable: Callable[[str], bool]
 ) -> Iterator[Stragglers]:
     """Yields, for each controller in the subtree, the members that are not ready for the next rotation step."""
-    table, rotating_domain = get_authority_table(facts), trust.fact.domain
+    table, rotating_domain = get_authority_table(state_view), trust.fact.domain
     if trust.awaits_signature:
         has_parent = bool(table.records[rotating_domain].parent)
         yield _single_blocker(
@@ -116,7 +118,7 @@ def _collect_stragglers(
         record = table.records.get(domain)
         if record is None or not record.controller:
             continue
-        name, progress = f"controller:{record.controller}", read_progress(facts, domain, trust)
+        name, progress = f"controller:{record.controller}", read_progress(state_view, domain, trust)
         if progress is not None and (
             is_reachable(domain) or not progress.stragglers.blocking_count
         ):

@@ -13,7 +13,7 @@ from controller.features.rotation.phases import outgoing_certificates
 from controller.features.rotation.users import UserTracker
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.enrollment import enrollments
-from controller.fleet.facts import exists, find_node_home, subject_domains
+from controller.fleet.state_view import exists, find_node_placement, subject_domains
 from controller.fleet.trust import DomainTrust
 from controller.nodelink.agent_keys import is_bound_to_certificate, is_pinned_before
 from controller.nodelink.links import Links
@@ -245,10 +245,10 @@ class StragglerSearch:
         reason = requirements.find_unmet(chain.issuer_key, installed_trust)
         if not reason:
             return None
-        home = find_node_home(state, subject)
+        placement = find_node_placement(state, subject)
         if not (
-            home is not None
-            and home.domain == domain
+            placement is not None
+            and placement.domain == domain
             and exists(state, domain, subject)
             and is_bound_to_certificate(state, self._replica.revocations, domain, node)
         ):

@@ -34,8 +34,10 @@ class SupplyQueries(ServicePart):
         """Lists the nodes that have an unverified or unmeasured component."""
         page = parse_page(request)
         domains = DomainScope(self._replica, request).domains()
-        facts, freshness, columns, selected = await select_nodes(self._replica, request, domains)
-        supply_policy = AdmissionPolicy(facts, freshness.now_ms)
+        state_view, freshness, columns, selected = await select_nodes(
+            self._replica, request, domains
+        )
+        supply_policy = AdmissionPolicy(state_view, freshness.now_ms)
         findings, finding_indices = _evaluate_rows(columns, supply_policy, selected)
         verdicts = np.array(
             [finding.verdict for finding in findings] or [COMPONENT_VERDICT_UNSPECIFIED]

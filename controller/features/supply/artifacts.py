@@ -24,8 +24,8 @@ from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, read_sbom
 from controller.features.supply.uploads import audit_upload, record_owner, resolve_upload_owner
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
 from controller.fleet.supply.content_access import referenced_digests
 from controller.fleet.supply.missing_content import missing_content
@@ -73,27 +73,30 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         self._verifier = verifier
         self._owners = owners
         self._index = ReleaseIndex(replica.state)
-        self._index_key: tuple[Facts, int] | None = None
+        self._index_key: tuple[StateView, int] | None = None
 
     def fill_computed_fields(
-        self, resource: artifact_pb2.Artifact, facts: Facts, subject: str
+        self, resource: artifact_pb2.Artifact, state_view: StateView, subject: str
     ) -> None:
         """Sets the artifact's verdict, missing content and `held_back` reason."""
         domain, spec = resource.domain, resource.spec
         claim = VersionClaim(domain, spec.component, spec.version, spec.digest)
-        resource.held_back = self._get_release_index(facts).claim_conflict_reason(claim)
-        resource.missing_content.extend(missing_content(facts, domain, subject))
-        verdict = recorded_verdict(facts, domain, subject, resource.spec)
+        resource.held_back = self._get_release_index(state_view).claim_conflict_reason(claim)
+        resource.missing_content.extend(missing_content(state_view, domain, subject))
+        verdict = recorded_verdict(state_view, domain, subject, resource.spec)
         if verdict is not None:
             resource.verdict.CopyFrom(verdict)
-            resource.verdict_stale = is_stale(facts, domain, verdict, wall_clock_ms())
+            resource.verdict_stale = is_stale(state_view, domain, verdict, wall_clock_ms())
 
-    def _get_release_index(self, facts: Facts) -> ReleaseIndex:
+    def _get_release_index(self, state_view: StateView) -> ReleaseIndex:
         """Returns a release index. The live state's index is cached until the next commit, to speed up lists."""
-        if facts is not self._state:
-            return ReleaseIndex(facts)
-        if self._index_key != (facts, self._state.next_offset):
-            self._index_key, self._index = (facts, self._state.next_offset), ReleaseIndex(facts)
+        if state_view is not self._state:
+            return ReleaseIndex(state_view)
+        if self._index_key != (state_view, self._state.next_offset):
+            self._index_key, self._index = (
+                (state_view, self._state.next_offset),
+                ReleaseIndex(state_view),
+            )
         return self._index
 
     def matches(self, request: Any, resource: artifact_pb2.Artifact) -> bool:
@@ -207,10 +210,10 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
             new.pin_successions.extend(old.pin_successions)
 
     def fill_computed_fields(
-        self, resource: artifact_pb2.SupplyPolicy, facts: Facts, subject: str
+        self, resource: artifact_pb2.SupplyPolicy, state_view: StateView, subject: str
     ) -> None:
         """Sets the domain's effective policy and its trust digest."""
-        resource.effective.CopyFrom(effective_policy(facts, resource.domain))
+        resource.effective.CopyFrom(effective_policy(state_view, resource.domain))
         resource.trust_digest = trust_digest(resource.effective)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from controller.fleet.facts import exists
+from controller.fleet.state_view import exists
 from controller.fleet.supply.content_access import referenced_blobs, referenced_digests
 from controller.replica.blobs import BlobStore, chunk_digests
 from controller.replica.content_feed import incomplete_reason

@@ -16,7 +16,7 @@ from controller.auth.methods import METHODS, method_for_request
 from controller.errors.exceptions import AccessDenied, ContentNotCopied, ServiceError
 from controller.features.supply.uploads import audit_upload, record_owner, resolve_upload_owner
 from controller.fleet.commands.targets import delivered_domains, delivering_controller
-from controller.fleet.facts import find_node_home
+from controller.fleet.state_view import find_node_placement
 from controller.fleet.supply.other_releases import find_delta_base_digests
 from controller.replica.blobs import BlobStore
 from controller.replica.content_feed import incomplete_reason
@@ -228,8 +228,8 @@ class PayloadMethods(ServicePart):
                 delivered_domains(table, delivering_controller(table, domain) or "")
             )
         else:
-            home = find_node_home(self._state, f"nodes/{name}")
-            served_domains = {home.domain} if home is not None else set()
+            placement = find_node_placement(self._state, f"nodes/{name}")
+            served_domains = {placement.domain} if placement is not None else set()
         return {
             domain,
             *(candidate for candidate in served_domains if table.is_within(candidate, domain)),

@@ -18,7 +18,7 @@ from controller.features.supply.image_chain import (
 )
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.facts import Facts, exists
+from controller.fleet.state_view import StateView, exists
 from controller.fleet.supply.admission_policy import (
     VERSION_NOT_PROVED,
     build_verdict,
@@ -202,8 +202,10 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         return None
 
 
-def _read_artifact(facts: Facts, domain: str, subject: str) -> artifact_pb2.ArtifactSpec | None:
-    if not exists(facts, domain, subject):
+def _read_artifact(
+    state_view: StateView, domain: str, subject: str
+) -> artifact_pb2.ArtifactSpec | None:
+    if not exists(state_view, domain, subject):
         return None
-    spec: artifact_pb2.ArtifactSpec | None = ARTIFACT.read(facts, domain, subject)
+    spec: artifact_pb2.ArtifactSpec | None = ARTIFACT.read(state_view, domain, subject)
     return spec

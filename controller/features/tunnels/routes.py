@@ -10,7 +10,7 @@ from controller.auth.caller import Caller
 from controller.auth.scope import UNKNOWN_DOMAIN
 from controller.errors.exceptions import AccessDenied, DataRestricted
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.facts import exists, find_node_home
+from controller.fleet.state_view import exists, find_node_placement
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.rpc.host import Host
@@ -47,10 +47,10 @@ class TunnelRouter:
 
     def domain_of(self, node: str) -> str:
         """Returns a node's domain, or `UNKNOWN_DOMAIN` if the node does not exist."""
-        home = find_node_home(self._state, f"nodes/{node}")
-        if home is None or not exists(self._state, home.domain, f"nodes/{node}"):
+        placement = find_node_placement(self._state, f"nodes/{node}")
+        if placement is None or not exists(self._state, placement.domain, f"nodes/{node}"):
             return UNKNOWN_DOMAIN
-        return home.domain
+        return placement.domain
 
     def next_hop(self, request: TunnelRequest, caller: Caller) -> NextHop:
         """Authorizes a tunnel and returns its next hop. Raises `AccessDenied` or `TunnelError`."""

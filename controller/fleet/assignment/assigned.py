@@ -35,18 +35,18 @@ from controller.fleet.desired.sources import winning_contributions
 from controller.fleet.documents import value_at
 from controller.fleet.domain_rules import effective_drift_correction, path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
-from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import (
     Revision,
     histories_on_path,
     parse_generation,
     read_revision,
 )
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
 from federation.events.aspects import PLACEMENT
-from souverix.internal.v1.assignment_pb2 import Standing, Standings, StepComponent
+from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent
 from souverix.v1.domain_pb2 import DRIFT_CORRECTION_CORRECT
 
 
@@ -58,12 +58,14 @@ class Assignments:
     """
 
     def __init__(
-        self, facts: Facts, domain: str, supply_policy: AdmissionPolicy | None = None
+        self, state_view: StateView, domain: str, supply_policy: AdmissionPolicy | None = None
     ) -> None:
-        self.facts, self.domain = facts, domain
-        self.supply_policy = supply_policy or AdmissionPolicy(facts, 0)
+        self.state_view, self.domain = state_view, domain
+        self.supply_policy = supply_policy or AdmissionPolicy(state_view, 0)
         #: The policies on the domain's path by resource name, from the root down, including deleted ones.
-        self.histories = {history.name: history for history in histories_on_path(facts, domain)}
+        self.histories = {
+            history.name: history for history in histories_on_path(state_view, domain)
+        }
         #: The policies whose revision can differ between nodes.
         self.staged = {
             name: history for name, history in self.histories.items() if history.is_staged
@@ -78,9 +80,13 @@ class Assignments:
     def revision(self, policy: str, revision_id: str) -> Revision | None:
         """Returns a revision of a policy, or None if the ID is empty or unknown."""
         history = self.histories.get(policy)
-        return read_revision(self.facts, history, revision_id) if history and revision_id else None
+        return (
+            read_revision(self.state_view, history, revision_id)
+            if history and revision_id
+            else None
+        )
 
-    def is_awaited(self, policy: str, revision_id: str) -> bool:
+    def is_awaiting_replication(self, policy: str, revision_id: str) -> bool:
         """Returns whether this controller is still waiting for a policy revision to be replicated.
 
         A revision that was lost in a restore never arrives, so the wait also ends when the policy reaches that
@@ -90,7 +96,7 @@ class Assignments:
             return False
         history = self.histories.get(policy)
         if history is None or history.latest is None:
-            return owner_domain(policy) in path_to(self.facts, self.domain)
+            return owner_domain(policy) in path_to(self.state_view, self.domain)
         return history.latest.generation < parse_generation(revision_id)
 
     def merge(self, node: NodeDeclaration, pins: Mapping[str, str]) -> EffectiveState:
@@ -117,7 +123,7 @@ class AssignedNode:
 
     def __init__(self, assignments: Assignments, subject: str) -> None:
         self.assignments, self.subject = assignments, subject
-        self.facts, self.domain = assignments.facts, assignments.domain
+        self.facts, self.domain = assignments.state_view, assignments.domain
         #: A copy of the stored assignment, which the caller may modify and write.
         self.record = read_assignment(self.facts, self.domain, subject)
         self._merged: dict[tuple[str, ...], EffectiveState] = {}
@@ -170,7 +176,7 @@ class AssignedNode:
         """Returns whether the node is at `revision` or an equivalent revision (see `_is_equivalent`)."""
         return self._is_equivalent(policy, revision, self.pinned_revision(policy))
 
-    def policies_behind(self) -> list[str]:
+    def outdated_policies(self) -> list[str]:
         """Returns the policies whose current revision is not yet assigned to the node."""
         staged = self.assignments.staged
         return [
@@ -219,7 +225,7 @@ class AssignedNode:
                 policy, pin
             ) is None:
                 return _missing_revision_message(policy, pin)
-        return self._why_waiting()
+        return self._describe_replication_wait()
 
     def releases(self) -> set[tuple[str, str]]:
         """Returns the component and version of each release in the current and previous assignments."""
@@ -247,13 +253,13 @@ class AssignedNode:
     def _render(self, effective: EffectiveState) -> RenderedSpec:
         return render(effective, self.report.actual, self.assignments.supply_policy, self.domain)
 
-    def _why_waiting(self) -> str:
+    def _describe_replication_wait(self) -> str:
         """Describes the data that has yet to be replicated for this node, or returns an empty string."""
         record = self.record
         if is_in_transit(record, PLACEMENT.read(self.facts, self.domain, self.subject)):
             return "the node has moved, and its assignment has not been replicated yet"
         for policy, revision in sorted((*record.pins.items(), *record.required_revisions.items())):
-            if self.assignments.is_awaited(policy, revision):
+            if self.assignments.is_awaiting_replication(policy, revision):
                 return _missing_revision_message(policy, revision)
         return ""
 
@@ -348,7 +354,7 @@ class AssignedNode:
 
     def why_blocked(self, policy: str, revision: str) -> str:
         """Returns the reason why the node cannot be updated to `revision`, or an empty string if it can."""
-        if reason := self._why_waiting():
+        if reason := self._describe_replication_wait():
             return reason
         before, after = self.effective, self._merge({policy: revision})
         for (source, field), version in after.held_back.items():
@@ -372,7 +378,7 @@ class AssignedNode:
             names = [component.name for component in step.components]
             if step.state in BROKEN:
                 failed |= dict.fromkeys(names, step.source)
-            elif step.state == StepPhase.EXCUSED.value:
+            elif step.state == StepPhase.FAILURE_IGNORED.value:
                 failed = dict.fromkeys(names, "") | failed
             elif step.state in UNSUCCESSFUL:
                 expected = self.expected_components(self.rendered, names)
@@ -434,7 +440,7 @@ class AssignedNode:
         """
         if not self.assignments.staged:
             return b""
-        standings, failed = Standings(), self.failed_components()
+        standings, failed = NodePolicyStatuses(), self.failed_components()
         assigned = _MergeResult(self.effective, self.rendered.guarded)
         for policy, history in self.assignments.staged.items():
             revisions = (
@@ -448,14 +454,14 @@ class AssignedNode:
 
     def _policy_status(
         self, policy: str, assigned: _MergeResult, failed_names: Iterable[str]
-    ) -> Standing:
+    ) -> NodePolicyStatus:
         """Builds the node's rollout status for one staged policy."""
         history, pinned = self.assignments.histories[policy], self.pinned_revision(policy)
         pinned_revision, target = (
             self.assignments.revision(policy, pinned),
             id_or_empty(history.target),
         )
-        status = Standing(
+        status = NodePolicyStatus(
             pinned=pinned, target=target, holds_target=self.is_at_revision(policy, target)
         )
         if not status.holds_target:

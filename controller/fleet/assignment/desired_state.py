@@ -28,8 +28,8 @@ from controller.fleet.desired.change_rules import (
 )
 from controller.fleet.desired.effective import policy_to_follow
 from controller.fleet.domain_rules import effective_drift_correction
-from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.transitions import accepts_desired_state
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import admission_rejection_reason, specifies_software
 from controller.fleet.supply.platforms import read_node_platform
@@ -75,16 +75,16 @@ class DesiredStates:
     changes.
     """
 
-    def __init__(self, facts: Facts) -> None:
-        self._facts = facts
+    def __init__(self, state_view: StateView) -> None:
+        self._state_view = state_view
         #: Evaluated at time 0, so an expired verification result stays valid until the artifact is verified again.
-        self._supply_policy = AdmissionPolicy(facts, 0)
+        self._supply_policy = AdmissionPolicy(state_view, 0)
         self._domains: dict[str, _DomainCache] = {}
         self._upcoming: dict[bytes, bytes] = {}
 
     def resolve_spec(self, domain: str, node: str) -> action_pb2.ResolvedConfig:
         """Returns a node's whole assigned spec with its releases. The result is empty if the spec is unknown."""
-        assigned = self._node(domain, node)
+        assigned = self._read_node(domain, node)
         if assigned.blocker:
             return action_pb2.ResolvedConfig()
         # A failed step keeps its pin. Sending its attempt ID stops the agent from repeating the failed update.
@@ -117,7 +117,7 @@ class DesiredStates:
         staged rollouts are changing. The state is empty during a freeze or outside the maintenance window, but the node
         still completes an update in progress.
         """
-        assigned = self._node(domain, node)
+        assigned = self._read_node(domain, node)
         names = self._components_to_maintain(assigned)
         if names is None or assigned.blocker:
             return MaintainedState(_EMPTY_CONFIG)
@@ -140,7 +140,7 @@ class DesiredStates:
         )
         if (
             is_platform_unsupported
-            and not read_node_platform(self._facts, domain, assigned.subject).architecture
+            and not read_node_platform(self._state_view, domain, assigned.subject).architecture
         ):
             return MaintainedState(_EMPTY_CONFIG, awaits_report=True)
         # The safety checks depend on the node's report, so their result can change with the next report.
@@ -151,18 +151,20 @@ class DesiredStates:
             is_platform_unsupported or has_withheld_components or is_changing(assigned.report),
         )
 
-    def upcoming(self, domain: str, node: str, versions: Mapping[str, str]) -> bytes:
-        """Returns the serialized `upcoming` frame that tells a node which releases to prefetch.
+    def serialize_upcoming_releases(
+        self, domain: str, node: str, versions: Mapping[str, str]
+    ) -> bytes:
+        """Returns the serialized `serialize_upcoming_releases` frame that tells a node which releases to prefetch.
 
         `versions` maps component names to versions. The result is empty if the node has nothing to download. Results
         are interned, because many nodes wait for the same releases.
         """
         subject, upcoming = f"nodes/{node}", action_pb2.ResolvedConfig()
-        report = read_latest_report(self._facts, domain, subject)
+        report = read_latest_report(self._state_view, domain, subject)
         for name, version in versions.items():
             if version in ("", report.component_state(name).version):
                 continue
-            release = self._release(domain, subject, name, version)
+            release = self._resolve_release(domain, subject, name, version)
             is_admitted = self._supply_policy.admits(domain, version, name)
             if release and release.content and release.content.digest and is_admitted:
                 component = upcoming.components[name]
@@ -174,7 +176,7 @@ class DesiredStates:
 
     def check_change(self, domain: str, node: str, now_ms: int) -> ChangeVerdict:
         """Returns whether freezes and constraints allow a node to start a change."""
-        return self._check_change(self._node(domain, node), now_ms)
+        return self._check_change(self._read_node(domain, node), now_ms)
 
     def admits(self, domain: str, action: command_pb2.Action) -> bool:
         """Returns whether the versions and payloads in an action may be sent to a domain's nodes."""
@@ -191,7 +193,7 @@ class DesiredStates:
             update = attestation_pb2.PlannedUpdate(
                 component=name, version=version, is_removal=component.updater in REMOVALS
             )
-            release = self._release(domain, f"nodes/{node}", name, version)
+            release = self._resolve_release(domain, f"nodes/{node}", name, version)
             artifact = self._supply_policy.artifact(domain, version, name)
             is_deliverable = release is not None and not release.rejection
             if (
@@ -209,32 +211,32 @@ class DesiredStates:
                     update.config_hash = configuration_hash(component.document)
             yield update
 
-    def _domain(self, domain: str) -> _DomainCache:
+    def _get_domain_cache(self, domain: str) -> _DomainCache:
         if domain not in self._domains:
             self._domains[domain] = _DomainCache(
-                Assignments(self._facts, domain, self._supply_policy),
-                effective_drift_correction(self._facts, domain)
+                Assignments(self._state_view, domain, self._supply_policy),
+                effective_drift_correction(self._state_view, domain)
                 == domain_pb2.DRIFT_CORRECTION_CORRECT,
-                inherited_constraints(self._facts, domain),
+                inherited_constraints(self._state_view, domain),
             )
         return self._domains[domain]
 
-    def _node(self, domain: str, node: str) -> AssignedNode:
-        return self._domain(domain).assignments.read_node(f"nodes/{node}")
+    def _read_node(self, domain: str, node: str) -> AssignedNode:
+        return self._get_domain_cache(domain).assignments.read_node(f"nodes/{node}")
 
     def _components_to_maintain(self, node: AssignedNode) -> set[str] | None:
         """Returns the names of the components to deliver to a node.
 
         An empty set means that only the policy name is delivered. None means that nothing is delivered.
         """
-        record, corrects_drift = node.record, self._domain(node.domain).corrects_drift
+        record, corrects_drift = node.record, self._get_domain_cache(node.domain).corrects_drift
         updating_names = {
             component.name for step in open_steps(record) for component in step.components
         }
         needs_reconciliation = corrects_drift or record.pins or record.pending_components
         if not (
             needs_reconciliation
-            and accepts_desired_state(LIFECYCLE.read(self._facts, node.domain, node.subject))
+            and accepts_desired_state(LIFECYCLE.read(self._state_view, node.domain, node.subject))
         ):
             return updating_names or None
         if corrects_drift:
@@ -255,12 +257,12 @@ class DesiredStates:
     ) -> ChangeVerdict:
         # Constraints are not rolled out in waves, so read them from the desired state, not the assigned state.
         return check_change_allowed(
-            self._facts,
+            self._state_view,
             node.domain,
             node.subject,
             node.desired,
             now_ms,
-            self._domain(node.domain).levels,
+            self._get_domain_cache(node.domain).levels,
             has_started=has_started,
             obeys_windows=obeys_windows,
         )
@@ -273,7 +275,7 @@ class DesiredStates:
         if revision is None or revision.emergency is None:
             return None
         return check_levels(
-            inherited_freezes(self._facts, node.domain, revision.emergency.domain), now_ms
+            inherited_freezes(self._state_view, node.domain, revision.emergency.domain), now_ms
         )
 
     def _waiting_state(
@@ -294,11 +296,13 @@ class DesiredStates:
             return empty_state
         if not node.report.actual.ByteSize():
             return empty_state._replace(awaits_report=True)
-        upcoming = self.upcoming(domain, node.subject.partition("/")[2], versions)
+        upcoming = self.serialize_upcoming_releases(
+            domain, node.subject.partition("/")[2], versions
+        )
         if upcoming and self._check_change(node, now_ms, obeys_windows=False).reasons:
             return empty_state
         is_platform_known = (
-            upcoming or read_node_platform(self._facts, domain, node.subject).architecture
+            upcoming or read_node_platform(self._state_view, domain, node.subject).architecture
         )
         return empty_state._replace(upcoming=upcoming, awaits_report=not is_platform_known)
 
@@ -345,7 +349,7 @@ class DesiredStates:
                     version, irreversible_version
                 ):
                     component.irreversible_versions[irreversible_version] = reason
-            release = self._release(domain, subject, name, version)
+            release = self._resolve_release(domain, subject, name, version)
             if release is None:
                 if is_enforced and component.payload_digest:
                     component.release.digest = component.release.content.digest = (
@@ -363,7 +367,9 @@ class DesiredStates:
                 component.release.CopyFrom(release_message(supply_policy, domain, release))
                 component.payload_digest = component.release.content.digest
 
-    def _release(self, domain: str, subject: str, name: str, version: str) -> NodeRelease | None:
+    def _resolve_release(
+        self, domain: str, subject: str, name: str, version: str
+    ) -> NodeRelease | None:
         if not version:
             return None
         return resolve_node_release(self._supply_policy, domain, subject, name, version)

@@ -20,8 +20,8 @@ from controller.fleet.assignment.record import (
 )
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import Facts, exists
 from controller.fleet.revisions.history import histories_on_path
+from controller.fleet.state_view import StateView, exists
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -86,30 +86,35 @@ def move_assigned_node(
 
 
 def assignment_after_reparenting(
-    facts: Facts, subject: str, source: str, successor: str
+    state_view: StateView, subject: str, source: str, successor: str
 ) -> Assignment | None:
     """Returns a node's assignment after its domain is moved to a new parent, or None if the assignment is unchanged.
 
     Args:
-        facts: The state to read.
+        state_view: The state to read.
         subject: The node, as "nodes/{id}".
         source: The node's current domain.
         successor: The domain that replaces `source` under the new parent.
     """
-    return _assignment_after_move(facts, subject, source, successor, is_successor=True)
+    return _assignment_after_move(state_view, subject, source, successor, is_successor=True)
 
 
 def _assignment_after_move(
-    facts: Facts, subject: str, old_domain: str, new_domain: str, *, is_successor: bool = False
+    state_view: StateView,
+    subject: str,
+    old_domain: str,
+    new_domain: str,
+    *,
+    is_successor: bool = False,
 ) -> Assignment | None:
     """Returns a node's assignment after it moves to `new_domain`, or None if the assignment is unchanged."""
-    old_node = Assignments(facts, old_domain).read_node(subject)
-    node = Assignments(facts, new_domain).read_node(subject)
+    old_node = Assignments(state_view, old_domain).read_node(subject)
+    node = Assignments(state_view, new_domain).read_node(subject)
     # The node's records have not been copied to the new domain yet.
     node.declaration = old_node.declaration._replace(domain=new_domain)
     earlier_generation = node.record.generation
     record = node.record = deepcopy(old_node.record)
-    common_domains = set(path_to(facts, old_domain)) & set(path_to(facts, new_domain))
+    common_domains = set(path_to(state_view, old_domain)) & set(path_to(state_view, new_domain))
     if is_successor:
         _rename_policies(record, old_domain, new_domain)
         common_domains |= {old_domain, new_domain}

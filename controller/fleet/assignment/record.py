@@ -8,7 +8,7 @@ from typing import Final
 
 from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, StepPhase
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -28,13 +28,13 @@ ON_TRACK: Final = IN_PROGRESS | {StepPhase.SUCCEEDED}
 _KNOWN_STATES: Final[frozenset[int]] = frozenset(StepPhase)
 
 
-def read_assignment(facts: Facts, domain: str, subject: str) -> Assignment:
+def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignment:
     """Returns a copy of the assignment of a node ("nodes/{id}"), which is empty if none was written.
 
     Concurrent records are merged, because a zone can start a step before it learns that the node has moved. For each
     policy, the record with the most recent step supplies both the step and the pin.
     """
-    siblings = facts.siblings(Key(domain, subject, NODE_ASSIGNMENT))
+    siblings = state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT))
     if len(siblings) < 2:
         return _normalize_states(siblings[0].body()) if siblings else Assignment()
     records = [
@@ -128,10 +128,10 @@ def is_in_transit(record: Assignment, placement: facts_pb2.Placement | None) -> 
     return placement is not None and record.generation < placement.assignment_generation
 
 
-def describe_steps(facts: Facts, domain: str, subject: str) -> Iterator[node_pb2.NodeStep]:
+def describe_steps(state_view: StateView, domain: str, subject: str) -> Iterator[node_pb2.NodeStep]:
     """Yields a node's steps for the API, newest first. Steps from domains that the node has left are hidden."""
-    for step in reversed(read_assignment(facts, domain, subject).steps):
-        if owner_domain(step.source) in path_to(facts, domain):
+    for step in reversed(read_assignment(state_view, domain, subject).steps):
+        if owner_domain(step.source) in path_to(state_view, domain):
             message = node_pb2.NodeStep(
                 source=step.source,
                 revision=step.revision,

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from controller.fleet.configuration_drift import configuration_hash
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.applications import reported_updater
 from federation.events.aspects import ACTUAL_STATE
 from souverix.internal.v1.assignment_pb2 import StepComponent
@@ -67,9 +67,9 @@ class LatestReport(NamedTuple):
         return True
 
 
-def read_latest_report(facts: Facts, domain: str, subject: str) -> LatestReport:
+def read_latest_report(state_view: StateView, domain: str, subject: str) -> LatestReport:
     """Returns the latest report of a node ("nodes/{id}")."""
-    return LatestReport(ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState())
+    return LatestReport(ACTUAL_STATE.read(state_view, domain, subject) or node_pb2.ActualState())
 
 
 def matches(expected: StepComponent, version: str, config_hash: str) -> bool:

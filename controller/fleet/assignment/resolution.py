@@ -36,7 +36,7 @@ def resolve_node_release(
         The release, with `rejection` set if it cannot be delivered, or None if no artifact is registered for the
             version.
     """
-    facts, index = supply_policy.facts, supply_policy.index
+    state_view, index = supply_policy.state_view, supply_policy.index
     artifacts = supply_policy.release_artifacts(domain, version, component)
     claim = index.claim(domain, version, component)
     if claim is not None:
@@ -58,7 +58,7 @@ def resolve_node_release(
         return None
     has_platforms = bool(artifacts[0].write.body().platforms)
     platform = (
-        read_node_platform(facts, domain, subject) if has_platforms else release_pb2.Platform()
+        read_node_platform(state_view, domain, subject) if has_platforms else release_pb2.Platform()
     )
     for artifact in artifacts:
         if (content := select_content(artifact.write.body(), platform)) is not None:
@@ -86,7 +86,7 @@ def _declaring_domain(
     supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
 ) -> str:
     """Returns the domain of the policy or job that declares a node's version, or else the node's own domain."""
-    node = Assignments(supply_policy.facts, domain, supply_policy).read_node(subject)
+    node = Assignments(supply_policy.state_view, domain, supply_policy).read_node(subject)
     field = GovernedField(VERSION_FIELD, component)
     for state in (node.effective, node.desired):
         source = state.decided_by.get(str(field), subject)

@@ -23,7 +23,7 @@ class StepPhase(enum.IntEnum):
     STUCK = 6
     DRIFTED = 7
     INCONCLUSIVE = 8
-    EXCUSED = 9
+    FAILURE_IGNORED = 9
 
 
 class StepObservation(enum.Enum):
@@ -54,7 +54,9 @@ _FAILED = Transition(
 _INCONCLUSIVE = Transition(
     StepPhase.INCONCLUSIVE, "the update counts as neither a success nor a failure"
 )
-_EXCUSED = Transition(StepPhase.EXCUSED, "the failure does not count against the revision")
+_FAILURE_IGNORED = Transition(
+    StepPhase.FAILURE_IGNORED, "the failure does not count against the revision"
+)
 _DRIFTED = Transition(
     StepPhase.DRIFTED, "the revision stays assigned, so the difference is reported as drift"
 )
@@ -67,7 +69,7 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     (StepPhase.UPDATING, StepObservation.TARGET_RUNNING): _SOAKING,
     (StepPhase.UPDATING, StepObservation.FELL_BACK): _FAILED,
     (StepPhase.UPDATING, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
-    (StepPhase.UPDATING, StepObservation.ALREADY_FAILED): _EXCUSED,
+    (StepPhase.UPDATING, StepObservation.ALREADY_FAILED): _FAILURE_IGNORED,
     (StepPhase.UPDATING, StepObservation.DONE): _SOAKING,
     (StepPhase.UPDATING, StepObservation.NOT_DONE): _FAILED,
     (StepPhase.UPDATING, StepObservation.RESULT_LOST): _FAILED,
@@ -78,18 +80,18 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     ),
     (StepPhase.SOAKING, StepObservation.FELL_BACK): _FAILED,
     (StepPhase.SOAKING, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
-    (StepPhase.SOAKING, StepObservation.ALREADY_FAILED): _EXCUSED,
+    (StepPhase.SOAKING, StepObservation.ALREADY_FAILED): _FAILURE_IGNORED,
     (StepPhase.SOAKING, StepObservation.UNHEALTHY): _STUCK,
     (StepPhase.SOAKING, StepObservation.OVERDUE): _SILENT,
     (StepPhase.SUCCEEDED, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
     (StepPhase.SUCCEEDED, StepObservation.UNHEALTHY): _STUCK,
     (StepPhase.SUCCEEDED, StepObservation.TARGET_LOST): _DRIFTED,
-    (StepPhase.EXCUSED, StepObservation.RECOVERED): _INCONCLUSIVE,
+    (StepPhase.FAILURE_IGNORED, StepObservation.RECOVERED): _INCONCLUSIVE,
     (StepPhase.FAILED, StepObservation.RECOVERED): _INCONCLUSIVE,
     (StepPhase.SILENT, StepObservation.TARGET_RUNNING): _REPAIRED,
     (StepPhase.SILENT, StepObservation.FELL_BACK): _FAILED,
     (StepPhase.SILENT, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
-    (StepPhase.SILENT, StepObservation.ALREADY_FAILED): _EXCUSED,
+    (StepPhase.SILENT, StepObservation.ALREADY_FAILED): _FAILURE_IGNORED,
     (StepPhase.SILENT, StepObservation.DONE): _REPAIRED,
     (StepPhase.SILENT, StepObservation.NOT_DONE): _FAILED,
     (StepPhase.SILENT, StepObservation.RESULT_LOST): _FAILED,
@@ -97,7 +99,7 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     (StepPhase.STUCK, StepObservation.TARGET_RUNNING): _REPAIRED,
     (StepPhase.STUCK, StepObservation.FELL_BACK): _FAILED,
     (StepPhase.STUCK, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
-    (StepPhase.STUCK, StepObservation.ALREADY_FAILED): _EXCUSED,
+    (StepPhase.STUCK, StepObservation.ALREADY_FAILED): _FAILURE_IGNORED,
     (StepPhase.STUCK, StepObservation.DONE): _REPAIRED,
     (StepPhase.STUCK, StepObservation.NOT_DONE): _FAILED,
     (StepPhase.STUCK, StepObservation.RESULT_LOST): _FAILED,
@@ -123,4 +125,4 @@ UNSUCCESSFUL: Final[frozenset[int]] = frozenset(
 )
 
 #: Final states that count as neither a success nor a failure.
-NO_VERDICT: Final[frozenset[int]] = frozenset({StepPhase.INCONCLUSIVE, StepPhase.EXCUSED})
+NO_VERDICT: Final[frozenset[int]] = frozenset({StepPhase.INCONCLUSIVE, StepPhase.FAILURE_IGNORED})

@@ -19,7 +19,7 @@ from controller.fleet.assignment.record import (
 )
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL
-from controller.fleet.facts import committed_state, set_time
+from controller.fleet.state_view import committed_state, set_time
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_UPDATING, StepComponent
 

@@ -18,10 +18,10 @@ from controller.fleet.assignment.states import (
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import command_facts, get_delivery
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
-from controller.fleet.facts import Facts, set_time
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import StepLimits, step_limits
+from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
 from federation.events.clock import MAX_AHEAD_MS
@@ -54,7 +54,7 @@ class StepProgress(NamedTuple):
 
 
 def advance_steps(
-    facts: Facts,
+    state_view: StateView,
     domain: str,
     subject: str,
     now_ms: int,
@@ -64,14 +64,14 @@ def advance_steps(
     """Advances each of a node's steps by at most one state transition.
 
     Args:
-        facts: The state to read.
+        state_view: The state to read.
         domain: The node's domain.
         subject: The node, as "nodes/{id}".
         now_ms: The current time, in milliseconds since the epoch.
         has_recent_heartbeat: Returns whether the node's last heartbeat is recent.
-        assignments: An optional cache, which must have been created for the same `facts` and `domain`.
+        assignments: An optional cache, which must have been created for the same `state_view` and `domain`.
     """
-    node = (assignments or Assignments(facts, domain)).read_node(subject)
+    node = (assignments or Assignments(state_view, domain)).read_node(subject)
     return _StepTracker(node, now_ms, has_recent_heartbeat).advance_all()
 
 
@@ -87,7 +87,7 @@ def limits_for(step: Step, assignments: Assignments) -> StepLimits:
     """Returns the soak time and timeout of a step. The defaults apply if its policy or job is unknown."""
     if history := assignments.histories.get(step.source):
         return step_limits(history.strategy)
-    job = read_job(assignments.facts, step.source) if step.command_id else None
+    job = read_job(assignments.state_view, step.source) if step.command_id else None
     return step_limits(job.spec.strategy if job else rollout_pb2.RolloutStrategy())
 
 
@@ -95,11 +95,11 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
     """Returns whether a step can still change state. Failures after the rollout has completed do not affect
     the step.
     """
-    if step.state in UNAVAILABLE or step.state == StepPhase.EXCUSED.value:
+    if step.state in UNAVAILABLE or step.state == StepPhase.FAILURE_IGNORED.value:
         return True
     is_success = step.state == StepPhase.SUCCEEDED.value
     if step.HasField("expire_time"):
-        job = read_job(assignments.facts, step.source) if is_success else None
+        job = read_job(assignments.state_view, step.source) if is_success else None
         return job is not None and job.marks.stable_ms is None and not job.marks.has_abort
     history = assignments.staged.get(step.source)
     target = history.target if history else None
@@ -108,7 +108,7 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
     if not (is_success and target.is_stable):
         return is_success or step.state in UNSUCCESSFUL
     owner = history.owner
-    run = DomainRun(owner, owner, history.subject).key_in(owner).read(assignments.facts)
+    run = DomainRun(owner, owner, history.subject).key_in(owner).read(assignments.state_view)
     return run is None or run.target != target.id or not run.has_completed
 
 
@@ -128,12 +128,12 @@ class _StepTracker:
         for step in record.steps:
             if not _is_active(step, self._node.assignments):
                 continue
-            if step.state in (StepPhase.FAILED.value, StepPhase.EXCUSED.value):
+            if step.state in (StepPhase.FAILED.value, StepPhase.FAILURE_IGNORED.value):
                 self._advance(step, self._observe_failed(step))
             elif step.has_succeeded:
                 self._advance(step, self._observe_succeeded(step))
             else:
-                self._advance(step, self._observe_open(step))
+                self._advance(step, self._observe_in_progress(step))
         if record.pending_components and not self._node.blocker:
             self._clear_applied_components()
         deadline_ms = min(
@@ -169,7 +169,7 @@ class _StepTracker:
         ):
             step.reason += f": {details[:MAX_DETAIL_LENGTH]}"
 
-    def _observe_open(self, step: Step) -> StepObservation | None:
+    def _observe_in_progress(self, step: Step) -> StepObservation | None:
         """Evaluates a step that has not succeeded yet. Returns None if there is nothing new to act on."""
         node, report, now_ms = self._node, self._report, self._now_ms
         for time in (step.start_time, step.update_time):
@@ -213,7 +213,7 @@ class _StepTracker:
         report, now_ms = self._report, self._now_ms
         limits, has_content_mismatch = (
             limits_for(step, self._node.assignments),
-            self._has_other_content(step),
+            self._has_content_mismatch(step),
         )
         if link.HasField("sync_interval"):
             # Allow for two scheduled connections: one to deliver the update, and one to confirm that the node is
@@ -284,7 +284,7 @@ class _StepTracker:
             return StepObservation.UNHEALTHY
         return (
             StepObservation.TARGET_LOST
-            if self._has_other_content(step)
+            if self._has_content_mismatch(step)
             else StepObservation.RECOVERED
         )
 
@@ -294,7 +294,7 @@ class _StepTracker:
         is_repaired = all(
             map(node.is_running, node.expected_components(node.rendered, _component_names(step)))
         )
-        if not is_repaired or evidence.is_changing(self._report) or self._differing_files(step):
+        if not is_repaired or evidence.is_changing(self._report) or self._describe_file_drift(step):
             return None
         return None if evidence.has_failed(step, self._report) else StepObservation.RECOVERED
 
@@ -337,13 +337,13 @@ class _StepTracker:
         reported = [health for health in healths if health] or [self._report.actual.runtime.health]
         return node_pb2.RUNTIME_HEALTH_UNKNOWN not in reported
 
-    def _has_other_content(self, step: Step) -> bool:
+    def _has_content_mismatch(self, step: Step) -> bool:
         """Returns whether the node's installed software or configuration files differ from the step's target."""
         return not all(map(self._node.is_running, step.components)) or bool(
-            self._differing_files(step)
+            self._describe_file_drift(step)
         )
 
-    def _differing_files(self, step: Step) -> str:
+    def _describe_file_drift(self, step: Step) -> str:
         """Describes configuration files that differ from the target, ignoring differences caused by changed node
         labels.
         """
@@ -360,12 +360,12 @@ class _StepTracker:
 
     def _failure_details(self, step: Step, observation: StepObservation) -> str:
         if observation is not StepObservation.TARGET_LOST:
-            return evidence.reported_reason(step, self._report) or self._differing_files(step)
+            return evidence.reported_reason(step, self._report) or self._describe_file_drift(step)
         for component in step.components:
             version = self._report.component_state(component.name).version
             if component.version not in ("", version):
                 return f"{component.name} runs {version or 'no version'}"
-        return self._differing_files(step) or "see the node's drift for details"
+        return self._describe_file_drift(step) or "see the node's drift for details"
 
 
 def _component_names(step: Step) -> list[str]:

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from controller.fleet.attestation.statement import Measurements, format_digest
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from souverix.trust.agent_proofs import NOT_INSPECTED, extend_register
 from souverix.v1 import attestation_pb2, node_pb2
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from controller.fleet.facts import Facts, committed_state, find_node_home, timestamp
+from controller.fleet.state_view import StateView, committed_state, find_node_placement, timestamp
 from federation.events.aspects import TPM_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.keys import public_key_hash
@@ -15,9 +15,9 @@ from souverix.v1.tpm_pb2 import TpmBinding
 MAX_FORMER_KEYS = 16
 
 
-def read_active_binding(facts: Facts, domain: str, node: str) -> TpmBinding | None:
+def read_active_binding(state_view: StateView, domain: str, node: str) -> TpmBinding | None:
     """Returns the TPM binding of a node in `domain`, or None if the node is unbound or its binding was released."""
-    return binding_if_active(TPM_BINDING.read(facts, domain, f"nodes/{node}"))
+    return binding_if_active(TPM_BINDING.read(state_view, domain, f"nodes/{node}"))
 
 
 def binding_if_active(binding: TpmBinding | None) -> TpmBinding | None:
@@ -25,21 +25,23 @@ def binding_if_active(binding: TpmBinding | None) -> TpmBinding | None:
     return binding if binding is not None and binding.endorsement_key else None
 
 
-def read_binding_record(facts: Facts, node: str, preferred_domain: str) -> TpmBinding | None:
+def read_binding_record(
+    state_view: StateView, node: str, preferred_domain: str
+) -> TpmBinding | None:
     """Returns the TPM binding record from the domain that owns the node, even if the binding was released.
 
     If several nodes share the ID, the node in the subtree of `preferred_domain` is used.
     """
     subject = f"nodes/{node}"
-    domains = committed_state(facts).domains_of_subject.get(subject, ())
+    domains = committed_state(state_view).domains_of_subject.get(subject, ())
     # This runs on every node RPC, so skip the domain lookup for nodes that have no TPM.
     if all(
-        facts.winner(Key(domain, subject, TPM_BINDING)) is None
+        state_view.winner(Key(domain, subject, TPM_BINDING)) is None
         for domain in (preferred_domain, *domains)
     ):
         return None
-    home = find_node_home(facts, subject, preferred_domain)
-    return None if home is None else TPM_BINDING.read(facts, home.domain, subject)
+    placement = find_node_placement(state_view, subject, preferred_domain)
+    return None if placement is None else TPM_BINDING.read(state_view, placement.domain, subject)
 
 
 def former_keys(binding: TpmBinding | None) -> list[str]:

@@ -88,16 +88,16 @@ class Challenges:
             raise self._rejection_error(nonce)
         del self._outstanding[node]
         if now_s > self._expiry_s(challenge):
-            self._remember(nonce, "LATE")
+            self._record_closed(nonce, "LATE")
             raise self._rejection_error(nonce)
-        self._remember(nonce, "REPLAYED")
+        self._record_closed(nonce, "REPLAYED")
         return challenge
 
     def drop(self, node: str) -> None:
         """Cancels a node's challenge, for example because the node disconnected."""
         challenge = self._outstanding.pop(node, None)
         if challenge is not None:
-            self._remember(challenge.nonce, "LATE")
+            self._record_closed(challenge.nonce, "LATE")
 
     def expire_unanswered(
         self, now_s: float, is_delayed: Callable[[Challenge], bool] = lambda challenge: False
@@ -143,7 +143,7 @@ class Challenges:
         }
         return StatementRejected(reason, detail[reason])
 
-    def _remember(self, nonce: bytes, reason: str) -> None:
+    def _record_closed(self, nonce: bytes, reason: str) -> None:
         """Records why a challenge was closed, so that a later response can be rejected with that reason."""
         self._closed_reasons[nonce] = reason
         while len(self._closed_reasons) > MAX_CLOSED_CHALLENGES:

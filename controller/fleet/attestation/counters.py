@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from souverix.v1 import attestation_pb2
 from souverix.v1.attestation_pb2 import CounterRegression, TpmAttestation, TpmCounters
 

@@ -24,7 +24,7 @@ from controller.fleet.attestation.baseline import (
 from controller.fleet.attestation.boot_rules import BOOT_RULES
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import AttestationEvidence
-from controller.fleet.facts import Facts, committed_state
+from controller.fleet.state_view import StateView, committed_state
 from federation.events.aspects import ATTESTATION_POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
@@ -60,11 +60,12 @@ class EffectiveAttestationPolicy:
         return bool(self.rules or self.pinned or self.boot_rules)
 
 
-def resolve_attestation_policy(facts: Facts, domain: str) -> EffectiveAttestationPolicy:
+def resolve_attestation_policy(state_view: StateView, domain: str) -> EffectiveAttestationPolicy:
     """Returns the effective attestation policy for the nodes in a domain."""
-    path = committed_state(facts).authority.path_of(domain) or (domain,)
+    path = committed_state(state_view).authority.path_of(domain) or (domain,)
     winners = (
-        facts.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY)) for ancestor in path
+        state_view.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY))
+        for ancestor in path
     )
     pairs = zip(path, winners, strict=True)
     return _merge_policies(
@@ -72,9 +73,11 @@ def resolve_attestation_policy(facts: Facts, domain: str) -> EffectiveAttestatio
     )
 
 
-def effective_policy_spec(facts: Facts, domain: str) -> attestation_pb2.AttestationPolicySpec:
+def effective_policy_spec(
+    state_view: StateView, domain: str
+) -> attestation_pb2.AttestationPolicySpec:
     """Returns a domain's effective attestation policy as a protobuf message."""
-    policy = resolve_attestation_policy(facts, domain)
+    policy = resolve_attestation_policy(state_view, domain)
     spec = attestation_pb2.AttestationPolicySpec(
         pinned_registers=sorted(policy.pinned),
         interval=timedelta(milliseconds=policy.interval_ms),

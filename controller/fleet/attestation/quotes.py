@@ -17,7 +17,7 @@ from controller.fleet.attestation.statement import (
     validate_statement,
     verify_statement,
 )
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from federation.events.aspects import ATTESTATION
 from federation.events.chain import Verifier
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
@@ -39,14 +39,14 @@ from souverix.v1.attestation_pb2 import MeasuredBoot, TpmAttestation, TpmCounter
 MAX_ERROR_CHARACTERS: Final = 400
 
 
-def read_known_boot(facts: Facts, domain: str, node: str) -> MeasuredBoot | None:
+def read_known_boot(state_view: StateView, domain: str, node: str) -> MeasuredBoot | None:
     """Returns the recorded result of replaying a node's boot log, or None."""
-    recorded = ATTESTATION.read(facts, domain, f"nodes/{node}")
+    recorded = ATTESTATION.read(state_view, domain, f"nodes/{node}")
     return recorded.tpm.boot if recorded is not None and recorded.tpm.boot.digest else None
 
 
 def verify_challenge_response(
-    facts: Facts,
+    state_view: StateView,
     domain: str,
     challenge: Challenge,
     statement: AttestationStatement,
@@ -56,7 +56,7 @@ def verify_challenge_response(
     """Verifies the response to a challenge and returns it as a submission for appraisal.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         domain: The node's domain.
         challenge: The challenge being answered.
         statement: The node's response.
@@ -67,7 +67,7 @@ def verify_challenge_response(
         StatementRejected: If the statement is malformed or not correctly signed.
     """
     attester = challenge.attester
-    binding = read_active_binding(facts, domain, attester.node)
+    binding = read_active_binding(state_view, domain, attester.node)
     if binding is None:
         measurements = verify_statement(statement, attester, verifier)
         return Submission(attester.node, domain, measurements, challenge.trigger_ms)

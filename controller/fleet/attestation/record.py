@@ -34,9 +34,9 @@ from controller.fleet.attestation.policy import (
 )
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import AttestationEvidence, Integrity, next_integrity_state
-from controller.fleet.facts import Facts, exists, find_node_home, summarize_names
 from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
+from controller.fleet.state_view import StateView, exists, find_node_placement, summarize_names
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
@@ -338,31 +338,37 @@ class AttestationDecision:
 
 
 def decide_attestation(
-    facts: Facts, submission: Submission, now_ms: int, verifier: str, released: ReleasedPrograms
+    state_view: StateView,
+    submission: Submission,
+    now_ms: int,
+    verifier: str,
+    released: ReleasedPrograms,
 ) -> AttestationDecision | None:
     """Appraises a submission and returns the records to write.
 
     Returns None if there is nothing new to record, or if the node has left the submission's domain.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         submission: The evidence to appraise.
         now_ms: The current time.
         verifier: The controller that performs the appraisal.
         released: The EFI programs that artifacts declare, for the boot rules.
     """
     subject, domain = submission.subject, submission.domain
-    home = find_node_home(facts, subject)
-    if home is None or home.domain != domain or not exists(facts, domain, subject):
+    placement = find_node_placement(state_view, subject)
+    if placement is None or placement.domain != domain or not exists(state_view, domain, subject):
         return None
-    policy = resolve_attestation_policy(facts, domain)
+    policy = resolve_attestation_policy(state_view, domain)
     if submission.statement is AttestationEvidence.SILENT and not policy.has_expectations:
         return None
-    recorded = ATTESTATION.read(facts, domain, subject)
+    recorded = ATTESTATION.read(state_view, domain, subject)
     verdict = (
         AttestationVerdict(submission.statement)
         if isinstance(submission.statement, AttestationEvidence)
-        else _appraise(facts, submission, submission.statement, recorded, policy, released, now_ms)
+        else _appraise(
+            state_view, submission, submission.statement, recorded, policy, released, now_ms
+        )
     )
     if verdict is None:
         return None
@@ -379,7 +385,7 @@ def decide_attestation(
 
 
 def _appraise(
-    facts: Facts,
+    state_view: StateView,
     submission: Submission,
     measurements: Measurements,
     recorded: attestation_pb2.NodeAttestation | None,
@@ -392,8 +398,8 @@ def _appraise(
     Returns None if the result depends on an artifact whose verification is still pending.
     """
     domain, subject, tpm_quote = submission.domain, submission.subject, measurements.tpm
-    stored_baseline = read_baseline(facts, domain, subject)
-    updated_baseline = installed_baseline(facts, domain, subject, now_ms)
+    stored_baseline = read_baseline(state_view, domain, subject)
+    updated_baseline = installed_baseline(state_view, domain, subject, now_ms)
     boot = appraise_boot(
         tpm_quote.boot if tpm_quote else None, policy.boot_rules, domain, released_programs
     )
@@ -435,26 +441,26 @@ def _appraise(
     )
 
 
-def installed_baseline(facts: Facts, domain: str, subject: str, now_ms: int) -> Baseline:
+def installed_baseline(state_view: StateView, domain: str, subject: str, now_ms: int) -> Baseline:
     """Returns a node's baseline after accepting the updates that the node reports as installed.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
         now_ms: The acceptance time to record for newly installed updates.
     """
-    baseline = read_baseline(facts, domain, subject)
+    baseline = read_baseline(state_view, domain, subject)
     if not baseline.pending_updates:
         return baseline
-    reported = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
+    reported = ACTUAL_STATE.read(state_view, domain, subject) or node_pb2.ActualState()
     return accept_installed_updates(baseline, reported, now_ms)
 
 
-def read_baseline(facts: Facts, domain: str, subject: str) -> Baseline:
+def read_baseline(state_view: StateView, domain: str, subject: str) -> Baseline:
     """Returns a node's stored baseline, or an empty baseline if there is none."""
     attestation_baseline: attestation_pb2.AttestationBaseline | None = ATTESTATION_BASELINE.read(
-        facts, domain, subject
+        state_view, domain, subject
     )
     if attestation_baseline is None:
         return Baseline()
@@ -470,14 +476,14 @@ def read_baseline(facts: Facts, domain: str, subject: str) -> Baseline:
     )
 
 
-def pending_trigger_ms(facts: Facts, domain: str, subject: str) -> int | None:
+def pending_trigger_ms(state_view: StateView, domain: str, subject: str) -> int | None:
     """Returns the time of an operator's attestation request that is still unanswered, or None."""
     trigger: attestation_pb2.AttestationTrigger | None = ATTESTATION_TRIGGER.read(
-        facts, domain, subject
+        state_view, domain, subject
     )
     if trigger is None:
         return None
-    recorded = ATTESTATION.read(facts, domain, subject)
+    recorded = ATTESTATION.read(state_view, domain, subject)
     requested_ms = trigger.time.ToMilliseconds()
     answered_ms = recorded.trigger_time.ToMilliseconds() if recorded is not None else 0
     return requested_ms if requested_ms > answered_ms else None

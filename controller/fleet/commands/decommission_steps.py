@@ -7,7 +7,7 @@ from typing import Final
 from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, lifecycle_pb2
 

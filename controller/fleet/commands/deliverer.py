@@ -195,30 +195,30 @@ class Deliverer:
         self._may_change = may_change
         self._fencing_token = fencing_token
         self._rewound_ms = rewound_ms
-        self._chance = chance
-        self._open: dict[DeliveryTarget, _OpenDelivery] = {}
+        self._random = chance
+        self._open_deliveries: dict[DeliveryTarget, _OpenDelivery] = {}
         self._by_node: dict[str, dict[DeliveryTarget, _OpenDelivery]] = {}
         self._by_command: dict[CommandKey, dict[str, _OpenDelivery]] = {}
         self._links: dict[str, LinkOpened] = {}
         self._window = DeliveryWindow()
-        self._ended: dict[DeliveryTarget, Delivery] = {}
+        self._finished_deliveries: dict[DeliveryTarget, Delivery] = {}
         self._timers: list[tuple[int, DeliveryTarget]] = []
 
     def mark_committed(self) -> None:
         """Marks all emitted records as committed. Subsequent inputs must reflect those records."""
-        self._ended.clear()
+        self._finished_deliveries.clear()
 
     def open_count(self) -> int:
         """Returns the number of deliveries that are not terminal."""
-        return len(self._open)
+        return len(self._open_deliveries)
 
     def is_open(self, target: DeliveryTarget) -> bool:
         """Returns whether a delivery is tracked and not terminal. If so, `Answered.recorded` may be None."""
-        return target in self._open
+        return target in self._open_deliveries
 
     def link_ids(self) -> dict[DeliveryTarget, bytes | None]:
         """Returns the link over which each open delivery was last sent, for use by a replacement deliverer."""
-        return {target: tracked.link_id for target, tracked in self._open.items()}
+        return {target: tracked.link_id for target, tracked in self._open_deliveries.items()}
 
     def has_served(self, node: str, link_id: bytes, now_ms: int) -> bool:
         """Returns whether the node's commands have been processed on the given link, with no resend still scheduled."""
@@ -258,7 +258,7 @@ class Deliverer:
         """Processes as many queued nodes as the delivery window allows, and returns the resulting effects."""
         while self._timers and self._timers[0][0] <= now_ms:
             _, target = heapq.heappop(self._timers)
-            if target in self._open:
+            if target in self._open_deliveries:
                 self._window.enqueue(target)
         effects: list[Effect] = []
         for processed_count, node in enumerate(self._window.dequeue_nodes(now_ms), 1):
@@ -274,8 +274,10 @@ class Deliverer:
         for node in command.nodes:
             target = DeliveryTarget(command.domain, command.command_id, node)
             recorded = command_seen.recorded.get(node)
-            has_ended = target in self._ended or (recorded and recorded.delivery.is_terminal)
-            if has_ended or target in self._open:
+            has_ended = target in self._finished_deliveries or (
+                recorded and recorded.delivery.is_terminal
+            )
+            if has_ended or target in self._open_deliveries:
                 continue
             if not self._has_recovered and self._may_have_lost_records(command, recorded):
                 continue
@@ -309,7 +311,7 @@ class Deliverer:
     def _on_link_opened(self, link: LinkOpened) -> None:
         self._links[link.node] = link
         for command_id in link.held_commands:
-            tracked = self._open.get(DeliveryTarget(link.domain, command_id, link.node))
+            tracked = self._open_deliveries.get(DeliveryTarget(link.domain, command_id, link.node))
             if tracked is not None and tracked.delivery.state is DeliveryState.DISPATCHED:
                 tracked.link_id = link.link_id
         self._enqueue(link.node)
@@ -324,8 +326,12 @@ class Deliverer:
         trigger = ANSWER_TRIGGERS.get(answered.answer.state)
         if trigger is None:
             return
-        tracked = self._open.get(answered.target)
-        current = tracked.delivery if tracked is not None else self._ended.get(answered.target)
+        tracked = self._open_deliveries.get(answered.target)
+        current = (
+            tracked.delivery
+            if tracked is not None
+            else self._finished_deliveries.get(answered.target)
+        )
         current = current or answered.recorded
         if current is None:
             return
@@ -333,7 +339,7 @@ class Deliverer:
         if updated is not None:
             if tracked is not None:
                 self._untrack(tracked)
-            self._ended[answered.target] = updated
+            self._finished_deliveries[answered.target] = updated
             yield RecordDelivery(updated)
         yield AcknowledgeAnswer(answered.target)
         self._enqueue(answered.target.node)
@@ -406,7 +412,7 @@ class Deliverer:
             and abs(now_ms - sent_ms) < RESEND_AFTER_RELINK_MS
         )
         if is_too_soon:
-            self._set_due(tracked, sent_ms + RESEND_AFTER_RELINK_MS)
+            self._schedule_send(tracked, sent_ms + RESEND_AFTER_RELINK_MS)
         return is_too_soon
 
     def _send(self, tracked: _OpenDelivery, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
@@ -427,7 +433,9 @@ class Deliverer:
             and not self._may_change(command, target.node)
         ):
             # Add jitter so that the command's targets are not all rechecked at the same time.
-            self._set_due(tracked, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._chance())))
+            self._schedule_send(
+                tracked, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random()))
+            )
             yield from self._set_wait_reason(tracked, MUST_NOT_CHANGE)
         else:
             trigger = DeliveryTrigger.DISPATCH if is_first_attempt else DeliveryTrigger.RESEND
@@ -460,21 +468,21 @@ class Deliverer:
         tracked.is_recorded = True
         if updated.is_terminal:
             self._untrack(tracked)
-            self._ended[updated.target] = updated
+            self._finished_deliveries[updated.target] = updated
         yield RecordDelivery(updated)
 
     def _track(self, tracked: _OpenDelivery) -> None:
         target = tracked.delivery.target
-        self._open[target] = tracked
+        self._open_deliveries[target] = tracked
         self._by_node.setdefault(target.node, {})[target] = tracked
         self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = tracked
-        self._wake_at(tracked.command.expire_ms, target)
+        self._set_timer(tracked.command.expire_ms, target)
 
     def _untrack(self, tracked: _OpenDelivery) -> None:
         target = tracked.delivery.target
         command = (target.domain, target.command_id)
         self._window.release(target)
-        del self._open[target]
+        del self._open_deliveries[target]
         del self._by_node[target.node][target]
         if not self._by_node[target.node]:
             del self._by_node[target.node]
@@ -482,17 +490,17 @@ class Deliverer:
         if not self._by_command[command]:
             del self._by_command[command]
 
-    def _set_due(self, tracked: _OpenDelivery, due_ms: int) -> None:
+    def _schedule_send(self, tracked: _OpenDelivery, due_ms: int) -> None:
         if tracked.due_ms != due_ms:
             tracked.due_ms = due_ms
-            self._wake_at(due_ms, tracked.delivery.target)
+            self._set_timer(due_ms, tracked.delivery.target)
 
-    def _wake_at(self, due_ms: int, target: DeliveryTarget) -> None:
+    def _set_timer(self, due_ms: int, target: DeliveryTarget) -> None:
         """Sets a timer, first purging stale timers if too many have accumulated."""
-        if len(self._timers) > MAX_TIMERS_IDLE + TIMERS_PER_DELIVERY * len(self._open):
+        if len(self._timers) > MAX_TIMERS_IDLE + TIMERS_PER_DELIVERY * len(self._open_deliveries):
             self._timers = [
                 (time_ms, tracked.delivery.target)
-                for tracked in self._open.values()
+                for tracked in self._open_deliveries.values()
                 for time_ms in {
                     tracked.command.expire_ms,
                     tracked.due_ms or tracked.command.expire_ms,

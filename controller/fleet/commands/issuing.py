@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite
 from federation.events.identifiers import is_valid_id
 from federation.writes.proposal import MAX_EVENT_BYTES

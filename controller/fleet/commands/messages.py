@@ -16,8 +16,8 @@ from controller.fleet.commands.delivery import (
     DeliveryTarget,
     Semantics,
 )
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     is_retired,
     optional_ms,
@@ -184,51 +184,53 @@ _KNOWN_STATES = frozenset(map(int, DeliveryState))
 
 
 def command_facts(
-    facts: Facts, command_id: str, also_in: Iterable[str] = ()
+    state_view: StateView, command_id: str, also_in: Iterable[str] = ()
 ) -> Iterator[tuple[str, Write[facts_pb2.CommandFact]]]:
     """Yields (domain, write) for every locally known record of a command.
 
     `also_in` lists additional domains to search, in which the command is proposed but not yet committed.
     """
     subject = command_subject(command_id)
-    for domain in sorted({*subject_domains(facts, subject), *also_in}):
-        write = facts.winner(Key(domain, subject, COMMAND))
+    for domain in sorted({*subject_domains(state_view, subject), *also_in}):
+        write = state_view.winner(Key(domain, subject, COMMAND))
         if write is not None:
             yield domain, write
 
 
 def list_targets(
-    facts: Facts, command_id: str, also_in: Iterable[str] = ()
+    state_view: StateView, command_id: str, also_in: Iterable[str] = ()
 ) -> list[DeliveryTarget]:
     """Returns the locally known targets of a command, or an empty list if the command is unknown."""
     return [
         DeliveryTarget(domain, command_id, node)
-        for domain, write in command_facts(facts, command_id, also_in)
+        for domain, write in command_facts(state_view, command_id, also_in)
         for node in write.body().nodes
     ]
 
 
 def delivery_record(
-    facts: Facts, key: Key[command_pb2.Delivery]
+    state_view: StateView, key: Key[command_pb2.Delivery]
 ) -> Write[command_pb2.Delivery] | None:
     """Returns the effective record of a delivery, or None if there is no record.
 
     A controller that was restored from a backup may record INDETERMINATE before it recovers the real result from its
     parent. The real result takes precedence, even though it is the older of the two concurrent writes.
     """
-    winner = facts.winner(key)
+    winner = state_view.winner(key)
     if winner is None or winner.event().delivery.state != command_pb2.DELIVERY_STATE_INDETERMINATE:
         return winner
-    results = (write for write in facts.siblings(key) if write.event().delivery.state in _OUTCOMES)
+    results = (
+        write for write in state_view.siblings(key) if write.event().delivery.state in _OUTCOMES
+    )
     return max(results, key=lambda write: write.stamp, default=winner)
 
 
-def get_delivery(facts: Facts, target: DeliveryTarget) -> command_pb2.Delivery:
+def get_delivery(state_view: StateView, target: DeliveryTarget) -> command_pb2.Delivery:
     """Returns the status of a command's delivery to one node.
 
     A delivery with no local record is PENDING. An unfinished delivery in a retired domain is INDETERMINATE.
     """
-    record = delivery_record(facts, delivery_key(target))
+    record = delivery_record(state_view, delivery_key(target))
     delivery = (
         record.body()
         if record
@@ -239,16 +241,18 @@ def get_delivery(facts: Facts, target: DeliveryTarget) -> command_pb2.Delivery:
             reason=UNCONFIRMED_REASON,
         )
     )
-    if delivery.state not in FINISHED and is_retired(facts, target.domain):
+    if delivery.state not in FINISHED and is_retired(state_view, target.domain):
         delivery.state, delivery.reason = command_pb2.DELIVERY_STATE_INDETERMINATE, "DOMAIN_RETIRED"
     return delivery
 
 
-def get_delivery_state(facts: Facts, key: Key[command_pb2.Delivery]) -> command_pb2.DeliveryState:
+def get_delivery_state(
+    state_view: StateView, key: Key[command_pb2.Delivery]
+) -> command_pb2.DeliveryState:
     """Returns a delivery's state without validating its output. Unrecognized states are reported as PENDING."""
-    write = delivery_record(facts, key)
+    write = delivery_record(state_view, key)
     state = write.event().delivery.state if write else None
-    if state not in FINISHED and is_retired(facts, key.domain):
+    if state not in FINISHED and is_retired(state_view, key.domain):
         return command_pb2.DELIVERY_STATE_INDETERMINATE
     return (
         state
@@ -258,7 +262,7 @@ def get_delivery_state(facts: Facts, key: Key[command_pb2.Delivery]) -> command_
 
 
 def build_command_view(
-    facts: Facts,
+    state_view: StateView,
     command_id: str,
     also_in: Iterable[str] = (),
     can_read: Callable[[str], bool] = lambda domain: True,
@@ -266,12 +270,12 @@ def build_command_view(
     """Builds the API view of a command, or returns None if it has no record that the caller may read.
 
     Args:
-        facts: The replicated state to read.
+        state_view: The replicated state to read.
         command_id: The command to look up.
         also_in: Additional domains in which the command is proposed but not yet committed.
         can_read: Returns whether the caller may read a domain.
     """
-    domain_writes = list(command_facts(facts, command_id, also_in))
+    domain_writes = list(command_facts(state_view, command_id, also_in))
     visible_write = next((write for domain, write in domain_writes if can_read(domain)), None)
     if visible_write is None:
         return None
@@ -285,14 +289,14 @@ def build_command_view(
     fact, principal = visible_write.body(), visible_write.principal
     cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in matching_writes]
     cancels = [
-        write for key in cancel_keys if can_read(key.domain) and (write := facts.winner(key))
+        write for key in cancel_keys if can_read(key.domain) and (write := state_view.winner(key))
     ]
     delivery_keys = [
         delivery_key(DeliveryTarget(domain, command_id, node))
         for domain, write in matching_writes
         for node in write.body().nodes
     ]
-    states = Counter(DeliveryState(get_delivery_state(facts, key)) for key in delivery_keys)
+    states = Counter(DeliveryState(get_delivery_state(state_view, key)) for key in delivery_keys)
     states[DeliveryState.PENDING] += fact.target_count - len(delivery_keys)
     finished_count = sum(states[state] for state in TERMINAL_STATES)
     view = command_pb2.Command(
@@ -312,7 +316,7 @@ def build_command_view(
         done=finished_count >= fact.target_count,
         reason=fact.reason,
         override_constraints=fact.override_constraints,
-        etag=_compute_etag(facts, [*cancel_keys, *delivery_keys]),
+        etag=_compute_etag(state_view, [*cancel_keys, *delivery_keys]),
     )
     if cancels:
         first_cancel = min(cancels, key=lambda write: write.stamp)
@@ -323,9 +327,11 @@ def build_command_view(
     return view
 
 
-def list_command_ids(facts: Facts, domain_filter: Callable[[str], bool]) -> list[tuple[int, str]]:
+def list_command_ids(
+    state_view: StateView, domain_filter: Callable[[str], bool]
+) -> list[tuple[int, str]]:
     """Returns the (timestamp, ID) of every command with targets in a domain that passes the filter, newest first."""
-    state = committed_state(facts)
+    state = committed_state(state_view)
     domains = [
         domain_id
         for domain_id, kind in state.table.subjects
@@ -336,19 +342,19 @@ def list_command_ids(facts: Facts, domain_filter: Callable[[str], bool]) -> list
         for subject in state.subjects_of(domain, "commands"):
             if subject.count("/") != 1:
                 continue
-            write = facts.winner(Key(domain, subject, COMMAND))
+            write = state_view.winner(Key(domain, subject, COMMAND))
             if write is not None:
                 command_id = subject.partition("/")[2]
                 latest_stamps[command_id] = max(latest_stamps.get(command_id, 0), write.stamp)
     return sorted(
-        ((stamp, command_id) for command_id, stamp in latest_stamps.items()), reverse=True
+        ((timestamp, command_id) for command_id, timestamp in latest_stamps.items()), reverse=True
     )
 
 
-def _compute_etag(facts: Facts, keys: Iterable[Key]) -> str:
+def _compute_etag(state_view: StateView, keys: Iterable[Key]) -> str:
     """Returns an etag that changes whenever any of the keys is written."""
     digest = hashlib.sha256()
     for key in keys:
-        winner = facts.winner(key)
-        digest.update(compute_etag(facts.siblings(key), winner).encode() if winner else b"-")
+        winner = state_view.winner(key)
+        digest.update(compute_etag(state_view.siblings(key), winner).encode() if winner else b"-")
     return digest.hexdigest()[:20]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from controller.fleet.facts import exists, find_node_home, summarize_names
 from controller.fleet.node_flags import IS_HOME
+from controller.fleet.state_view import exists, find_node_placement, summarize_names
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.rules.authority import AuthorityTable
 from federation.state.scan import StateScan
@@ -78,16 +78,16 @@ def _resolve_node_ids(
     out_of_scope: list[str] = []
     for node in sorted(set(ids)):
         subject = f"nodes/{node}"
-        home = find_node_home(state, subject)
-        if home is None or not exists(state, home.domain, subject):
+        placement = find_node_placement(state, subject)
+        if placement is None or not exists(state, placement.domain, subject):
             unknown_nodes.append(node)
-        elif not state.authority.is_within(home.domain, own_domain):
-            controller = delivering_controller(state.authority, home.domain)
+        elif not state.authority.is_within(placement.domain, own_domain):
+            controller = delivering_controller(state.authority, placement.domain)
             out_of_scope.append(
-                f"{node} (domain {home.domain}, controller {controller or 'unknown'})"
+                f"{node} (domain {placement.domain}, controller {controller or 'unknown'})"
             )
         else:
-            nodes_by_domain.setdefault(home.domain, []).append(node)
+            nodes_by_domain.setdefault(placement.domain, []).append(node)
     if unknown_nodes:
         raise NotFound(
             f"target nodes not found: {summarize_names(unknown_nodes, MAX_IDS_IN_ERROR)}; create them, or issue the "
@@ -151,5 +151,5 @@ def _is_home_domain(scan: StateScan, domain: str, subject: str) -> bool:
             return False
         if len(scan.state.domains_of_subject[subject]) == 1:
             return True
-    home = find_node_home(scan, subject)
-    return home is not None and home.domain == domain and exists(scan, domain, subject)
+    placement = find_node_placement(scan, subject)
+    return placement is not None and placement.domain == domain and exists(scan, domain, subject)

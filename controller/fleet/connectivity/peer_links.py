@@ -131,12 +131,12 @@ class PeerChange:
 class _Peer:
     state: PeerLinkState
     #: The time of last contact, or None if the peer has never connected. Such a link is never reported as lost.
-    heard_s: float | None
+    last_contact_s: float | None
     #: The time of last contact when the latest transition was recorded.
     reported_s: float | None
-    rate: TokenBucket
-    absent_from_s: float | None = None
-    linked_from_s: float | None = None
+    rate_limiter: TokenBucket
+    disconnected_since_s: float | None = None
+    connected_since_s: float | None = None
     #: The next sync as last recorded.
     next_sync: NextSync | None = None
     #: True if the peer has reconnected but its backlog has not arrived yet. The contact time is frozen until then.
@@ -179,18 +179,23 @@ class PeerLinks:
             link = self._peers[peer] = _Peer(PeerLinkState.UP, None, None, _new_rate_limiter(now_s))
         evidence, detail = _evaluate_contact(link, contact, limit_s, now_s)
         transition = TRANSITIONS.get((link.state, evidence)) if evidence is not None else None
-        if transition is None or link.heard_s is None or not link.rate.take(now_s):
+        if transition is None or link.last_contact_s is None or not link.rate_limiter.take(now_s):
             return None
         # When a link comes back up, report the last contact before the outage, because the state of the controllers
         # behind the peer is not known yet.
         reported_s = link.reported_s if transition.to is PeerLinkState.UP else None
         link.state = transition.to
-        link.reported_s = link.heard_s
+        link.reported_s = link.last_contact_s
         next_sync = None
         if transition.to is PeerLinkState.SCHEDULED:
             next_sync = link.next_sync = contact.next_sync
         return PeerChange(
-            peer, transition.to, transition.reason, detail, reported_s or link.heard_s, next_sync
+            peer,
+            transition.to,
+            transition.reason,
+            detail,
+            reported_s or link.last_contact_s,
+            next_sync,
         )
 
 
@@ -204,22 +209,22 @@ def _evaluate_contact(
     elif contact.next_sync not in (None, link.next_sync):
         link.is_behind = False  # A periodic sync was completed since the last call.
     if contact.heard_s is not None and not link.is_behind:
-        link.heard_s = contact.heard_s
+        link.last_contact_s = contact.heard_s
     if contact.in_sync is not None:
-        link.absent_from_s = None
-        if link.linked_from_s is None:
-            link.linked_from_s = now_s
-        connected_s = now_s - link.linked_from_s
+        link.disconnected_since_s = None
+        if link.connected_since_s is None:
+            link.connected_since_s = now_s
+        connected_s = now_s - link.connected_since_s
         # The two ends of a busy link are rarely in sync at the same moment, so a long-lived session also counts as in
         # sync. A periodic session closes as soon as it completes, and is recorded when it closes.
         is_long_lived = connected_s >= timeout_s and not link.is_behind
         if (contact.in_sync and contact.next_sync is None) or is_long_lived:
             return PeerEvidence.IN_SYNC, f"sync session established for {connected_s:.1f} s"
         return None, ""
-    link.linked_from_s = None
-    if link.absent_from_s is None:
-        link.absent_from_s = now_s
-    disconnected_s = now_s - link.absent_from_s
+    link.connected_since_s = None
+    if link.disconnected_since_s is None:
+        link.disconnected_since_s = now_s
+    disconnected_s = now_s - link.disconnected_since_s
     next_sync = contact.next_sync
     if next_sync is not None and next_sync != link.next_sync:
         return PeerEvidence.SYNCED, f"syncs every {format_exact_duration(next_sync.interval_s)}"
@@ -236,7 +241,9 @@ def _evaluate_contact(
     detail = f"no sync session for {disconnected_s:.1f} s, limit {timeout_s:g} s"
     if link.state is not PeerLinkState.DOWN:
         return PeerEvidence.LOST, detail
-    if link.reported_s is None or (link.heard_s is not None and link.heard_s > link.reported_s):
+    if link.reported_s is None or (
+        link.last_contact_s is not None and link.last_contact_s > link.reported_s
+    ):
         return PeerEvidence.BRIEF_CONTACT, detail
     return None, ""
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LINK_STATE
 from souverix.settings.time_windows import parse_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
@@ -60,18 +60,18 @@ class ChangeVerdict(NamedTuple):
     until_ms: int | None
 
 
-def inherited_constraints(facts: Facts, domain: str) -> list[ConstraintLevel]:
+def inherited_constraints(state_view: StateView, domain: str) -> list[ConstraintLevel]:
     """Returns the constraints and freezes of a domain and its ancestors, from the root down."""
     levels = []
-    for ancestor in path_to(facts, domain):
-        spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}")
+    for ancestor in path_to(state_view, domain):
+        spec = DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}")
         if spec is not None and (spec.HasField("constraints") or spec.freezes):
             levels.append(ConstraintLevel(f"domains/{ancestor}", spec.constraints, spec.freezes))
     return levels
 
 
 def inherited_freezes(
-    facts: Facts, domain: str, override_domain: str | None = None
+    state_view: StateView, domain: str, override_domain: str | None = None
 ) -> list[ConstraintLevel]:
     """Returns the change freezes of a domain and its ancestors, without their other constraints.
 
@@ -79,8 +79,12 @@ def inherited_freezes(
     ancestor of `override_domain` and that disallow local emergencies.
     """
     levels = []
-    for ancestor in takewhile(lambda ancestor: ancestor != override_domain, path_to(facts, domain)):
-        spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}") or domain_pb2.DomainSpec()
+    for ancestor in takewhile(
+        lambda ancestor: ancestor != override_domain, path_to(state_view, domain)
+    ):
+        spec = (
+            DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}") or domain_pb2.DomainSpec()
+        )
         freezes = [
             freeze
             for freeze in spec.freezes
@@ -106,7 +110,7 @@ def check_levels(levels: Iterable[ConstraintLevel], now_ms: int) -> ChangeVerdic
 
 
 def check_change_allowed(
-    facts: Facts,
+    state_view: StateView,
     domain: str,
     subject: str,
     effective: EffectiveState,
@@ -119,7 +123,7 @@ def check_change_allowed(
     """Checks whether a change to a node may start.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
         effective: The node's effective state, which provides its own constraints.
@@ -132,11 +136,11 @@ def check_change_allowed(
         effective.decided_by.get("constraints", ""), effective.desired.constraints
     )
     levels = [
-        *(inherited_constraints(facts, domain) if domain_levels is None else domain_levels),
+        *(inherited_constraints(state_view, domain) if domain_levels is None else domain_levels),
         node_level,
     ]
     levels = levels if obeys_windows else without_windows(levels)
-    report = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
+    report = ACTUAL_STATE.read(state_view, domain, subject) or node_pb2.ActualState()
     update_duration_s = 1 if has_started else estimate_update_s(report)
     reasons = [
         reason
@@ -154,7 +158,7 @@ def check_change_allowed(
         until_ms = next_period.start_ms
     elif next_period is not None and next_period.end_ms != _NEVER_MS:
         until_ms = next_period.end_ms - update_duration_s * 1000
-    link = LINK_STATE.read(facts, domain, subject) or connectivity_pb2.LinkState()
+    link = LINK_STATE.read(state_view, domain, subject) or connectivity_pb2.LinkState()
     unmet_conditions = [*_unmet_conditions(levels, report.runtime, link.mode)]
     return ChangeVerdict((*reasons, *unmet_conditions), None if unmet_conditions else until_ms)
 

@@ -36,8 +36,8 @@ from controller.fleet.drift_waivers import (
     UPDATER_FIELD,
     VERSION_FIELD,
 )
-from controller.fleet.facts import Facts, committed_state, exists
 from controller.fleet.revisions.history import PolicyHistory, Revision, histories_on_path
+from controller.fleet.state_view import StateView, committed_state, exists
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
 from federation.events.codec import Write
@@ -175,17 +175,17 @@ class NodeDeclaration(NamedTuple):
         return effective
 
 
-def node_declaration(facts: Facts, domain: str, subject: str) -> NodeDeclaration:
+def node_declaration(state_view: StateView, domain: str, subject: str) -> NodeDeclaration:
     """Reads the tags and the override of a node ("nodes/{id}")."""
-    spec = NODE_SPEC.read(facts, domain, subject)
-    override = DESIRED_STATE.read(facts, domain, subject) or node_pb2.DesiredState()
+    spec = NODE_SPEC.read(state_view, domain, subject)
+    override = DESIRED_STATE.read(state_view, domain, subject) or node_pb2.DesiredState()
     return NodeDeclaration(domain, subject, frozenset(spec.tags if spec else ()), override)
 
 
-def policies_on_path(facts: Facts, domain: str) -> list[PolicyAtRevision]:
+def policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
     """Returns the current revisions of the policies of a domain and its ancestors, ordered by `sort_by_precedence`."""
     return policies_at_revisions(
-        (history, history.current) for history in histories_on_path(facts, domain)
+        (history, history.current) for history in histories_on_path(state_view, domain)
     )
 
 
@@ -223,13 +223,14 @@ def sort_by_precedence(policies: Iterable[PolicyAtRevision]) -> list[PolicyAtRev
 
 
 def list_domain_policies(
-    facts: Facts, domain: str
+    state_view: StateView, domain: str
 ) -> list[tuple[str, Write, policy_pb2.PolicySpec]]:
     """Returns the subject, winning write and spec of each of a domain's policies, including unapproved changes."""
     writes = {
         subject.partition("/")[2]: write
-        for subject in committed_state(facts).subjects_of(domain, "policies")
-        if (write := facts.winner(Key(domain, subject, POLICY))) and exists(facts, domain, subject)
+        for subject in committed_state(state_view).subjects_of(domain, "policies")
+        if (write := state_view.winner(Key(domain, subject, POLICY)))
+        and exists(state_view, domain, subject)
     }
     ordered = sort_by_precedence(
         PolicyAtRevision(domain, name, write.body()) for name, write in writes.items()
@@ -238,21 +239,24 @@ def list_domain_policies(
 
 
 def select_node_policies(
-    facts: Facts, domain: str, subject: str, candidates: Collection[PolicyAtRevision] | None = None
+    state_view: StateView,
+    domain: str,
+    subject: str,
+    candidates: Collection[PolicyAtRevision] | None = None,
 ) -> list[PolicyAtRevision]:
     """Returns the policies that apply to a node, from the root down. `candidates` defaults to `policies_on_path`."""
-    candidates = policies_on_path(facts, domain) if candidates is None else candidates
-    return node_declaration(facts, domain, subject).select(candidates)
+    candidates = policies_on_path(state_view, domain) if candidates is None else candidates
+    return node_declaration(state_view, domain, subject).select(candidates)
 
 
-def referenced_policy_id(facts: Facts, domain: str, subject: str) -> str:
+def referenced_policy_id(state_view: StateView, domain: str, subject: str) -> str:
     """Returns the ID of the policy that a node's override references, or an empty string."""
-    override = DESIRED_STATE.read(facts, domain, subject)
+    override = DESIRED_STATE.read(state_view, domain, subject)
     return override.policy if override else ""
 
 
 def effective_state(
-    facts: Facts,
+    state_view: StateView,
     domain: str,
     subject: str,
     candidates: Collection[PolicyAtRevision] | None = None,
@@ -261,16 +265,18 @@ def effective_state(
     """Returns a node's desired state by merging its policies and its override.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
         candidates: The policies to select from. Defaults to `policies_on_path`.
         supply_policy: Decides which versions are admitted; other versions are skipped. By default, an expired verdict
             remains valid until the artifact is verified again.
     """
-    node = node_declaration(facts, domain, subject)
-    policies = node.select(policies_on_path(facts, domain) if candidates is None else candidates)
-    return node.merge(policies, supply_policy or AdmissionPolicy(facts, 0))
+    node = node_declaration(state_view, domain, subject)
+    policies = node.select(
+        policies_on_path(state_view, domain) if candidates is None else candidates
+    )
+    return node.merge(policies, supply_policy or AdmissionPolicy(state_view, 0))
 
 
 def merge_untagged_policies(policies: Iterable[PolicyAtRevision]) -> EffectiveState:

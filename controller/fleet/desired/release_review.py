@@ -70,7 +70,7 @@ def requested_versions(
         return {(name, part.target_version) for name, part in parts if part.target_version}
     declarations: list[StateDeclaration] = [value]
     if isinstance(value, node_pb2.DesiredState) and value.policy:
-        policies = policies_on_path(supply_policy.facts, domain)
+        policies = policies_on_path(supply_policy.state_view, domain)
         declarations[:0] = [policy.spec for policy in policies if policy.policy == value.policy][
             -1:
         ]

@@ -21,8 +21,8 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
-from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import histories_on_path
+from controller.fleet.state_view import StateView
 from souverix.settings.applications import PURGED, REMOVALS
 
 
@@ -65,24 +65,24 @@ def declared_releases(declaration: StateDeclaration) -> frozenset[DeclaredReleas
     return frozenset((*versions, *updaters))
 
 
-def stable_policies_on_path(facts: Facts, domain: str) -> list[PolicyAtRevision]:
+def stable_policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
     """Like `policies_on_path`, but returns the stable revisions, which new, retagged and moved nodes get."""
     return policies_at_revisions(
-        (history, history.stable) for history in histories_on_path(facts, domain)
+        (history, history.stable) for history in histories_on_path(state_view, domain)
     )
 
 
-def written_policies_on_path(facts: Facts, domain: str) -> list[PolicyAtRevision]:
+def written_policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
     """Like `policies_on_path`, but returns the policies as written, whether or not they are approved."""
     return [
         PolicyAtRevision(owner, subject.partition("/")[2], spec)
-        for owner in path_to(facts, domain)
-        for subject, _, spec in list_domain_policies(facts, owner)
+        for owner in path_to(state_view, domain)
+        for subject, _, spec in list_domain_policies(state_view, owner)
     ]
 
 
 def added_releases(
-    before: Facts, after: Facts, subject: str, source: str, target: str
+    before: StateView, after: StateView, subject: str, source: str, target: str
 ) -> set[DeclaredRelease]:
     """Returns the software that a node gains through a write, under either the current or the stable revisions.
 

@@ -20,7 +20,13 @@ from controller.fleet.enrollment.stages import (
     advance_stage,
     stage_at,
 )
-from controller.fleet.facts import Facts, find_node_home, resource_name, subject_domains, timestamp
+from controller.fleet.state_view import (
+    StateView,
+    find_node_placement,
+    resource_name,
+    subject_domains,
+    timestamp,
+)
 from federation.errors import WrongState
 from federation.events.aspects import ENDORSEMENT_KEY, ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
@@ -130,7 +136,7 @@ IssueCertificate = Callable[[Kind], bytes]
 
 
 def admit(
-    facts: Facts,
+    state_view: StateView,
     applicant: TokenApplicant,
     own_domain: str,
     now_ms: int,
@@ -142,7 +148,7 @@ def admit(
     """Decides whether to admit a machine that presents a join token.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         applicant: The machine and its token.
         own_domain: This controller's domain.
         now_ms: The current time, in milliseconds since the epoch.
@@ -155,7 +161,7 @@ def admit(
         QueueFull: If too many enrollments are awaiting approval.
     """
     presented_token = applicant.token
-    token = tokens.authenticate_token(facts, presented_token, own_domain, *KINDS)
+    token = tokens.authenticate_token(state_view, presented_token, own_domain, *KINDS)
     if token.spec.node and token.spec.node != applicant.node:
         raise EnrollmentRejected(
             "ENROLLMENT_NODE_MISMATCH",
@@ -170,23 +176,23 @@ def admit(
             subject=f"nodes/{applicant.node}",
         )
     check_not_reserved(applicant.node)
-    existing_record: Record | None = ENROLLMENT.read(facts, own_domain, applicant.subject)
+    existing_record: Record | None = ENROLLMENT.read(state_view, own_domain, applicant.subject)
     if existing_record is not None and (existing_record.token, existing_record.key_hash) == (
         presented_token.id,
         applicant.key_hash,
     ):
         if not existing_record.certificate:
-            _check_software_key_allowed(facts, token, applicant)
+            _check_software_key_allowed(state_view, token, applicant)
             # An operator or another machine may have created the node while this machine waited.
-            if not token.spec.node and subject_domains(facts, f"nodes/{applicant.node}"):
+            if not token.spec.node and subject_domains(state_view, f"nodes/{applicant.node}"):
                 raise name_taken_error(applicant.node)
         return _admit_repeated(existing_record, applicant, now_ms, issue_certificate)
     if tokens.is_used_up(token):
         raise tokens.used_up_error(token, presented_token)
     tokens.check_active(token, presented_token, now_ms)
-    _check_software_key_allowed(facts, token, applicant)
+    _check_software_key_allowed(state_view, token, applicant)
     if not token.spec.node:
-        _check_name_is_free(facts, applicant, existing_record, now_ms)
+        _check_name_is_free(state_view, applicant, existing_record, now_ms)
     needs_approval = token.spec.needs_approval or not (token.spec.node or is_open)
     if needs_approval and pending >= MAX_PENDING:
         raise QueueFull(
@@ -212,22 +218,22 @@ def admit(
 
 
 def _check_software_key_allowed(
-    facts: Facts, token: tokens.Record, applicant: TokenApplicant
+    state_view: StateView, token: tokens.Record, applicant: TokenApplicant
 ) -> None:
     """Raises `EnrollmentRejected` if the node is required to use hardware keys.
 
     Relays are exempt, because they do not support hardware keys.
     """
     own_domain, subject = applicant.token.domain, f"nodes/{applicant.node}"
-    home = find_node_home(facts, subject, own_domain)
-    domain = home.domain if home is not None else own_domain
+    placement = find_node_placement(state_view, subject, own_domain)
+    domain = placement.domain if placement is not None else own_domain
     # A TPM-bound node must not be able to switch to software keys by enrolling as a relay.
     if (
         token.spec.kind == enrollment_pb2.ENROLLMENT_KIND_RELAY
-        and read_active_binding(facts, domain, applicant.node) is None
+        and read_active_binding(state_view, domain, applicant.node) is None
     ):
         return
-    if requiring_domain := domain_requiring_hardware_keys(facts, domain):
+    if requiring_domain := domain_requiring_hardware_keys(state_view, domain):
         raise EnrollmentRejected(
             "HARDWARE_KEYS_REQUIRED",
             f"domain {requiring_domain} requires hardware keys, but {applicant.node} stores its key in a "
@@ -270,7 +276,7 @@ def _admit_repeated(
 
 
 def _check_name_is_free(
-    facts: Facts, applicant: TokenApplicant, existing_record: Record | None, now_ms: int
+    state_view: StateView, applicant: TokenApplicant, existing_record: Record | None, now_ms: int
 ) -> None:
     """Raises `EnrollmentRejected` if the node name is already in use or is being enrolled.
 
@@ -283,7 +289,7 @@ def _check_name_is_free(
         EnrollmentStage.REJECTED,
         EnrollmentStage.EXPIRED,
     )
-    if is_in_progress or subject_domains(facts, node):
+    if is_in_progress or subject_domains(state_view, node):
         raise name_taken_error(applicant.node)
 
 
@@ -335,9 +341,9 @@ def apply_decision(
     return updated_record
 
 
-def read_issued_certificate(facts: Facts, domain: str, node: str) -> bytes:
+def read_issued_certificate(state_view: StateView, domain: str, node: str) -> bytes:
     """Returns the DER certificate from a node's latest enrollment, or empty bytes if none has been issued."""
-    record: Record | None = ENROLLMENT.read(facts, domain, f"{COLLECTION}/{node}")
+    record: Record | None = ENROLLMENT.read(state_view, domain, f"{COLLECTION}/{node}")
     return record.certificate if record is not None else b""
 
 

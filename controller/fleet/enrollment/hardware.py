@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
 from controller.fleet.domain_rules import domain_requiring_hardware_keys, path_to
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     exists,
     get_authority_table,
@@ -72,9 +72,13 @@ def entry_subject(fingerprint: str) -> str:
     return f"{ENTRIES}/{fingerprint[:ID_DIGITS]}"
 
 
-def read_key_entry(facts: Facts, domain: str, subject: str) -> EndorsementKeySpec | None:
+def read_key_entry(state_view: StateView, domain: str, subject: str) -> EndorsementKeySpec | None:
     """Returns an entry from a domain's endorsement key allowlist, or None if the entry does not exist."""
-    return ENDORSEMENT_KEY.read(facts, domain, subject) if exists(facts, domain, subject) else None
+    return (
+        ENDORSEMENT_KEY.read(state_view, domain, subject)
+        if exists(state_view, domain, subject)
+        else None
+    )
 
 
 def entry_node_spec(entry: EndorsementKeySpec) -> NodeSpec:
@@ -82,72 +86,75 @@ def entry_node_spec(entry: EndorsementKeySpec) -> NodeSpec:
     return NodeSpec(tags=entry.tags, labels=entry.labels)
 
 
-def iter_listings(facts: Facts, fingerprint: str) -> Iterator[TpmListing]:
+def iter_listings(state_view: StateView, fingerprint: str) -> Iterator[TpmListing]:
     """Yields an endorsement key's allowlist entries from all known domains."""
     subject = entry_subject(fingerprint)
-    for domain in subject_domains(facts, subject):
-        entry = read_key_entry(facts, domain, subject)
+    for domain in subject_domains(state_view, subject):
+        entry = read_key_entry(state_view, domain, subject)
         if (
             entry is not None
             and entry.fingerprint == fingerprint
-            and is_known_domain(facts, domain)
+            and is_known_domain(state_view, domain)
         ):
             yield TpmListing(domain, entry.node, entry_node_spec(entry))
 
 
-def find_listing(facts: Facts, own_domain: str, fingerprint: str) -> TpmListing | None:
+def find_listing(state_view: StateView, own_domain: str, fingerprint: str) -> TpmListing | None:
     """Returns a TPM's allowlist entry, searching the domains whose nodes enroll at the controller of `own_domain`.
 
     Returns None unless exactly one entry matches. Controllers can create duplicate entries during a partition.
     """
-    entries = iter_listings(facts, fingerprint)
-    matches = [entry for entry in entries if enrolling_domain(facts, entry.domain) == own_domain]
+    entries = iter_listings(state_view, fingerprint)
+    matches = [
+        entry for entry in entries if enrolling_domain(state_view, entry.domain) == own_domain
+    ]
     return matches[0] if len(matches) == 1 else None
 
 
 def find_manufacturer(
-    facts: Facts, domain: str, certificate: bytes, key: PublicKeyTypes, now_ms: int
+    state_view: StateView, domain: str, certificate: bytes, key: PublicKeyTypes, now_ms: int
 ) -> Manufacturer | None:
     """Returns the manufacturer that certified an endorsement key, if `domain` trusts it. `certificate` is
     DER-encoded.
     """
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
-    for manufacturer_id, cas in _iter_trusted_manufacturers(facts, domain):
+    for manufacturer_id, cas in _iter_trusted_manufacturers(state_view, domain):
         if root := cas.find_root(certificate, key, now):
             return Manufacturer(manufacturer_id, root)
     return None
 
 
-def trusts_root(facts: Facts, domain: str, root: str) -> bool:
+def trusts_root(state_view: StateView, domain: str, root: str) -> bool:
     """Returns whether a domain trusts the manufacturer root certificate whose hex SHA-256 is `root`."""
     return bool(root) and any(
-        root in cas.roots for _, cas in _iter_trusted_manufacturers(facts, domain)
+        root in cas.roots for _, cas in _iter_trusted_manufacturers(state_view, domain)
     )
 
 
-def admits_tpms(facts: Facts, own_domain: str) -> bool:
+def admits_tpms(state_view: StateView, own_domain: str) -> bool:
     """Returns whether TPMs may request enrollment without a token.
 
     This requires at least one trusted manufacturer or allowlisted endorsement key.
     """
-    return any(_iter_trusted_manufacturers(facts, own_domain)) or any(
-        exists(facts, domain, subject)
-        for domain in get_authority_table(facts).subtree_of(own_domain)
-        if enrolling_domain(facts, domain) == own_domain and is_known_domain(facts, domain)
-        for subject in committed_state(facts).subjects_of(domain, ENTRIES)
+    return any(_iter_trusted_manufacturers(state_view, own_domain)) or any(
+        exists(state_view, domain, subject)
+        for domain in get_authority_table(state_view).subtree_of(own_domain)
+        if enrolling_domain(state_view, domain) == own_domain
+        and is_known_domain(state_view, domain)
+        for subject in committed_state(state_view).subjects_of(domain, ENTRIES)
     )
 
 
-def expects_tpms(facts: Facts, domain: str) -> bool:
+def expects_tpms(state_view: StateView, domain: str) -> bool:
     """Returns whether a domain's nodes are expected to use TPMs.
 
     This is the case if the domain or an ancestor requires hardware keys, or has ever had an allowlisted endorsement key
     or a trusted manufacturer.
     """
-    return bool(domain_requiring_hardware_keys(facts, domain)) or any(
-        facts.winner(Key(ancestor, subject, EXISTENCE))
-        for ancestor in path_to(facts, domain)
-        for subject in _tpm_config_subjects(committed_state(facts), ancestor)
+    return bool(domain_requiring_hardware_keys(state_view, domain)) or any(
+        state_view.winner(Key(ancestor, subject, EXISTENCE))
+        for ancestor in path_to(state_view, domain)
+        for subject in _tpm_config_subjects(committed_state(state_view), ancestor)
     )
 
 
@@ -172,18 +179,19 @@ def entry_keys(state: FederationState, node_subject: str) -> Iterator[Key]:
                     )
 
 
-def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> str:
+def listing_domain(state_view: StateView, domain: str, node: str, fingerprint: str) -> str:
     """Returns the domain whose allowlist contains the TPM of a node in `domain`, or an empty string.
 
     Only the allowlists that the node's controller can see are searched: those of the node's domain, its ancestors, and
     the node's former domains under the same controller.
     """
-    for listing in iter_listings(facts, fingerprint):
+    for listing in iter_listings(state_view, fingerprint):
         if listing.node == node and (
-            listing.domain in path_to(facts, domain)
+            listing.domain in path_to(state_view, domain)
             or (
-                listing.domain in subject_domains(facts, f"nodes/{node}")
-                and enrolling_domain(facts, listing.domain) == enrolling_domain(facts, domain)
+                listing.domain in subject_domains(state_view, f"nodes/{node}")
+                and enrolling_domain(state_view, listing.domain)
+                == enrolling_domain(state_view, domain)
             )
         ):
             return listing.domain
@@ -191,31 +199,37 @@ def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> st
 
 
 def current_tpm_evidence(
-    facts: Facts, domain: str, node: str, binding: tpm_pb2.TpmBinding
+    state_view: StateView, domain: str, node: str, binding: tpm_pb2.TpmBinding
 ) -> tpm_pb2.TpmEvidence:
     """Returns the evidence that a node's TPM is genuine, according to the current key lists and trusted manufacturers.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         domain: The node's domain.
         node: The node ID.
         binding: The node's active TPM binding. The evidence recorded in it at enrollment is ignored.
     """
-    if listing_domain(facts, domain, node, binding.endorsement_key):
+    if listing_domain(state_view, domain, node, binding.endorsement_key):
         return tpm_pb2.TPM_EVIDENCE_LISTED
-    if trusts_root(facts, domain, binding.manufacturer_root):
+    if trusts_root(state_view, domain, binding.manufacturer_root):
         return tpm_pb2.TPM_EVIDENCE_MANUFACTURER
     if binding.approve_principal:
         return tpm_pb2.TPM_EVIDENCE_APPROVED
     return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
 
 
-def read_manufacturer_cas(facts: Facts, domain: str, subject: str) -> ManufacturerCas | None:
+def read_manufacturer_cas(
+    state_view: StateView, domain: str, subject: str
+) -> ManufacturerCas | None:
     """Returns a manufacturer's CA certificates, or None if the manufacturer is missing or its certificates are
     invalid.
     """
-    write = facts.winner(Key(domain, subject, TPM_MANUFACTURER))
-    return _parse_manufacturer_cas(write.raw) if write and exists(facts, domain, subject) else None
+    write = state_view.winner(Key(domain, subject, TPM_MANUFACTURER))
+    return (
+        _parse_manufacturer_cas(write.raw)
+        if write and exists(state_view, domain, subject)
+        else None
+    )
 
 
 @functools.lru_cache(maxsize=MANUFACTURER_CACHE_SIZE)
@@ -237,17 +251,19 @@ def _tpm_config_subjects(state: FederationState, domain: str) -> list[str]:
     ]
 
 
-def _iter_trusted_manufacturers(facts: Facts, domain: str) -> Iterator[tuple[str, ManufacturerCas]]:
-    for ancestor in path_to(facts, domain):
-        for subject in sorted(committed_state(facts).subjects_of(ancestor, MANUFACTURERS)):
-            if cas := read_manufacturer_cas(facts, ancestor, subject):
+def _iter_trusted_manufacturers(
+    state_view: StateView, domain: str
+) -> Iterator[tuple[str, ManufacturerCas]]:
+    for ancestor in path_to(state_view, domain):
+        for subject in sorted(committed_state(state_view).subjects_of(ancestor, MANUFACTURERS)):
+            if cas := read_manufacturer_cas(state_view, ancestor, subject):
                 yield subject.partition("/")[2], cas
 
 
-def enrolling_domain(facts: Facts, domain: str) -> str:
+def enrolling_domain(state_view: StateView, domain: str) -> str:
     """Returns `domain` if it has a controller, otherwise its nearest ancestor that does."""
-    records = get_authority_table(facts).records
-    ancestors = reversed(path_to(facts, domain))
+    records = get_authority_table(state_view).records
+    ancestors = reversed(path_to(state_view, domain))
     return next(
         (name for name in ancestors if name in records and records[name].controller), domain
     )

@@ -13,7 +13,7 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.facts import Facts, resource_name, timestamp
+from controller.fleet.state_view import StateView, resource_name, timestamp
 from controller.fleet.trust import was_compromised_at
 from federation.events.aspects import JOIN_TOKEN
 from souverix.formatting import enum_field_name
@@ -126,7 +126,10 @@ def is_revocable(record: Record, now_ms: int) -> bool:
 
 
 def authenticate_token(
-    facts: Facts, presented: PresentedToken, own_domain: str, *kinds: enrollment_pb2.EnrollmentKind
+    state_view: StateView,
+    presented: PresentedToken,
+    own_domain: str,
+    *kinds: enrollment_pb2.EnrollmentKind,
 ) -> Record:
     """Authenticates a presented token and returns its record, even if the token has been used.
 
@@ -141,7 +144,7 @@ def authenticate_token(
             f"{own_domain}; connect to the controller for {presented.domain}",
             domain=own_domain,
         )
-    record: Record | None = JOIN_TOKEN.read(facts, own_domain, presented.subject)
+    record: Record | None = JOIN_TOKEN.read(state_view, own_domain, presented.subject)
     if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
         raise EnrollmentRejected(
             "JOIN_TOKEN_UNKNOWN",
@@ -155,7 +158,7 @@ def authenticate_token(
             f"wrong token type: the token is for a {kind}; it has not been consumed",
             domain=own_domain,
         )
-    if was_compromised_at(facts, own_domain, record.create_time.ToMilliseconds()):
+    if was_compromised_at(state_view, own_domain, record.create_time.ToMilliseconds()):
         raise EnrollmentRejected(
             "JOIN_TOKEN_REVOKED",
             "the token was created while a CA was compromised; request a new token after the CA "

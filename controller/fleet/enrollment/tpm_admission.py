@@ -37,16 +37,16 @@ from controller.fleet.enrollment.hardware import (
 )
 from controller.fleet.enrollment.stages import EnrollmentStage, stage_at
 from controller.fleet.enrollment.trust_chain import latest_bound_quote
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.revocation.entries import Revocations
+from controller.fleet.revocation.nodes import certificate_owner, is_node_revoked
+from controller.fleet.state_view import (
+    StateView,
     exists,
-    find_node_home,
+    find_node_placement,
     get_authority_table,
     subject_domains,
     timestamp,
 )
-from controller.fleet.revocation.entries import Revocations
-from controller.fleet.revocation.nodes import certificate_owner, is_node_revoked
 from federation.events.aspects import (
     AGENT_KEY,
     ATTESTATION,
@@ -134,18 +134,27 @@ class TpmAdmission:
     """Evaluates one TPM enrollment request. Both construction and evaluation can raise `EnrollmentRejected`."""
 
     def __init__(
-        self, facts: Facts, context: TpmAdmissionContext, applicant: TpmApplicant, now_ms: int
+        self,
+        state_view: StateView,
+        context: TpmAdmissionContext,
+        applicant: TpmApplicant,
+        now_ms: int,
     ) -> None:
-        self._facts, self._site, self._applicant, self._now_ms = facts, context, applicant, now_ms
-        self._listings = {
+        self._state_view, self._context, self._applicant, self._now_ms = (
+            state_view,
+            context,
+            applicant,
+            now_ms,
+        )
+        self._allowlist_entries = {
             key: entry
             for key in applicant.manufacturers
-            if (entry := find_listing(facts, context.domain, key))
+            if (entry := find_listing(state_view, context.domain, key))
         }
         self._records = {
             key: record
             for key in applicant.manufacturers
-            if (record := ENROLLMENT.read(facts, context.domain, tpm_enrollment_subject(key)))
+            if (record := ENROLLMENT.read(state_view, context.domain, tpm_enrollment_subject(key)))
             is not None
             and record.tpm.endorsement_key == key
         }
@@ -153,39 +162,39 @@ class TpmAdmission:
         self._has_node_token = self._token is not None and bool(self._token.spec.node)
         self._node = self._resolve_node_name()
         self._subject = f"nodes/{self._node}"
-        self._home = find_node_home(facts, self._subject, context.domain)
+        self._home = find_node_placement(state_view, self._subject, context.domain)
         if self._home is not None:
             self._domain = self._home.domain
             # A domain's allowlist cannot admit TPMs for nodes outside that domain's subtree.
-            self._listings = {
+            self._allowlist_entries = {
                 key: listing
-                for key, listing in self._listings.items()
-                if get_authority_table(facts).is_within(self._domain, listing.domain)
+                for key, listing in self._allowlist_entries.items()
+                if get_authority_table(state_view).is_within(self._domain, listing.domain)
             }
         else:
             self._domain = next(
-                (listing.domain for listing in self._listings.values()), context.domain
+                (listing.domain for listing in self._allowlist_entries.values()), context.domain
             )
-        self._binding_record = TPM_BINDING.read(facts, self._domain, self._subject)
+        self._binding_record = TPM_BINDING.read(state_view, self._domain, self._subject)
         self._active_binding = binding_if_active(self._binding_record)
-        self._key = max(applicant.manufacturers, key=self._rank_key)
-        manufacturer = applicant.manufacturers[self._key]
+        self._endorsement_key = max(applicant.manufacturers, key=self._rank_key)
+        manufacturer = applicant.manufacturers[self._endorsement_key]
         # The manufacturer was looked up in the allowlist entry's domain, which can differ from the node's domain.
         self._manufacturer = (
             manufacturer
-            if manufacturer and trusts_root(facts, self._domain, manufacturer.root)
+            if manufacturer and trusts_root(state_view, self._domain, manufacturer.root)
             else Manufacturer("", "")
         )
-        self._existing_record = self._records.get(self._key)
+        self._existing_record = self._records.get(self._endorsement_key)
         self._case = self._find_case()
-        self._unfinished_request = self._find_open_request()
+        self._unfinished_request = self._find_unfinished_request()
 
     def decide(self) -> TpmAdmissionDecision:
         """Runs the admission checks and returns the records to write."""
         self._check_in_service()
         self._check_not_revoked()
         self._check_name_still_free()
-        listing = self._listings.get(self._key)
+        listing = self._allowlist_entries.get(self._endorsement_key)
         token = self._token and tokens.record_use(self._token, self._node, self._now_ms)
         binding = None
         if self._existing_record is not None and self._is_repeated(self._existing_record):
@@ -219,7 +228,7 @@ class TpmAdmission:
         ):
             return None
         kind = enrollment_pb2.ENROLLMENT_KIND_NODE
-        token = tokens.authenticate_token(self._facts, presented, self._site.domain, kind)
+        token = tokens.authenticate_token(self._state_view, presented, self._context.domain, kind)
         if tokens.is_used_up(token):
             raise tokens.used_up_error(token, presented)
         tokens.check_active(token, presented, self._now_ms)
@@ -228,7 +237,7 @@ class TpmAdmission:
     def _resolve_node_name(self) -> str:
         """Returns the node ID for this TPM. All sources must agree, so that one TPM never becomes two nodes."""
         applicant, records = self._applicant, self._records.values()
-        claims = {listing.node: "is registered for" for listing in self._listings.values()}
+        claims = {listing.node: "is registered for" for listing in self._allowlist_entries.values()}
         for node in (*(record.tpm.node for record in records), applicant.node):
             if node and self._is_bound_to(node):
                 claims[node] = "is bound to"
@@ -245,7 +254,7 @@ class TpmAdmission:
                 "node",
             )
         pending_names = [
-            record.tpm.node for record in records if self._is_open(record) and not self._token
+            record.tpm.node for record in records if self._is_unfinished(record) and not self._token
         ]
         node = next(
             iter((*claims, *pending_names)),
@@ -256,12 +265,16 @@ class TpmAdmission:
 
     def _is_bound_to(self, node: str) -> bool:
         """Returns whether the TPM is bound to `node` and that node is not retired."""
-        facts, subject = self._facts, f"nodes/{node}"
-        home = find_node_home(facts, subject, self._site.domain)
-        binding = read_binding_record(facts, node, self._site.domain)
-        if home is None or binding is None or not exists(facts, home.domain, subject):
+        state_view, subject = self._state_view, f"nodes/{node}"
+        placement = find_node_placement(state_view, subject, self._context.domain)
+        binding = read_binding_record(state_view, node, self._context.domain)
+        if (
+            placement is None
+            or binding is None
+            or not exists(state_view, placement.domain, subject)
+        ):
             return False
-        lifecycle = LIFECYCLE.read(facts, home.domain, subject)
+        lifecycle = LIFECYCLE.read(state_view, placement.domain, subject)
         return binding.endorsement_key in self._applicant.manufacturers and not (
             lifecycle is not None and lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
         )
@@ -273,12 +286,12 @@ class TpmAdmission:
         """
         is_bound = self._active_binding is not None and self._active_binding.endorsement_key == key
         has_manufacturer = bool(self._applicant.manufacturers[key])
-        return key in self._listings, is_bound, key in self._records, has_manufacturer
+        return key in self._allowlist_entries, is_bound, key in self._records, has_manufacturer
 
     def _find_case(self) -> tpm_pb2.TpmCase:
         """Classifies the enrollment scenario, such as a new machine, a reinstall or a replaced TPM."""
-        facts, has_disk_key = self._facts, self._applicant.has_disk_key
-        pinned_key = AGENT_KEY.read(facts, self._domain, self._subject)
+        state_view, has_disk_key = self._state_view, self._applicant.has_disk_key
+        pinned_key = AGENT_KEY.read(state_view, self._domain, self._subject)
         if (
             self._active_binding is not None
             and self._active_binding.endorsement_key in self._applicant.manufacturers
@@ -300,21 +313,25 @@ class TpmAdmission:
         had_keys = (
             self._binding_record is not None
             or pinned_key is not None
-            or read_issued_certificate(facts, self._site.domain, self._node)
+            or read_issued_certificate(state_view, self._context.domain, self._node)
         )
         return tpm_pb2.TPM_CASE_OTHER_MACHINE if had_keys else tpm_pb2.TPM_CASE_NEW
 
-    def _is_open(self, record: Record) -> bool:
+    def _is_unfinished(self, record: Record) -> bool:
         return stage_at(record, self._now_ms) in (EnrollmentStage.PENDING, EnrollmentStage.APPROVED)
 
-    def _find_open_request(self) -> Record | None:
+    def _find_unfinished_request(self) -> Record | None:
         """Returns this TPM's unfinished enrollment request, or None if there is none.
 
         An approval applies to one node and one enrollment scenario (`TpmCase`), so a request for a different node or
         scenario is ignored.
         """
         existing_record = self._existing_record
-        if existing_record is None or self._token is not None or not self._is_open(existing_record):
+        if (
+            existing_record is None
+            or self._token is not None
+            or not self._is_unfinished(existing_record)
+        ):
             return None
         equivalent_cases = (
             SAME_TPM,
@@ -342,29 +359,33 @@ class TpmAdmission:
             binding is not None
             and self._token is None
             and existing_record.stage == int(EnrollmentStage.ISSUED)
-            and binding.endorsement_key == self._key
+            and binding.endorsement_key == self._endorsement_key
             and self._has_bound_keys()
             and bool(binding.evidence or not self._evidence(""))
         )
 
     def _check_in_service(self) -> None:
         """Raises `EnrollmentRejected` if the node is out of service, is a relay, or belongs to another controller."""
-        facts, node, domain, table = (
-            self._facts,
+        state_view, node, domain, table = (
+            self._state_view,
             self._node,
             self._domain,
-            get_authority_table(self._facts),
+            get_authority_table(self._state_view),
         )
-        lifecycle = LIFECYCLE.read(facts, domain, self._subject)
-        if delivering_controller(table, domain) != delivering_controller(table, self._site.domain):
+        lifecycle = LIFECYCLE.read(state_view, domain, self._subject)
+        if delivering_controller(table, domain) != delivering_controller(
+            table, self._context.domain
+        ):
             problem = f"belongs to domain {domain}; point the machine at that domain's controller"
-        elif subject_domains(facts, self._subject) and not exists(facts, domain, self._subject):
+        elif subject_domains(state_view, self._subject) and not exists(
+            state_view, domain, self._subject
+        ):
             problem = (
                 "was deleted, and node IDs cannot be reused; register the TPM under a new name"
             )
         elif lifecycle is not None and lifecycle.phase in _OUT_OF_SERVICE_PHASES:
             problem = "is decommissioning or retired; once it is retired, register the TPM under a new name"
-        elif certificate_owner(facts, domain, self._subject)[0] != f"node:{node}":
+        elif certificate_owner(state_view, domain, self._subject)[0] != f"node:{node}":
             problem = (
                 "is a relay, and relays must store their TLS key in a file; enroll it with a token"
             )
@@ -374,9 +395,9 @@ class TpmAdmission:
 
     def _check_not_revoked(self) -> None:
         """Rejects the request if the node was revoked after an operator last authorised its machine."""
-        facts, context, node = self._facts, self._site, self._node
-        chain = TRUST_CHAIN.read(facts, self._domain, self._subject)
-        token_enrollment = ENROLLMENT.read(facts, context.domain, f"{COLLECTION}/{node}")
+        state_view, context, node = self._state_view, self._context, self._node
+        chain = TRUST_CHAIN.read(state_view, self._domain, self._subject)
+        token_enrollment = ENROLLMENT.read(state_view, context.domain, f"{COLLECTION}/{node}")
         authorization_times = (
             [self._unfinished_request.request_time] if self._unfinished_request else []
         )
@@ -399,7 +420,7 @@ class TpmAdmission:
         )
         if any(
             context.revocations.has_revoked_since(issuer, f"node:{node}", authorized_ms)
-            or (is_chain_current and is_node_revoked(facts, issuer, self._subject, chain))
+            or (is_chain_current and is_node_revoked(state_view, issuer, self._subject, chain))
             for issuer in issuers
         ):
             raise EnrollmentRejected(
@@ -412,15 +433,15 @@ class TpmAdmission:
 
     def _check_name_still_free(self) -> None:
         """Rejects a pending TPM if an operator has since created or reserved the node name that the TPM requested."""
-        facts, context, node = self._facts, self._site, self._node
+        state_view, context, node = self._state_view, self._context, self._node
         if (
             self._unfinished_request is None
             or self._case != tpm_pb2.TPM_CASE_NEW
-            or self._key in self._listings
+            or self._endorsement_key in self._allowlist_entries
         ):
             return
         token = JOIN_TOKEN.read(
-            facts, context.domain, f"{tokens.COLLECTION}/{self._unfinished_request.token}"
+            state_view, context.domain, f"{tokens.COLLECTION}/{self._unfinished_request.token}"
         )
         has_node_token = token is not None and token.spec.node == node
         if not has_node_token and (self._home is not None or context.lists_node(node)):
@@ -444,7 +465,7 @@ class TpmAdmission:
         case, binding, is_allowlisted = (
             self._case,
             self._active_binding,
-            self._key in self._listings,
+            self._endorsement_key in self._allowlist_entries,
         )
         if self._unfinished_request is not None and self._unfinished_request.tpm.needs_approval:
             return self._unfinished_request.tpm.wait_reason
@@ -453,7 +474,7 @@ class TpmAdmission:
         if self._token is not None and self._token.spec.needs_approval:
             return "the token requires approval"
         is_open_enrollment = (
-            self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._site.is_open
+            self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._context.is_open
         )
         if self._has_node_token or is_open_enrollment:
             return self._hardware_key_wait_reason()
@@ -461,7 +482,7 @@ class TpmAdmission:
             # New keys reset counter tracking, so a clone could re-enroll to hide the regression and lock out the real
             # node.
             quote = latest_bound_quote(
-                binding, ATTESTATION.read(self._facts, self._domain, self._subject)
+                binding, ATTESTATION.read(self._state_view, self._domain, self._subject)
             )
             if quote is not None and quote.HasField("counter_regression"):
                 return (
@@ -477,27 +498,27 @@ class TpmAdmission:
 
     def _check_request_allowed(self) -> None:
         """Rejects a TPM if the domain does not accept TPM requests or the requested name belongs to another machine."""
-        facts, context, node = self._facts, self._site, self._node
+        state_view, context, node = self._state_view, self._context, self._node
         if self._applicant.has_disk_key or self._case in SAME_TPM or self._awaits_hardware():
             return
-        if self._token is None and not admits_tpms(facts, context.domain):
+        if self._token is None and not admits_tpms(state_view, context.domain):
             raise EnrollmentRejected(
                 "TPM_UNKNOWN",
                 f"domain {context.domain} has no registered endorsement keys or trusted TPM "
-                f"manufacturers; register endorsement key {self._key}, or enroll the machine with a "
+                f"manufacturers; register endorsement key {self._endorsement_key}, or enroll the machine with a "
                 "token",
                 domain=context.domain,
             )
-        token_enrollment = ENROLLMENT.read(facts, context.domain, f"{COLLECTION}/{node}")
+        token_enrollment = ENROLLMENT.read(state_view, context.domain, f"{COLLECTION}/{node}")
         is_enrolling = token_enrollment is not None and (
-            token_enrollment.certificate or self._is_open(token_enrollment)
+            token_enrollment.certificate or self._is_unfinished(token_enrollment)
         )
         if self._home is not None or is_enrolling or context.lists_node(node):
             raise name_taken_error(node)
 
     def _awaits_hardware(self) -> bool:
         """Returns whether an operator has released the node's keys and no replacement machine has enrolled yet."""
-        pinned_key = AGENT_KEY.read(self._facts, self._domain, self._subject)
+        pinned_key = AGENT_KEY.read(self._state_view, self._domain, self._subject)
         is_released = (
             self._binding_record is not None if pinned_key is None else not pinned_key.public_key
         )
@@ -507,7 +528,7 @@ class TpmAdmission:
         """Returns why approval is needed if the domain requires hardware keys and the TPM is unverified, or an
         empty string.
         """
-        if self._evidence("") or not domain_requiring_hardware_keys(self._facts, self._domain):
+        if self._evidence("") or not domain_requiring_hardware_keys(self._state_view, self._domain):
             return ""
         return (
             f"{self._domain} requires hardware keys, but this TPM is neither registered nor certified "
@@ -523,7 +544,7 @@ class TpmAdmission:
             return "the endorsement key is registered, but this TPM was previously released from the node"
         if self._active_binding is not None:
             current_listing = find_listing(
-                self._facts, self._site.domain, self._active_binding.endorsement_key
+                self._state_view, self._context.domain, self._active_binding.endorsement_key
             )
             if current_listing is not None and current_listing.node == self._node:
                 return "the endorsement key is registered, but the node's current TPM is also still registered"
@@ -548,7 +569,7 @@ class TpmAdmission:
         # Exclude the requesting agent runs: if a TPM is replaced under a running agent, the agent's old connection
         # stays active.
         runs = (request.tpm.run, self._applicant.run)
-        return self._case == tpm_pb2.TPM_CASE_REPLACED and self._site.was_seen_since(
+        return self._case == tpm_pb2.TPM_CASE_REPLACED and self._context.was_seen_since(
             self._node, request.request_time.ToMilliseconds(), runs
         )
 
@@ -578,7 +599,7 @@ class TpmAdmission:
             stage=EnrollmentStage.PENDING if wait_reason else EnrollmentStage.ISSUED,  # type: ignore[arg-type]
             tpm=tpm_pb2.TpmRequest(
                 node=self._node,
-                endorsement_key=self._key,
+                endorsement_key=self._endorsement_key,
                 manufacturer=self._manufacturer.id,
                 case=self._case,
                 wait_reason=wait_reason,
@@ -593,12 +614,12 @@ class TpmAdmission:
         An approval also covers new keys in the same TPM.
         """
         binding = self._active_binding
-        is_same_tpm = binding is not None and binding.endorsement_key == self._key
+        is_same_tpm = binding is not None and binding.endorsement_key == self._endorsement_key
         return approver or (binding.approve_principal if binding and is_same_tpm else "")
 
     def _evidence(self, approver: str) -> tpm_pb2.TpmEvidence:
         """Returns the strongest available evidence that the TPM is genuine."""
-        if self._key in self._listings:
+        if self._endorsement_key in self._allowlist_entries:
             return tpm_pb2.TPM_EVIDENCE_LISTED
         if self._manufacturer.id:
             return tpm_pb2.TPM_EVIDENCE_MANUFACTURER
@@ -612,8 +633,10 @@ class TpmAdmission:
             self._has_node_token or self._unfinished_request
         )
         return tpm_pb2.TpmBinding(
-            endorsement_key=self._key,
-            other_endorsement_keys=[key for key in applicant.manufacturers if key != self._key],
+            endorsement_key=self._endorsement_key,
+            other_endorsement_keys=[
+                key for key in applicant.manufacturers if key != self._endorsement_key
+            ],
             evidence=self._evidence(approver),
             manufacturer=self._manufacturer.id,
             manufacturer_root=self._manufacturer.root,

@@ -11,7 +11,7 @@ from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
 from controller.fleet.domain_rules import domain_requiring_hardware_keys
 from controller.fleet.enrollment import hardware
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from federation.events.aspects import ATTESTATION, TRUST_CHAIN
 from souverix.formatting import enum_field_name
 from souverix.v1 import attestation_pb2, node_pb2
@@ -47,14 +47,14 @@ def latest_bound_quote(
     )
 
 
-def fill_trust_chain(node: node_pb2.Node, facts: Facts, now_ms: int) -> None:
+def fill_trust_chain(node: node_pb2.Node, state_view: StateView, now_ms: int) -> None:
     """Populates `trust.tpm` and `trust.steps`. The trust score and `key_storage` must already be set."""
     trust = node.trust
-    if binding := read_active_binding(facts, node.domain, node.id):
+    if binding := read_active_binding(state_view, node.domain, node.id):
         trust.tpm.CopyFrom(binding)
-        steps = list(_steps_with_tpm(node, facts, now_ms))
+        steps = list(_steps_with_tpm(node, state_view, now_ms))
     elif trust.key_storage:
-        requiring_domain = domain_requiring_hardware_keys(facts, node.domain)
+        requiring_domain = domain_requiring_hardware_keys(state_view, node.domain)
         requirement_note = requiring_domain and f"; {requiring_domain} requires hardware keys"
         steps = [
             (
@@ -62,7 +62,7 @@ def fill_trust_chain(node: node_pb2.Node, facts: Facts, now_ms: int) -> None:
                 TRUST_BASIS_SOFTWARE,
                 f"no TPM is bound, so the keys can be copied with the disk{requirement_note}",
             ),
-            ("certificate", *_describe_certificate(node, facts, TRUST_BASIS_SOFTWARE, now_ms)),
+            ("certificate", *_describe_certificate(node, state_view, TRUST_BASIS_SOFTWARE, now_ms)),
             ("boot", TRUST_BASIS_NONE, "boot cannot be verified without a TPM"),
         ]
     else:
@@ -74,13 +74,15 @@ def fill_trust_chain(node: node_pb2.Node, facts: Facts, now_ms: int) -> None:
         trust.steps.add(name=name, basis=basis, message=message)
 
 
-def _steps_with_tpm(node: node_pb2.Node, facts: Facts, now_ms: int) -> Iterator[_TrustStepFields]:
+def _steps_with_tpm(
+    node: node_pb2.Node, state_view: StateView, now_ms: int
+) -> Iterator[_TrustStepFields]:
     """Yields the chain-of-trust steps for a node that is bound to a TPM."""
     binding = node.trust.tpm
-    attestation = ATTESTATION.read(facts, node.domain, node.name)
+    attestation = ATTESTATION.read(state_view, node.domain, node.name)
     quote = latest_bound_quote(binding, attestation)
     is_genuine = node.trust.key_storage == KEY_STORAGE_HARDWARE
-    origin = "; ".join(_describe_origin(node, facts))
+    origin = "; ".join(_describe_origin(node, state_view))
     origin_basis = TRUST_BASIS_DECLARED if is_genuine else TRUST_BASIS_NONE
     if quote and quote.HasField("counter_regression"):
         origin_basis = TRUST_BASIS_FAILED
@@ -93,7 +95,7 @@ def _steps_with_tpm(node: node_pb2.Node, facts: Facts, now_ms: int) -> Iterator[
     yield "endorsement key", basis, binding.endorsement_key
     yield "attestation key", basis, "stored in the same TPM as the endorsement key"
     yield "keys", basis, "the TLS key and the secrets key cannot leave this TPM"
-    yield "certificate", *_describe_certificate(node, facts, basis, now_ms)
+    yield "certificate", *_describe_certificate(node, state_view, basis, now_ms)
     if quote is None or attestation is None:
         yield "boot", TRUST_BASIS_NONE, "no quote has been recorded for this attestation key"
     elif problems := [
@@ -123,16 +125,16 @@ def _steps_with_tpm(node: node_pb2.Node, facts: Facts, now_ms: int) -> Iterator[
         )
 
 
-def _describe_origin(node: node_pb2.Node, facts: Facts) -> Iterator[str]:
+def _describe_origin(node: node_pb2.Node, state_view: StateView) -> Iterator[str]:
     """Yields phrases that describe the evidence for the TPM being genuine, including evidence that is missing or
     withdrawn.
     """
     binding = node.trust.tpm
-    if domain := hardware.listing_domain(facts, node.domain, node.id, binding.endorsement_key):
+    if domain := hardware.listing_domain(state_view, node.domain, node.id, binding.endorsement_key):
         yield f"endorsement key registered in {domain}"
     else:
         yield "endorsement key not registered for this node"
-    if hardware.trusts_root(facts, node.domain, binding.manufacturer_root):
+    if hardware.trusts_root(state_view, node.domain, binding.manufacturer_root):
         yield f"certified by the manufacturer {binding.manufacturer}"
     elif binding.manufacturer:
         yield f"the root CA of manufacturer {binding.manufacturer} is no longer trusted"
@@ -141,9 +143,9 @@ def _describe_origin(node: node_pb2.Node, facts: Facts) -> Iterator[str]:
 
 
 def _describe_certificate(
-    node: node_pb2.Node, facts: Facts, basis: TrustBasis, now_ms: int
+    node: node_pb2.Node, state_view: StateView, basis: TrustBasis, now_ms: int
 ) -> tuple[TrustBasis, str]:
-    chain = TRUST_CHAIN.read(facts, node.domain, node.name)
+    chain = TRUST_CHAIN.read(state_view, node.domain, node.name)
     bound_ms = node.trust.tpm.time.ToMilliseconds()
     if not chain or not chain.certificates or chain.validate_time.ToMilliseconds() < bound_ms:
         return TRUST_BASIS_NONE, "the node has not presented a certificate for these keys"

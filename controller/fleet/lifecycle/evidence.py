@@ -15,9 +15,9 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 from google.protobuf.message import Message
 
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
-from controller.fleet.facts import Facts, committed_state
 from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest
+from controller.fleet.state_view import StateView, committed_state
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.clock import ms_to_hlc
 from federation.events.codec import Write
@@ -108,7 +108,7 @@ class LifecycleEvidence:
 
 
 def read_lifecycle_evidence(
-    facts: Facts,
+    state_view: StateView,
     domain: str,
     subject: str,
     history: Callable[[str, Aspect], Sequence[Write]],
@@ -117,17 +117,17 @@ def read_lifecycle_evidence(
     """Reads the evidence for a node's automatic transitions, or returns None if its stage has no such transitions.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
         history: Returns the past writes to a subject's aspect, oldest first.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    effective_stamp = committed_state(facts).effective_stamp
+    effective_stamp = committed_state(state_view).effective_stamp
 
     def read_with_stamp(aspect: Aspect, empty: M) -> tuple[M, int]:
         key = Key(domain, subject, aspect)
-        write = facts.winner(key)
+        write = state_view.winner(key)
         return (write.body(), effective_stamp(key, write)) if write is not None else (empty, 0)
 
     lifecycle = read_with_stamp(LIFECYCLE, lifecycle_pb2.LifecycleState())
@@ -233,9 +233,9 @@ def pending_transition(
     return PendingTransition(transition, after_s, reason)
 
 
-def has_current_report(evidence: LifecycleEvidence, stamp: int) -> bool:
-    """Returns whether the node has a current report that is newer than the HLC timestamp `stamp`."""
-    return evidence.link.mode in CURRENT_REPORT_MODES and evidence.report_stamp > stamp
+def has_current_report(evidence: LifecycleEvidence, timestamp: int) -> bool:
+    """Returns whether the node has a current report that is newer than the HLC timestamp `timestamp`."""
+    return evidence.link.mode in CURRENT_REPORT_MODES and evidence.report_stamp > timestamp
 
 
 def will_report_become_current(evidence: LifecycleEvidence) -> bool:

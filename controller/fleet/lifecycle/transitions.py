@@ -8,7 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import (
     COMMAND_ONLY_STAGES,
     ISOLATED,
@@ -20,6 +19,7 @@ from controller.fleet.lifecycle.stages import (
     get_lifecycle_stage,
 )
 from controller.fleet.lifecycle.updates import display_lifecycle, failed_updates
+from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import lifecycle_pb2, node_pb2, supply_chain_pb2
 

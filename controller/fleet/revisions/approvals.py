@@ -7,30 +7,31 @@ it would withdraw every policy from the domain's nodes.
 from __future__ import annotations
 
 from controller.fleet.domain_rules import domains_requiring_approval, path_to
-from controller.fleet.facts import Facts, get_authority_table
+from controller.fleet.state_view import StateView, get_authority_table
 from federation.events.aspects import APPROVAL_REQUIREMENT
 from federation.events.identifiers import Key
 
 
-def related_domains(facts: Facts, domain: str) -> list[str]:
+def related_domains(state_view: StateView, domain: str) -> list[str]:
     """Returns a domain with its ancestors and descendants, parents first."""
-    return [*path_to(facts, domain)[:-1], *get_authority_table(facts).subtree_of(domain)]
+    return [*path_to(state_view, domain)[:-1], *get_authority_table(state_view).subtree_of(domain)]
 
 
-def approval_domains(facts: Facts, owner: str) -> list[str]:
+def approval_domains(state_view: StateView, owner: str) -> list[str]:
     """Returns the domains whose approval requirement covers some of the nodes in the subtree of `owner`."""
-    return domains_requiring_approval(facts, related_domains(facts, owner))
+    return domains_requiring_approval(state_view, related_domains(state_view, owner))
 
 
-def required_since_ms(facts: Facts, domain: str) -> int | None:
+def required_since_ms(state_view: StateView, domain: str) -> int | None:
     """Returns the time since which changes to a domain's nodes have required approval, or None if they do not."""
-    requiring_domains = domains_requiring_approval(facts, path_to(facts, domain))
+    requiring_domains = domains_requiring_approval(state_view, path_to(state_view, domain))
     return min(
-        (_requirement_start_ms(facts, ancestor) for ancestor in requiring_domains), default=None
+        (_requirement_start_ms(state_view, ancestor) for ancestor in requiring_domains),
+        default=None,
     )
 
 
-def clamp_to_requirements_ms(facts: Facts, owner: str, now_ms: int) -> int:
+def clamp_to_requirements_ms(state_view: StateView, owner: str, now_ms: int) -> int:
     """Returns `now_ms`, raised if necessary to the time at which the latest approval requirement was enabled.
 
     Changes that predate a requirement are exempt from it, so a slow clock could otherwise bypass approval.
@@ -38,11 +39,14 @@ def clamp_to_requirements_ms(facts: Facts, owner: str, now_ms: int) -> int:
     return max(
         [
             now_ms,
-            *(_requirement_start_ms(facts, domain) for domain in approval_domains(facts, owner)),
+            *(
+                _requirement_start_ms(state_view, domain)
+                for domain in approval_domains(state_view, owner)
+            ),
         ]
     )
 
 
-def _requirement_start_ms(facts: Facts, domain: str) -> int:
-    writes = facts.siblings(Key(domain, f"domains/{domain}", APPROVAL_REQUIREMENT))
+def _requirement_start_ms(state_view: StateView, domain: str) -> int:
+    writes = state_view.siblings(Key(domain, f"domains/{domain}", APPROVAL_REQUIREMENT))
     return min((write.body().start_time.ToMilliseconds() for write in writes), default=0)

@@ -7,7 +7,6 @@ from functools import partial
 from typing import Final
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import Facts, committed_state, exists, timestamp
 from controller.fleet.revisions.approvals import approval_domains, clamp_to_requirements_ms
 from controller.fleet.revisions.history import (
     PolicyHistory,
@@ -19,6 +18,7 @@ from controller.fleet.revisions.history import (
     with_snapshot,
 )
 from controller.fleet.revisions.marks import RolloutId, Writer
+from controller.fleet.state_view import StateView, committed_state, exists, timestamp
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION
 from federation.writes.proposal import Proposal
@@ -63,18 +63,22 @@ def write_policy(
 
 
 def draft_spec(
-    facts: Facts, write: Writer, history: PolicyHistory, spec: PolicySpec | None, now_ms: int
+    state_view: StateView,
+    write: Writer,
+    history: PolicyHistory,
+    spec: PolicySpec | None,
+    now_ms: int,
 ) -> None:
     """Writes the spec of a policy, or deletes the policy if `spec` is None."""
     owner, subject = history.owner, history.subject
-    if exists(facts, owner, subject) != (spec is not None):
+    if exists(state_view, owner, subject) != (spec is not None):
         write(owner, subject, EXISTENCE, Existence(exists=spec is not None, time=timestamp(now_ms)))
     if spec is not None:
         write(owner, subject, POLICY, spec)
 
 
 def draft_revision(
-    facts: Facts,
+    state_view: StateView,
     write: Writer,
     history: PolicyHistory,
     spec: PolicySpec | None,
@@ -87,7 +91,7 @@ def draft_revision(
     """Records an edit in a policy's history, and returns the resulting latest revision ID.
 
     Args:
-        facts: The state before the edit.
+        state_view: The state before the edit.
         write: Drafts one event.
         history: The policy's history before the edit.
         spec: The new spec, or None for a deletion.
@@ -96,7 +100,7 @@ def draft_revision(
         cause: Describes a retry or an undo. If set, a revision is created even if the content is unchanged.
         skip_waves: Whether all waves of the new revision are open from the start.
     """
-    domain_histories, latest = domain_views(facts, history), history.latest
+    domain_histories, latest = domain_views(state_view, history), history.latest
     revision_ids = _retained_ids(domain_histories)
     snapshot = _revision_content(history, spec)
     is_unchanged = (
@@ -109,19 +113,19 @@ def draft_revision(
             spec=snapshot,
             deleted=spec is None,
             author=author,
-            create_time=timestamp(clamp_to_requirements_ms(facts, history.owner, now_ms)),
+            create_time=timestamp(clamp_to_requirements_ms(state_view, history.owner, now_ms)),
             cause=cause,
-            release_digests=release_digests(facts, history.owner, snapshot),
+            release_digests=release_digests(state_view, history.owner, snapshot),
             skip_waves=skip_waves,
             is_retry=is_unchanged,
-            is_from_upstream=_is_upstream_of(facts, history.owner),
+            is_from_upstream=_is_upstream_of(state_view, history.owner),
             needs_approval=snapshot.strategy.needs_approval
             or _inherits_approval_requirement(latest),
         )
         rollout = RolloutId(
-            history.owner, history.policy, _generate_revision_id(facts, history, record)
+            history.owner, history.policy, _generate_revision_id(state_view, history, record)
         )
-        record.inherited_revisions.extend(_inherited_revisions(facts, history.owner, snapshot))
+        record.inherited_revisions.extend(_inherited_revisions(state_view, history.owner, snapshot))
         write(history.owner, rollout.subject, POLICY_REVISION, record)
         revision_ids.insert(0, rollout.revision)
     authors = [] if _is_reviewed(domain_histories) else list(history.index.authors)
@@ -151,9 +155,9 @@ def is_same_revision(first: PolicySpec, second: PolicySpec) -> bool:
     )
 
 
-def release_digests(facts: Facts, owner: str, spec: PolicySpec) -> dict[str, str]:
+def release_digests(state_view: StateView, owner: str, spec: PolicySpec) -> dict[str, str]:
     """Returns the digest that each component's version currently resolves to, by component name."""
-    index = ReleaseIndex(facts)
+    index = ReleaseIndex(state_view)
     return {
         name: artifact.claim.digest
         for name, component in spec.components.items()
@@ -162,16 +166,16 @@ def release_digests(facts: Facts, owner: str, spec: PolicySpec) -> dict[str, str
     }
 
 
-def domain_views(facts: Facts, history: PolicyHistory) -> list[PolicyHistory]:
+def domain_views(state_view: StateView, history: PolicyHistory) -> list[PolicyHistory]:
     """Returns `history`, followed by the same history as seen by each downstream domain that requires approval."""
-    upstream = path_to(facts, history.domain)
+    upstream = path_to(state_view, history.domain)
     downstream = (
-        domain for domain in approval_domains(facts, history.domain) if domain not in upstream
+        domain for domain in approval_domains(state_view, history.domain) if domain not in upstream
     )
     return [
         history,
         *(
-            read_policy_history(facts, history.owner, history.policy, descendant)
+            read_policy_history(state_view, history.owner, history.policy, descendant)
             for descendant in downstream
         ),
     ]
@@ -185,15 +189,15 @@ def _revision_content(history: PolicyHistory, spec: PolicySpec | None) -> Policy
     return snapshot
 
 
-def _inherited_revisions(facts: Facts, owner: str, spec: PolicySpec) -> list[str]:
+def _inherited_revisions(state_view: StateView, owner: str, spec: PolicySpec) -> list[str]:
     """Returns the stable revision IDs of the ancestor policies that set a version for a component that `spec` also
     versions.
     """
     versioned = _versioned_components(spec)
     return [
         history.stable.id
-        for ancestor in path_to(facts, owner)[:-1]
-        for history in histories_in(facts, ancestor, owner)
+        for ancestor in path_to(state_view, owner)[:-1]
+        for history in histories_in(state_view, ancestor, owner)
         if history.stable and versioned & _versioned_components(history.stable.spec)
     ]
 
@@ -213,11 +217,11 @@ def _inherits_approval_requirement(previous: Revision | None) -> bool:
     )
 
 
-def _is_upstream_of(facts: Facts, domain: str) -> bool:
+def _is_upstream_of(state_view: StateView, domain: str) -> bool:
     """Returns whether a domain's nodes are served by a controller other than this one."""
-    state = committed_state(facts)
+    state = committed_state(state_view)
     records = (
-        state.authority.records.get(ancestor) for ancestor in reversed(path_to(facts, domain))
+        state.authority.records.get(ancestor) for ancestor in reversed(path_to(state_view, domain))
     )
     serving_controller = next(
         (record.controller for record in records if record and record.controller), ""
@@ -232,9 +236,11 @@ def _is_reviewed(domain_histories: list[PolicyHistory]) -> bool:
     return is_settled and not any(history.awaits_approval for history in domain_histories)
 
 
-def _generate_revision_id(facts: Facts, history: PolicyHistory, record: RevisionRecord) -> str:
+def _generate_revision_id(
+    state_view: StateView, history: PolicyHistory, record: RevisionRecord
+) -> str:
     """Generates a revision ID that is unique even among concurrent edits with the same content."""
-    state = committed_state(facts)
+    state = committed_state(state_view)
     generation = 1 + max(map(parse_generation, history.index.revisions), default=0)
     origin = f"{state.controller}\0{state.next_offset}\0{history.name}\0".encode()
     digest = hashlib.sha256(origin + record.SerializeToString(deterministic=True))

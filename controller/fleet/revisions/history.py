@@ -25,15 +25,15 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.revisions.approvals import required_since_ms
+from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     exists,
     get_authority_table,
     resource_name,
 )
-from controller.fleet.revisions.approvals import required_since_ms
-from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
 from federation.events.aspects import (
     APPROVAL_REQUIREMENT,
     DOMAIN_SPEC,
@@ -315,44 +315,50 @@ class PolicyHistory:
                 yield revision
 
 
-def read_policy_history(facts: Facts, owner: str, policy: str, domain: str = "") -> PolicyHistory:
+def read_policy_history(
+    state_view: StateView, owner: str, policy: str, domain: str = ""
+) -> PolicyHistory:
     """Returns a policy's history as seen from `domain`, which defaults to the policy's own domain, `owner`.
 
     The result is cached: the same object is returned until one of the underlying records changes.
     """
     domain = domain or owner
-    cache = _CACHES.setdefault(committed_state(facts).table, {})
+    cache = _CACHES.setdefault(committed_state(state_view).table, {})
     cached = cache.get((owner, policy, domain))
-    if cached is not None and cached[1].are_unchanged_in(facts):
+    if cached is not None and cached[1].are_unchanged_in(state_view):
         return cached[0]
-    recorder = _ReadRecorder(facts, domain)
+    recorder = _ReadRecorder(state_view, domain)
     history = _build_history(recorder, owner, policy, domain)
-    if recorder.inputs.are_unchanged_in(committed_state(facts)):
+    if recorder.inputs.are_unchanged_in(committed_state(state_view)):
         cache[owner, policy, domain] = history, recorder.inputs
     return history
 
 
-def histories_in(facts: Facts, owner: str, domain: str = "") -> list[PolicyHistory]:
+def histories_in(state_view: StateView, owner: str, domain: str = "") -> list[PolicyHistory]:
     """Returns the histories of the committed policies of `owner`, including deleted ones, ordered by ID."""
-    subjects = sorted(committed_state(facts).subjects_of(owner, "policies"))
+    subjects = sorted(committed_state(state_view).subjects_of(owner, "policies"))
     return [
-        read_policy_history(facts, owner, subject.partition("/")[2], domain) for subject in subjects
+        read_policy_history(state_view, owner, subject.partition("/")[2], domain)
+        for subject in subjects
     ]
 
 
-def histories_on_path(facts: Facts, domain: str) -> list[PolicyHistory]:
+def histories_on_path(state_view: StateView, domain: str) -> list[PolicyHistory]:
     """Returns the histories of all policies that a domain declares or inherits, from the root down."""
     return [
         history
-        for owner in path_to(facts, domain)
-        for history in histories_in(facts, owner, domain)
+        for owner in path_to(state_view, domain)
+        for history in histories_in(state_view, owner, domain)
     ]
 
 
-def read_revision(facts: Facts, history: PolicyHistory, revision_id: str) -> Revision | None:
+def read_revision(
+    state_view: StateView, history: PolicyHistory, revision_id: str
+) -> Revision | None:
     """Returns a policy revision, even if it was pruned, or None if it has not been replicated to this controller."""
     return history.find(revision_id) or next(
-        _read_revisions(facts, history.owner, history.policy, history.domain, [revision_id]), None
+        _read_revisions(state_view, history.owner, history.policy, history.domain, [revision_id]),
+        None,
     )
 
 
@@ -408,13 +414,15 @@ def parse_generation(revision_id: str) -> int:
     return int(digits) if digits.isdecimal() and len(digits) < 20 else 0
 
 
-def _build_history(facts: Facts, owner: str, policy: str, domain: str) -> PolicyHistory:
+def _build_history(state_view: StateView, owner: str, policy: str, domain: str) -> PolicyHistory:
     subject = f"policies/{policy}"
-    spec = POLICY.read(facts, owner, subject)
-    is_live = spec is not None and exists(facts, owner, subject)
-    writes = facts.siblings(Key(owner, subject, POLICY_HISTORY))
+    spec = POLICY.read(state_view, owner, subject)
+    is_live = spec is not None and exists(state_view, owner, subject)
+    writes = state_view.siblings(Key(owner, subject, POLICY_HISTORY))
     index = _merge_indexes(writes, spec if is_live else None)
-    revisions = tuple(_read_revisions(facts, owner, policy, domain, index.revisions, index.losers))
+    revisions = tuple(
+        _read_revisions(state_view, owner, policy, domain, index.revisions, index.losers)
+    )
     if spec is not None and not is_live and revisions and revisions[0].is_staged:
         # The last spec may come from an edit that lost a conflict with the deletion.
         spec.strategy.CopyFrom(revisions[0].spec.strategy)
@@ -422,7 +430,7 @@ def _build_history(facts: Facts, owner: str, policy: str, domain: str) -> Policy
 
 
 def _read_revisions(
-    facts: Facts,
+    state_view: StateView,
     owner: str,
     policy: str,
     domain: str,
@@ -430,13 +438,13 @@ def _read_revisions(
     losers: Iterable[str] = (),
 ) -> Iterator[Revision]:
     approval_required_since_ms, loser_ids = (
-        {name: required_since_ms(facts, name) for name in (owner, domain)},
+        {name: required_since_ms(state_view, name) for name in (owner, domain)},
         set(losers),
     )
     for revision_id in ids:
         rollout = RolloutId(owner, policy, revision_id)
-        if write := facts.winner(Key(owner, rollout.subject, POLICY_REVISION)):
-            record, marks = write.body(), read_marks(facts, rollout, domain)
+        if write := state_view.winner(Key(owner, rollout.subject, POLICY_REVISION)):
+            record, marks = write.body(), read_marks(state_view, rollout, domain)
             # A downstream domain must not be able to block an enforced policy.
             approval_domain = owner if record.spec.enforced else domain
             yield Revision(
@@ -491,39 +499,39 @@ class _HistoryInputs:
         self._domain, self._path = domain, tuple(path)
         self._verified_offset = -1
 
-    def are_unchanged_in(self, facts: Facts) -> bool:
-        """Returns whether the inputs are unchanged in `facts`. The committed state is compared only once per commit."""
-        state = committed_state(facts)
-        if not isinstance(facts, FederationState | StateScan):
-            return self._match(facts)
+    def are_unchanged_in(self, state_view: StateView) -> bool:
+        """Returns whether the inputs are unchanged in `state_view`. The committed state is compared only once per commit."""
+        state = committed_state(state_view)
+        if not isinstance(state_view, FederationState | StateScan):
+            return self._match(state_view)
         if self._verified_offset != state.next_offset and self._match(state):
             self._verified_offset = state.next_offset
         return self._verified_offset == state.next_offset
 
-    def _match(self, facts: Facts) -> bool:
+    def _match(self, state_view: StateView) -> bool:
         return (
-            list(map(facts.siblings, self.siblings)) == list(self.siblings.values())
-            and all(facts.winner(key) == write for key, write in self.winners.items())
-            and (get_authority_table(facts).path_of(self._domain) or ()) == self._path
+            list(map(state_view.siblings, self.siblings)) == list(self.siblings.values())
+            and all(state_view.winner(key) == write for key, write in self.winners.items())
+            and (get_authority_table(state_view).path_of(self._domain) or ()) == self._path
         )
 
 
 class _ReadRecorder:
-    """A `Facts` wrapper that records every read."""
+    """A `StateView` wrapper that records every read."""
 
-    def __init__(self, facts: Facts, domain: str) -> None:
-        self.state, self.authority = committed_state(facts), get_authority_table(facts)
+    def __init__(self, state_view: StateView, domain: str) -> None:
+        self.state, self.authority = committed_state(state_view), get_authority_table(state_view)
         self.inputs = _HistoryInputs(domain, self.authority.path_of(domain) or ())
-        self._facts = facts
+        self._state_view = state_view
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
-        """See `Facts.siblings`."""
-        siblings = self.inputs.siblings[key] = self._facts.siblings(key)
+        """See `StateView.siblings`."""
+        siblings = self.inputs.siblings[key] = self._state_view.siblings(key)
         return siblings
 
     def winner(self, key: Key[B]) -> Write[B] | None:
-        """See `Facts.winner`."""
-        winner = self._facts.winner(key)
+        """See `StateView.winner`."""
+        winner = self._state_view.winner(key)
         if len(self.siblings(key)) > 1:
             self.inputs.winners[key] = winner
         return winner

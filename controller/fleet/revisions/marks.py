@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.revisions.approvals import clamp_to_requirements_ms
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     get_authority_table,
     optional_ms,
     timestamp,
 )
-from controller.fleet.revisions.approvals import clamp_to_requirements_ms
 from federation.events.aspects import ROLLOUT_MARKS
 from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1.revisions_pb2 import (
@@ -97,15 +97,15 @@ class Marks(NamedTuple):
         return approval.emergency if approval and approval.HasField("emergency") else None
 
 
-def read_marks(facts: Facts, rollout: RolloutId, domain: str = "") -> Marks:
+def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> Marks:
     """Returns a rollout's marks: its approval, promotion, pauses and aborts.
 
     The result includes the pauses and aborts of every domain on the path from the owning domain down to `domain`.
     """
-    marks = _merge_marks(facts, rollout.key_in(rollout.owner))
-    path = path_to(facts, domain) if domain else ()
+    marks = _merge_marks(state_view, rollout.key_in(rollout.owner))
+    path = path_to(state_view, domain) if domain else ()
     downstream = path[path.index(rollout.owner) + 1 :] if rollout.owner in path else ()
-    _add_stops(marks, _stops_in(facts, rollout, downstream))
+    _add_stops(marks, _stops_in(state_view, rollout, downstream))
     stops = sorted(
         marks.stops, key=lambda stop: (not stop.abort, stop.time.ToMilliseconds(), stop.id)
     )
@@ -121,7 +121,7 @@ def read_marks(facts: Facts, rollout: RolloutId, domain: str = "") -> Marks:
 
 
 def draft_stop(
-    facts: Facts,
+    state_view: StateView,
     rollout: RolloutId,
     domain: str,
     *,
@@ -134,7 +134,7 @@ def draft_stop(
     """Drafts a pause or an abort of a rollout.
 
     Args:
-        facts: The state to read.
+        state_view: The state to read.
         rollout: The rollout to stop.
         domain: The domain that records the stop.
         cause: A deduplication key.
@@ -155,23 +155,23 @@ def draft_stop(
         domain=domain,
         time=timestamp(now_ms),
     )
-    return _with_stops(facts, rollout, domain, [stop])
+    return _with_stops(state_view, rollout, domain, [stop])
 
 
-def draft_adoption(facts: Facts, rollout: RolloutId, domain: str) -> MarksDraft | None:
+def draft_adoption(state_view: StateView, rollout: RolloutId, domain: str) -> MarksDraft | None:
     """Drafts a write that copies the pauses and aborts of subdomains into `domain`. Returns None if none are new."""
-    return _with_stops(facts, rollout, domain, _descendant_stops(facts, rollout, domain))
+    return _with_stops(state_view, rollout, domain, _descendant_stops(state_view, rollout, domain))
 
 
 def draft_resume(
-    facts: Facts, rollout: RolloutId, *, is_stable: bool = False, retry: bool = False
+    state_view: StateView, rollout: RolloutId, *, is_stable: bool = False, retry: bool = False
 ) -> MarksDraft:
     """Drafts a resume that clears every pause known to this controller.
 
     If `is_stable` is true, aborts are cleared too. If `retry` is true, a job runs again on the nodes where it failed.
     """
-    key, marks = _owner_marks(facts, rollout)
-    _add_stops(marks, _descendant_stops(facts, rollout, rollout.owner))
+    key, marks = _owner_marks(state_view, rollout)
+    _add_stops(marks, _descendant_stops(state_view, rollout, rollout.owner))
     for stop in [active for active in marks.stops if is_stable or not active.abort]:
         marks.resumed_stops.append(stop.id)
         marks.stops.remove(stop)
@@ -180,20 +180,20 @@ def draft_resume(
     return key, marks
 
 
-def draft_promotion(facts: Facts, rollout: RolloutId, now_ms: int) -> MarksDraft | None:
+def draft_promotion(state_view: StateView, rollout: RolloutId, now_ms: int) -> MarksDraft | None:
     """Drafts a write that marks a rollout as stable. Returns None if the rollout is already stable."""
-    key, marks = _owner_marks(facts, rollout)
+    key, marks = _owner_marks(state_view, rollout)
     if marks.HasField("stable_time"):
         return None
-    marks.stable_time.FromMilliseconds(clamp_to_requirements_ms(facts, rollout.owner, now_ms))
+    marks.stable_time.FromMilliseconds(clamp_to_requirements_ms(state_view, rollout.owner, now_ms))
     return key, marks
 
 
 def draft_approval(
-    facts: Facts, rollout: RolloutId, approver: str, strategy: RolloutStrategy, now_ms: int
+    state_view: StateView, rollout: RolloutId, approver: str, strategy: RolloutStrategy, now_ms: int
 ) -> MarksDraft:
     """Drafts an approval that covers the rollout, `strategy`, and the current emergency override."""
-    key, marks = _owner_marks(facts, rollout)
+    key, marks = _owner_marks(state_view, rollout)
     approval = RolloutApproval(
         approver=approver,
         approve_time=timestamp(max(now_ms, marks.approval.approve_time.ToMilliseconds() + 1)),
@@ -205,31 +205,33 @@ def draft_approval(
 
 
 def draft_emergency_override(
-    facts: Facts, rollout: RolloutId, emergency: EmergencyOverride
+    state_view: StateView, rollout: RolloutId, emergency: EmergencyOverride
 ) -> MarksDraft:
     """Drafts an emergency override for a rollout."""
-    key, marks = _owner_marks(facts, rollout)
+    key, marks = _owner_marks(state_view, rollout)
     marks.emergency.CopyFrom(emergency)
     return key, marks
 
 
-def draft_exemption(facts: Facts, rollout: RolloutId) -> MarksDraft:
+def draft_exemption(state_view: StateView, rollout: RolloutId) -> MarksDraft:
     """Drafts a write that exempts a revision from domain approval requirements."""
-    key, marks = _owner_marks(facts, rollout)
+    key, marks = _owner_marks(state_view, rollout)
     marks.is_exempt = True
     return key, marks
 
 
-def _owner_marks(facts: Facts, rollout: RolloutId) -> MarksDraft:
+def _owner_marks(state_view: StateView, rollout: RolloutId) -> MarksDraft:
     key = rollout.key_in(rollout.owner)
-    return key, _merge_marks(facts, key)
+    return key, _merge_marks(state_view, key)
 
 
-def _merge_marks(facts: Facts, key: Key[RolloutMarks]) -> RolloutMarks:
+def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
     """Combines the concurrent values of a key into a new message."""
     values = [
         write.body()
-        for write in sorted(facts.siblings(key), key=lambda sibling: (sibling.stamp, sibling.dot))
+        for write in sorted(
+            state_view.siblings(key), key=lambda sibling: (sibling.stamp, sibling.dot)
+        )
     ]
     if len(values) < 2:
         return values[0] if values else RolloutMarks()
@@ -265,7 +267,7 @@ def _add_stops(marks: RolloutMarks, stops: Iterable[RolloutStop]) -> None:
 
 
 def _with_stops(
-    facts: Facts, rollout: RolloutId, domain: str, stops: Iterable[RolloutStop]
+    state_view: StateView, rollout: RolloutId, domain: str, stops: Iterable[RolloutStop]
 ) -> MarksDraft | None:
     """Drafts a write that adds pauses and aborts to a domain's record. Returns None if there is nothing to add.
 
@@ -274,8 +276,8 @@ def _with_stops(
     """
     key = rollout.key_in(domain)
     marks, resumed_ids = (
-        _merge_marks(facts, key),
-        set(_owner_marks(facts, rollout)[1].resumed_stops),
+        _merge_marks(state_view, key),
+        set(_owner_marks(state_view, rollout)[1].resumed_stops),
     )
     active = [existing for existing in marks.stops if existing.id not in resumed_ids]
     previous_count = len(active)
@@ -295,17 +297,19 @@ def _with_stops(
     return key, marks
 
 
-def _descendant_stops(facts: Facts, rollout: RolloutId, domain: str) -> list[RolloutStop]:
+def _descendant_stops(state_view: StateView, rollout: RolloutId, domain: str) -> list[RolloutStop]:
     """Returns the pauses and aborts recorded by the subdomains of `domain`."""
-    tree = get_authority_table(facts)
-    writers = committed_state(facts).domains_of_subject.get(rollout.stops_subject, ())
+    tree = get_authority_table(state_view)
+    writers = committed_state(state_view).domains_of_subject.get(rollout.stops_subject, ())
     descendants = sorted(
         writer for writer in writers if writer != domain and tree.is_within(writer, domain)
     )
-    return _stops_in(facts, rollout, descendants)
+    return _stops_in(state_view, rollout, descendants)
 
 
-def _stops_in(facts: Facts, rollout: RolloutId, domains: Iterable[str]) -> list[RolloutStop]:
+def _stops_in(
+    state_view: StateView, rollout: RolloutId, domains: Iterable[str]
+) -> list[RolloutStop]:
     """Returns the pauses and aborts recorded in `domains`.
 
     The stored principal cannot be trusted, so each entry is attributed to the controller that wrote it.
@@ -320,6 +324,6 @@ def _stops_in(facts: Facts, rollout: RolloutId, domains: Iterable[str]) -> list[
             time=timestamp(stop.time.ToMilliseconds()),
         )
         for domain in domains
-        for write in facts.siblings(rollout.key_in(domain))
+        for write in state_view.siblings(rollout.key_in(domain))
         for stop in write.body().stops
     ]

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, effective_ms
 from controller.fleet.revocation.targets import (
     COLLECTION,
     MAX_AHEAD_MS,
@@ -22,6 +21,7 @@ from controller.fleet.revocation.targets import (
     is_revocation_subject,
     parse_fingerprint_subject,
 )
+from controller.fleet.state_view import StateView, effective_ms
 from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.errors import InvalidWrite
 from federation.events.aspects import ADMISSION, REVOCATION
@@ -61,14 +61,16 @@ class RevocationEntry(NamedTuple):
         return self.domain, self.subject
 
 
-def read_revocation(facts: Facts, domain: str, subject: str) -> RevocationEntry | None:
+def read_revocation(state_view: StateView, domain: str, subject: str) -> RevocationEntry | None:
     """Returns the revocation of a subject, or None if there is none."""
     key = Key(domain, subject, REVOCATION)
-    winner = facts.winner(key)
+    winner = state_view.winner(key)
     if winner is None or not is_revocation_subject(subject):
         return None
-    specs: list[revocation_pb2.RevocationSpec] = [write.body() for write in facts.siblings(key)]
-    cutoffs_s = [_issued_before_s(facts, key, write) for write in facts.siblings(key)]
+    specs: list[revocation_pb2.RevocationSpec] = [
+        write.body() for write in state_view.siblings(key)
+    ]
+    cutoffs_s = [_issued_before_s(state_view, key, write) for write in state_view.siblings(key)]
     is_identity = subject.startswith(f"{COLLECTION}/identity-")
     expiries_ms = [
         value.expire_time.ToMilliseconds() for value in specs if value.HasField("expire_time")
@@ -87,14 +89,14 @@ def read_revocation(facts: Facts, domain: str, subject: str) -> RevocationEntry 
     )
 
 
-def _issued_before_s(facts: Facts, key: Key, write: Write) -> int:
+def _issued_before_s(state_view: StateView, key: Key, write: Write) -> int:
     """Returns an identity revocation's cutoff time in seconds since the epoch, or 0 for other kinds of revocation.
 
     If the writer's clock was running ahead, the cutoff is capped so that certificates issued after the clock was
     corrected stay valid.
     """
     before_s = write.body_as(REVOCATION).certificates.identity.issued_before.seconds
-    effective_time_ms = effective_ms(facts, key, write)
+    effective_time_ms = effective_ms(state_view, key, write)
     if effective_time_ms == hlc_to_ms(write.stamp):
         return before_s
     return min(before_s, (effective_time_ms + MAX_AHEAD_MS) // 1000)
@@ -113,7 +115,7 @@ class Revocations:
         #: Subjects of single-certificate revocations, by domain and certificate owner.
         self._subjects_by_owner: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
         #: Time of each owner's latest single-certificate revocation, including expired revocations.
-        self._last_single_ms: dict[tuple[str, str], int] = {}
+        self._last_revocation_ms_by_owner: dict[tuple[str, str], int] = {}
         #: When entries expire, in milliseconds since the epoch, by domain and subject.
         self._expiries: DeadlineQueue[tuple[str, str]] = DeadlineQueue()
         #: The latest expiry among the removed entries.
@@ -193,7 +195,7 @@ class Revocations:
         """
         self._refresh()
         return (
-            self._last_single_ms.get((domain, principal), 0) > since_ms
+            self._last_revocation_ms_by_owner.get((domain, principal), 0) > since_ms
             or self.find((), domain, principal, since_ms // 1000, include_expired=True) is not None
         )
 
@@ -244,7 +246,9 @@ class Revocations:
         for principal, revoke_ms in entry.revoke_ms_by_owner.items():
             owner = (domain, principal)
             self._subjects_by_owner[owner].add(subject)
-            self._last_single_ms[owner] = max(self._last_single_ms.get(owner, 0), revoke_ms)
+            self._last_revocation_ms_by_owner[owner] = max(
+                self._last_revocation_ms_by_owner.get(owner, 0), revoke_ms
+            )
         if entry.expire_ms is not None:
             self._expiries.put((domain, subject), entry.expire_ms)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from controller.fleet.facts import Facts, committed_state, get_authority_table
 from controller.fleet.revocation.entries import read_revocation
 from controller.fleet.revocation.targets import (
     COLLECTION,
@@ -13,6 +12,7 @@ from controller.fleet.revocation.targets import (
     fingerprint_subject,
     identity_subject,
 )
+from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from controller.fleet.trust import read_domain_trust, resolve_issuer_chain
 from federation.events.aspects import AGENT_KEY, NODE_SPEC, REVOCATION
 from federation.events.identifiers import Key
@@ -24,16 +24,16 @@ from souverix.trust.lineage import MAX_RENEWED_FROM
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
 
 
-def certificate_owner(facts: Facts, domain: str, subject: str) -> tuple[str, str]:
+def certificate_owner(state_view: StateView, domain: str, subject: str) -> tuple[str, str]:
     """Returns the principal in a node's certificates, and the domain whose CA issues them.
 
     The issuer is the node's own domain, unless the agent presented a certificate from an ancestor domain.
     """
-    spec = NODE_SPEC.read(facts, domain, subject)
+    spec = NODE_SPEC.read(state_view, domain, subject)
     # A relay's agent uses the relay certificate.
     is_relay = spec is not None and spec.kind == node_pb2.NODE_KIND_RELAY
     principal = f"{Kind.RELAY if is_relay else Kind.NODE}:{subject.partition('/')[2]}"
-    agent_key: reconnect_pb2.AgentKey | None = AGENT_KEY.read(facts, domain, subject)
+    agent_key: reconnect_pb2.AgentKey | None = AGENT_KEY.read(state_view, domain, subject)
     try:
         issuer = (
             Identity.parse(agent_key.certificate_identity).domain
@@ -42,22 +42,24 @@ def certificate_owner(facts: Facts, domain: str, subject: str) -> tuple[str, str
         )
     except NameInvalid:
         issuer = domain
-    return principal, issuer if get_authority_table(facts).is_within(domain, issuer) else domain
+    return principal, issuer if get_authority_table(state_view).is_within(
+        domain, issuer
+    ) else domain
 
 
 def build_node_revocation(
-    facts: Facts, domain: str, subject: str, reason: str, now_ms: int
+    state_view: StateView, domain: str, subject: str, reason: str, now_ms: int
 ) -> tuple[Key, revocation_pb2.RevocationSpec]:
     """Returns the key and record that revoke every certificate issued to a node so far.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         domain: The node's domain. The record belongs to the issuing domain, which can be an ancestor.
         subject: The node's subject, "nodes/{id}".
         reason: The reason to record.
         now_ms: The revocation's cutoff time, in milliseconds since the epoch.
     """
-    principal, issuer = certificate_owner(facts, domain, subject)
+    principal, issuer = certificate_owner(state_view, domain, subject)
     certificates = revocation_pb2.RevokedCertificates()
     certificates.identity.principal = principal
     key = Key(issuer, identity_subject(principal), REVOCATION)
@@ -66,7 +68,7 @@ def build_node_revocation(
 
 
 def node_certificate_issuer(
-    facts: Facts, domain: str, subject: str, chain: facts_pb2.TrustChain | None
+    state_view: StateView, domain: str, subject: str, chain: facts_pb2.TrustChain | None
 ) -> str:
     """Returns the issuer of a node's latest certificate as "{domain}/{CA key hash}".
 
@@ -74,26 +76,26 @@ def node_certificate_issuer(
     """
     if chain is None:
         return ""
-    issuer = chain.issuer_domain or certificate_owner(facts, domain, subject)[1]
+    issuer = chain.issuer_domain or certificate_owner(state_view, domain, subject)[1]
     # If the site has moved, its former domain's revocations were copied to the new domain.
-    is_known = issuer in committed_state(facts).authority.records
+    is_known = issuer in committed_state(state_view).authority.records
     return f"{issuer if is_known else domain}/{chain.issuer_key.hex()}"
 
 
 def is_node_revoked(
-    facts: Facts, issuer_domain: str, subject: str, chain: facts_pb2.TrustChain | None
+    state_view: StateView, issuer_domain: str, subject: str, chain: facts_pb2.TrustChain | None
 ) -> bool:
     """Returns whether a node's identity, its latest certificate, or a predecessor of that certificate is revoked.
 
     Expired revocations still apply until the node presents a new certificate.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         issuer_domain: The domain whose CA issued the certificate.
         subject: The node's subject, "nodes/{id}".
         chain: The certificate chain that the node last presented, if any.
     """
-    if not any(committed_state(facts).subjects_of(issuer_domain, COLLECTION)):
+    if not any(committed_state(state_view).subjects_of(issuer_domain, COLLECTION)):
         return False
     chain = chain or facts_pb2.TrustChain()
     revocation_subjects = [
@@ -111,7 +113,7 @@ def is_node_revoked(
     ]
     lineage_start_s = chain.lineage_start_time.seconds or chain.validate_time.seconds
     entries = filter(
-        None, (read_revocation(facts, issuer_domain, target) for target in revocation_subjects)
+        None, (read_revocation(state_view, issuer_domain, target) for target in revocation_subjects)
     )
     return any(
         entry.issued_before_s is None or lineage_start_s < entry.issued_before_s
@@ -119,10 +121,10 @@ def is_node_revoked(
     )
 
 
-def is_issuer_revoked(facts: Facts, issuer: str) -> bool:
+def is_issuer_revoked(state_view: StateView, issuer: str) -> bool:
     """Returns whether the CA "{domain}/{key hash}" is withdrawn, revoked, or chains to a revoked CA."""
     domain, _, key_hash_hex = issuer.partition("/")
-    trust, key_hash = read_domain_trust(facts, domain), bytes.fromhex(key_hash_hex)
+    trust, key_hash = read_domain_trust(state_view, domain), bytes.fromhex(key_hash_hex)
     if trust is None:
         return False
     ca_certificate = next(
@@ -137,16 +139,20 @@ def is_issuer_revoked(facts: Facts, issuer: str) -> bool:
         return key_hash in trust.withdrawn
     try:
         chain = list(
-            certificate_refs((ca_certificate, *resolve_issuer_chain(facts, ca_certificate, ())))
+            certificate_refs(
+                (ca_certificate, *resolve_issuer_chain(state_view, ca_certificate, ()))
+            )
         )
     except CertificateRejected:
         return True
-    return any(read_revocation(facts, *key) for certificate in chain for key in certificate.keys)
+    return any(
+        read_revocation(state_view, *key) for certificate in chain for key in certificate.keys
+    )
 
 
-def revoked_principals(facts: Facts, domain: str, subject: str) -> set[str]:
+def revoked_principals(state_view: StateView, domain: str, subject: str) -> set[str]:
     """Returns the certificate owners recorded in a revocation, such as "node:edge-7". An unknown owner
     appears as "".
     """
-    specs = (write.body() for write in facts.siblings(Key(domain, subject, REVOCATION)))
+    specs = (write.body() for write in state_view.siblings(Key(domain, subject, REVOCATION)))
     return {spec.certificates.identity.principal or spec.principal for spec in specs}

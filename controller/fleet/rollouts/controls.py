@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from controller.fleet.facts import Facts
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import (
     domain_views,
@@ -16,13 +15,14 @@ from controller.fleet.revisions.edits import (
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
 from controller.fleet.revisions.marks import MarksDraft, RolloutId, Writer
 from controller.fleet.rollouts.gates import describe_changed_release
+from controller.fleet.state_view import StateView
 from federation.errors import NotFound, WrongState
 from souverix.internal.v1.revisions_pb2 import EmergencyOverride
 from souverix.v1 import rollout_pb2
 
 
 def draft_policy_action(
-    facts: Facts,
+    state_view: StateView,
     write: Writer,
     history: PolicyHistory,
     request: rollout_pb2.ControlRolloutRequest,
@@ -41,7 +41,7 @@ def draft_policy_action(
             subject=history.name,
             domain=history.owner,
         )
-    action = _PolicyAction(facts, write, history, history.latest, request, principal, now_ms)
+    action = _PolicyAction(state_view, write, history, history.latest, request, principal, now_ms)
     handlers: dict[int, Callable[[], str]] = {
         rollout_pb2.ROLLOUT_ACTION_APPROVE: action.approve,
         rollout_pb2.ROLLOUT_ACTION_PAUSE: lambda: action.stop(history.target),
@@ -68,7 +68,7 @@ def undo_target(history: PolicyHistory) -> Revision | None:
 
 
 def draft_user_stop(
-    facts: Facts,
+    state_view: StateView,
     rollout: RolloutId,
     request: rollout_pb2.ControlRolloutRequest,
     principal: str,
@@ -80,17 +80,17 @@ def draft_user_stop(
     clear it.
 
     Args:
-        facts: The state to read.
+        state_view: The state to read.
         rollout: The rollout to stop.
         request: Provides the action (pause or abort) and the reason.
         principal: The requesting user.
         now_ms: The current time, in milliseconds since the epoch.
     """
     draft = marks.draft_stop(
-        facts,
+        state_view,
         rollout,
         rollout.owner,
-        cause=f"{principal} {now_ms} {marks.read_marks(facts, rollout).resumes}",
+        cause=f"{principal} {now_ms} {marks.read_marks(state_view, rollout).resumes}",
         abort=request.action == rollout_pb2.ROLLOUT_ACTION_ABORT,
         reason=request.reason,
         principal=principal,
@@ -109,7 +109,7 @@ def draft_user_stop(
 class _PolicyAction:
     """Handles one ControlRollout request. Each public method drafts an action and returns the affected revision ID."""
 
-    facts: Facts
+    state_view: StateView
     write: Writer
     history: PolicyHistory
     latest: Revision
@@ -120,11 +120,11 @@ class _PolicyAction:
     def approve(self) -> str:
         """Approves the latest revision together with the current strategy."""
         self._require_latest()
-        if reason := describe_changed_release(self.facts, self.latest):
+        if reason := describe_changed_release(self.state_view, self.latest):
             raise self._wrong_state_error(reason)
         strategy = self.history.last_spec.strategy
         draft = marks.draft_approval(
-            self.facts, self.latest.rollout, self.principal, strategy, self.now_ms
+            self.state_view, self.latest.rollout, self.principal, strategy, self.now_ms
         )
         return self._write_marks(self.latest, draft)
 
@@ -146,7 +146,8 @@ class _PolicyAction:
             reason=self.request.reason, domain=domain, principal=self.principal
         )
         return self._write_marks(
-            self.latest, marks.draft_emergency_override(self.facts, self.latest.rollout, emergency)
+            self.latest,
+            marks.draft_emergency_override(self.state_view, self.latest.rollout, emergency),
         )
 
     def stop(self, default: Revision | None) -> str:
@@ -159,13 +160,13 @@ class _PolicyAction:
         revision = self._requested_revision() or default
         self._require_staged(revision)
         draft = draft_user_stop(
-            self.facts, revision.rollout, self.request, self.principal, self.now_ms
+            self.state_view, revision.rollout, self.request, self.principal, self.now_ms
         )
         return self._write_marks(revision, draft)
 
     def resume(self) -> str:
         """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
-        targets = (view.target for view in domain_views(self.facts, self.history))
+        targets = (view.target for view in domain_views(self.state_view, self.history))
         paused = _first(
             candidate for candidate in (*targets, self.latest) if candidate and candidate.is_paused
         )
@@ -178,17 +179,17 @@ class _PolicyAction:
             )
         is_stable = revision.stable_ms is not None
         return self._write_marks(
-            revision, marks.draft_resume(self.facts, revision.rollout, is_stable=is_stable)
+            revision, marks.draft_resume(self.state_view, revision.rollout, is_stable=is_stable)
         )
 
     def retry(self) -> str:
         """Creates a new revision with the same content as the latest revision."""
         self._require_latest()
-        if not describe_changed_release(self.facts, self.latest):
+        if not describe_changed_release(self.state_view, self.latest):
             self._require_staged(self.latest)
         self._invalidate_reviews()
         return draft_revision(
-            self.facts,
+            self.state_view,
             self.write,
             self.history,
             self.history.spec,
@@ -215,7 +216,7 @@ class _PolicyAction:
         )
         suffix = ", skipping waves" if self.request.skip_waves else ""
         revision = draft_revision(
-            self.facts,
+            self.state_view,
             self.write,
             self.history,
             spec,
@@ -224,16 +225,16 @@ class _PolicyAction:
             cause=self._format_cause(f"undo to {target_revision.id}{suffix}"),
             skip_waves=self.request.skip_waves,
         )
-        draft_spec(self.facts, self.write, self.history, spec, self.now_ms)
+        draft_spec(self.state_view, self.write, self.history, spec, self.now_ms)
         return revision
 
     def _invalidate_reviews(self) -> None:
         """Rewrites the spec to change its etag, so that an approval based on an earlier read of the policy is
         rejected.
         """
-        views = domain_views(self.facts, self.history)
+        views = domain_views(self.state_view, self.history)
         if any(view.latest and view.latest.is_under_review for view in views):
-            draft_spec(self.facts, self.write, self.history, self.history.spec, self.now_ms)
+            draft_spec(self.state_view, self.write, self.history, self.history.spec, self.now_ms)
 
     def _requested_revision(self) -> Revision | None:
         """Returns the revision specified in the request, or None if the field is empty. Raises `NotFound`."""

@@ -11,9 +11,9 @@ from controller.fleet.desired.change_rules import (
     inherited_freezes,
 )
 from controller.fleet.domain_rules import find_approval_domain
-from controller.fleet.facts import Facts, resource_name
 from controller.fleet.revisions.edits import release_digests
 from controller.fleet.revisions.history import PolicyHistory, Revision
+from controller.fleet.state_view import StateView, resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.missing_content import (
     describe_missing,
@@ -24,43 +24,45 @@ from controller.fleet.supply.release_index import ReleaseIndex
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 
-def revision_constraints(facts: Facts, revision: Revision, domain: str) -> list[ConstraintLevel]:
+def revision_constraints(
+    state_view: StateView, revision: Revision, domain: str
+) -> list[ConstraintLevel]:
     """Returns the freezes, constraints and blockers that delay a revision in a domain."""
     if revision.emergency is None:
-        levels = inherited_constraints(facts, domain)
+        levels = inherited_constraints(state_view, domain)
     else:
-        levels = inherited_freezes(facts, domain, revision.emergency.domain)
+        levels = inherited_freezes(state_view, domain, revision.emergency.domain)
     suspended = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
     if (
         blocker := suspended
-        or why_release_changed(facts, revision)
-        or why_release_missing(facts, revision, domain)
+        or why_release_changed(state_view, revision)
+        or why_release_missing(state_view, revision, domain)
     ):
         name = resource_name(revision.owner, f"policies/{revision.policy}")
         levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
     return levels
 
 
-def why_unapproved(facts: Facts, history: PolicyHistory) -> str:
+def why_unapproved(state_view: StateView, history: PolicyHistory) -> str:
     """Returns why a policy is waiting for approval in the history's domain, or an empty string if it is not."""
     if history.latest is None or not history.awaits_approval:
         return ""
     change = f"revision {history.latest.id}"
     if history.latest.is_approved:
         change = f"the new strategy or emergency override of {change}"
-    approval_domain = find_approval_domain(facts, history.domain)
+    approval_domain = find_approval_domain(state_view, history.domain)
     suffix = f", as required by domains/{approval_domain}" if approval_domain else ""
     return f"another user must approve {change}{suffix}"
 
 
-def why_release_changed(facts: Facts, revision: Revision) -> str:
+def why_release_changed(state_view: StateView, revision: Revision) -> str:
     """Describes a release that has changed during the revision's rollout, or returns an empty string."""
-    return "" if revision.is_stable else describe_changed_release(facts, revision)
+    return "" if revision.is_stable else describe_changed_release(state_view, revision)
 
 
-def describe_changed_release(facts: Facts, revision: Revision) -> str:
+def describe_changed_release(state_view: StateView, revision: Revision) -> str:
     """Describes a release whose digest has changed since the revision was created, or returns an empty string."""
-    for name, digest in sorted(release_digests(facts, revision.owner, revision.spec).items()):
+    for name, digest in sorted(release_digests(state_view, revision.owner, revision.spec).items()):
         if revision.record.release_digests.get(name) != digest:
             version = revision.spec.components[name].target_version
             return (
@@ -70,9 +72,9 @@ def describe_changed_release(facts: Facts, revision: Revision) -> str:
     return ""
 
 
-def why_release_missing(facts: Facts, revision: Revision, domain: str) -> str:
+def why_release_missing(state_view: StateView, revision: Revision, domain: str) -> str:
     """Returns why a domain cannot deliver one of a revision's releases yet, or an empty string."""
-    supply_policy = AdmissionPolicy(facts, 0)
+    supply_policy = AdmissionPolicy(state_view, 0)
     for name, component in sorted(revision.spec.components.items()):
         version, digest = component.target_version, revision.record.release_digests.get(name)
         if digest is None:
@@ -86,11 +88,11 @@ def why_release_missing(facts: Facts, revision: Revision, domain: str) -> str:
             coverage = supply_policy.coverage(domain, version, name)
             if not coverage.is_verified:
                 return coverage.message
-    return why_payload_lost(facts, supply_policy.index, domain, revision.spec)
+    return why_payload_lost(state_view, supply_policy.index, domain, revision.spec)
 
 
 def why_payload_lost(
-    facts: Facts, index: ReleaseIndex, domain: str, spec: policy_pb2.PolicySpec
+    state_view: StateView, index: ReleaseIndex, domain: str, spec: policy_pb2.PolicySpec
 ) -> str:
     """Describes a lost payload that must be uploaded again, or returns an empty string.
 
@@ -100,7 +102,7 @@ def why_payload_lost(
         for artifact in index.artifacts(domain, component.target_version, name):
             location = (artifact.claim.domain, artifact.subject)
             if payloads := [
-                content for content in missing_content(facts, *location) if content.payload
+                content for content in missing_content(state_view, *location) if content.payload
             ]:
                 return f"{describe_missing(*location, payloads)}: {upload_command(*location)}"
     return ""

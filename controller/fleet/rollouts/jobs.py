@@ -11,8 +11,8 @@ from controller.fleet.desired.change_rules import (
     inherited_freezes,
 )
 from controller.fleet.domain_rules import find_approval_domain
-from controller.fleet.facts import Facts, exists
 from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
+from controller.fleet.state_view import StateView, exists
 from controller.fleet.supply.admitted_content import specifies_software
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
@@ -63,41 +63,43 @@ class Job(NamedTuple):
         return max(now_ms, self.marks.stable_ms or 0) >= self.expire_ms
 
 
-def read_job(facts: Facts, name: str, domain: str = "") -> Job | None:
+def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     """Returns the named job as seen from `domain` (by default, the job's own domain), or None if it does not exist."""
     owner, _, subject = name.removeprefix("domains/").partition("/")
-    write = facts.winner(Key(owner, subject, JOB))
-    if write is None or not exists(facts, owner, subject):
+    write = state_view.winner(Key(owner, subject, JOB))
+    if write is None or not exists(state_view, owner, subject):
         return None
     spec, create_ms = (
         write.body(),
-        EXISTENCE.require(facts, owner, subject).time.ToMilliseconds(),
+        EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds(),
     )
     digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
     rollout = RolloutId(owner, subject.partition("/")[2], _UID_PREFIX + digest.hexdigest()[:32])
-    return Job(name, spec, write.principal, create_ms, rollout, read_marks(facts, rollout, domain))
+    return Job(
+        name, spec, write.principal, create_ms, rollout, read_marks(state_view, rollout, domain)
+    )
 
 
-def why_unapproved(facts: Facts, job: Job, domain: str) -> str:
+def why_unapproved(state_view: StateView, job: Job, domain: str) -> str:
     """Returns why a job needs approval before it runs in a domain, or an empty string."""
     if job.marks.approval is not None:
         return ""
     if specifies_software(job.spec.action) and (
-        approval_domain := find_approval_domain(facts, domain)
+        approval_domain := find_approval_domain(state_view, domain)
     ):
         return f"another user must approve the job, as required by domains/{approval_domain}"
     return "another user must approve the job" if job.spec.strategy.needs_approval else ""
 
 
-def job_constraints(facts: Facts, job: Job, domain: str) -> list[ConstraintLevel]:
+def job_constraints(state_view: StateView, job: Job, domain: str) -> list[ConstraintLevel]:
     """Returns the constraints, freezes and missing approvals that can delay a job in a domain."""
     emergency = job.emergency
     levels = (
-        inherited_freezes(facts, domain, emergency.domain)
+        inherited_freezes(state_view, domain, emergency.domain)
         if emergency
-        else inherited_constraints(facts, domain)
+        else inherited_constraints(state_view, domain)
     )
-    if reason := why_unapproved(facts, job, domain):
+    if reason := why_unapproved(state_view, job, domain):
         levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
     return levels
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from controller.fleet.facts import Facts, timestamp
+from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.supply.platforms import installed_digest, release_contents
 from controller.fleet.supply.release_index import DeclaredArtifact, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
@@ -40,17 +40,23 @@ def spec_digest(spec: artifact_pb2.ArtifactSpec) -> str:
 
 
 def recorded_verdict(
-    facts: Facts, domain: str, subject: str, spec: artifact_pb2.ArtifactSpec
+    state_view: StateView, domain: str, subject: str, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactVerdict | None:
     """Returns an artifact's stored verdict, or None if there is no verdict for `spec`. The verdict may be stale."""
-    verdict: artifact_pb2.ArtifactVerdict | None = ARTIFACT_VERDICT.read(facts, domain, subject)
+    verdict: artifact_pb2.ArtifactVerdict | None = ARTIFACT_VERDICT.read(
+        state_view, domain, subject
+    )
     if verdict is None or verdict.spec_digest != spec_digest(spec):
         return None
     return verdict
 
 
 def is_stale(
-    facts: Facts, domain: str, verdict: artifact_pb2.ArtifactVerdict, now_ms: int, digest: str = ""
+    state_view: StateView,
+    domain: str,
+    verdict: artifact_pb2.ArtifactVerdict,
+    now_ms: int,
+    digest: str = "",
 ) -> bool:
     """Returns whether a verdict has expired or the trust policy has changed since it was issued.
 
@@ -58,7 +64,7 @@ def is_stale(
     """
     if verdict.HasField("expire_time") and now_ms >= verdict.expire_time.ToMilliseconds():
         return True
-    return verdict.trust_digest != (digest or trust_digest(effective_policy(facts, domain)))
+    return verdict.trust_digest != (digest or trust_digest(effective_policy(state_view, domain)))
 
 
 def build_verdict(
@@ -148,9 +154,9 @@ CoveringArtifact = tuple[Coverage, artifact_pb2.ArtifactSpec, artifact_pb2.Artif
 class AdmissionPolicy:
     """Evaluates the admission policy. Results are cached, so create a new instance for each decision or pass."""
 
-    def __init__(self, facts: Facts, now_ms: int) -> None:
-        self.facts = facts
-        self.index = ReleaseIndex(facts)
+    def __init__(self, state_view: StateView, now_ms: int) -> None:
+        self.state_view = state_view
+        self.index = ReleaseIndex(state_view)
         self._now_ms = now_ms
         self._policies: dict[str, artifact_pb2.SupplyPolicySpec] = {}
         self._ranked: dict[tuple[str, str, str], list[tuple[Coverage, DeclaredArtifact]]] = {}
@@ -197,7 +203,9 @@ class AdmissionPolicy:
             ] or ranked
         for coverage, artifact in ranked[:1]:
             if component or version != artifact.claim.version:
-                verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
+                verdict = ARTIFACT_VERDICT.read(
+                    self.state_view, artifact.claim.domain, artifact.subject
+                )
                 return (
                     coverage,
                     artifact.write.body(),
@@ -235,7 +243,9 @@ class AdmissionPolicy:
         """
         for coverage, artifact in self._rank_artifacts(domain, version, model):
             if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
-                verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
+                verdict = ARTIFACT_VERDICT.read(
+                    self.state_view, artifact.claim.domain, artifact.subject
+                )
                 valid_verdict = verdict if verdict and coverage.is_verified else None
                 return (
                     artifact.name,
@@ -264,7 +274,7 @@ class AdmissionPolicy:
     def _policy(self, domain: str) -> artifact_pb2.SupplyPolicySpec:
         supply_policy_spec = self._policies.get(domain)
         if supply_policy_spec is None:
-            supply_policy_spec = self._policies[domain] = effective_policy(self.facts, domain)
+            supply_policy_spec = self._policies[domain] = effective_policy(self.state_view, domain)
         return supply_policy_spec
 
     def evaluate(self, domain: str, artifact: DeclaredArtifact) -> Coverage:
@@ -272,10 +282,12 @@ class AdmissionPolicy:
         ancestor.
         """
         name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.body()
-        verdict = recorded_verdict(self.facts, owner, artifact.subject, spec)
+        verdict = recorded_verdict(self.state_view, owner, artifact.subject, spec)
         if verdict is None:
             return Coverage(name, 0, f"{name} has not been verified yet")
-        if is_stale(self.facts, owner, verdict, self._now_ms, trust_digest(self._policy(owner))):
+        if is_stale(
+            self.state_view, owner, verdict, self._now_ms, trust_digest(self._policy(owner))
+        ):
             return Coverage(
                 name,
                 0,

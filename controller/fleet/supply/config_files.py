@@ -11,7 +11,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import action_pb2
@@ -33,7 +33,9 @@ def has_templates(configuration: Struct) -> bool:
     )
 
 
-def add_labels(facts: Facts, domain: str, subject: str, config: action_pb2.ResolvedConfig) -> None:
+def add_labels(
+    state_view: StateView, domain: str, subject: str, config: action_pb2.ResolvedConfig
+) -> None:
     """Adds the node's labels to `config` if a template might need them.
 
     Any archive payload is assumed to contain templates, because its content is not inspected.
@@ -45,13 +47,13 @@ def add_labels(facts: Facts, domain: str, subject: str, config: action_pb2.Resol
         or (resolved_component.payload_digest and not resolved_component.release.content.image_id)
         for resolved_component in config.components.values()
     ):
-        actual = ACTUAL_STATE.read(facts, domain, subject)
+        actual = ACTUAL_STATE.read(state_view, domain, subject)
         if actual is None or not any(
             component.HasField("files") for component in actual.components
         ):
             return
     config.labels.SetInParent()
-    config.labels.values.update(get_node_labels(NODE_SPEC.read(facts, domain, subject)))
+    config.labels.values.update(get_node_labels(NODE_SPEC.read(state_view, domain, subject)))
 
 
 def get_node_labels(spec: node_pb2.NodeSpec | None) -> Mapping[str, str]:
@@ -78,7 +80,7 @@ def file_drifts(
     actual: node_pb2.ActualState,
 ) -> Iterator[tuple[str, drift_pb2.ComponentDrift]]:
     """Yields (component name, drift) for each component in `desired` whose rendered files in `actual` have drifted."""
-    labels = get_node_labels(NODE_SPEC.read(supply_policy.facts, domain, subject))
+    labels = get_node_labels(NODE_SPEC.read(supply_policy.state_view, domain, subject))
     for state in actual.components:
         if (spec := desired.components.get(state.name)) is not None:
             drift = compare_files(supply_policy, domain, spec, state, labels)

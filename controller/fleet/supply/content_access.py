@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from controller.fleet.facts import exists
+from controller.fleet.state_view import exists
 from controller.fleet.supply.platforms import required_payloads
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key

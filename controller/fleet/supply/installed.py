@@ -9,7 +9,7 @@ import enum
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import installed_digest, release_contents
 from souverix.v1 import node_pb2, release_pb2, supply_chain_pb2
@@ -128,7 +128,7 @@ def verify_component(
 
 
 def has_content_mismatch(
-    facts: Facts, domain: str, actual: node_pb2.ActualState, versions: Mapping[str, str]
+    state_view: StateView, domain: str, actual: node_pb2.ActualState, versions: Mapping[str, str]
 ) -> bool:
     """Returns whether any component reports its expected version but is corrupt or does not match that release.
 
@@ -141,7 +141,7 @@ def has_content_mismatch(
     ]
     if not measured:
         return False
-    supply_policy = AdmissionPolicy(facts, 0)
+    supply_policy = AdmissionPolicy(state_view, 0)
     return any(
         compare_content(supply_policy, domain, installed).match is ContentMatch.OTHER
         for installed in measured

@@ -9,23 +9,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from controller.fleet.facts import Facts, exists
+from controller.fleet.state_view import StateView, exists
 from controller.fleet.supply.content_access import referenced_blobs, referenced_digests
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT
 from federation.events.identifiers import Key
 from souverix.v1.artifact_pb2 import MissingContent
 
 
-def missing_content(facts: Facts, domain: str, subject: str) -> list[MissingContent]:
+def missing_content(state_view: StateView, domain: str, subject: str) -> list[MissingContent]:
     """Returns the content of an artifact that was uploaded but is no longer stored by any controller."""
     lost_by: dict[str, str] = {}
     stored: set[str] = set()
-    for write in facts.siblings(Key(domain, subject, ARTIFACT_CONTENT)):
+    for write in state_view.siblings(Key(domain, subject, ARTIFACT_CONTENT)):
         record = write.body()
         lost_by.update(dict.fromkeys(record.missing_digests, write.origin.controller))
         stored.update(record.stored_digests)
-    spec = ARTIFACT.read(facts, domain, subject) if lost_by else None
-    if spec is None or not exists(facts, domain, subject):
+    spec = ARTIFACT.read(state_view, domain, subject) if lost_by else None
+    if spec is None or not exists(state_view, domain, subject):
         return []
     blobs = {blob.digest for blob in referenced_blobs(spec)}
     return [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from controller.fleet.facts import exists
+from controller.fleet.state_view import exists
 from controller.fleet.supply.platforms import format_platform, release_contents
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key

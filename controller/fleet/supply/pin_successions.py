@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.trust import MERGE_CACHE_SIZE, policy_events_on_path
 from souverix.internal.v1 import event_pb2
 from souverix.trust.documents import message_digest
@@ -13,9 +13,9 @@ from souverix.trust.evidence.pins import MAX_SUCCESSIONS
 from souverix.v1.node_verification_pb2 import PinSuccessions
 
 
-def collect_pin_successions(facts: Facts, domain: str) -> tuple[PinSuccessions, bytes]:
+def collect_pin_successions(state_view: StateView, domain: str) -> tuple[PinSuccessions, bytes]:
     """Returns the pin successions of a domain and its ancestors, and their digest. Do not modify the cached result."""
-    return _merge_successions(policy_events_on_path(facts, domain))
+    return _merge_successions(policy_events_on_path(state_view, domain))
 
 
 @lru_cache(MERGE_CACHE_SIZE)

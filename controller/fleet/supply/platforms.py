@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.hardware import effective_hardware
 from federation.events.aspects import INVENTORY, NODE_SPEC
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
 
 
-def read_node_platform(facts: Facts, domain: str, subject: str) -> release_pb2.Platform:
+def read_node_platform(state_view: StateView, domain: str, subject: str) -> release_pb2.Platform:
     """Returns a node's platform. The architecture is empty until the node has reported its inventory."""
-    inventory = INVENTORY.read(facts, domain, subject) or INVENTORY.message()
-    spec = NODE_SPEC.read(facts, domain, subject) or NODE_SPEC.message()
+    inventory = INVENTORY.read(state_view, domain, subject) or INVENTORY.message()
+    spec = NODE_SPEC.read(state_view, domain, subject) or NODE_SPEC.message()
     return release_pb2.Platform(
         architecture=oci_architecture(inventory.architecture),
         hardware_model=effective_hardware(spec, inventory).model,

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import Facts, committed_state, exists, resource_name
+from controller.fleet.state_view import StateView, committed_state, exists, resource_name
 from federation.events.aspects import ARTIFACT, RELEASE_CLAIM
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -81,8 +81,8 @@ class ReleaseIndex:
     or pass.
     """
 
-    def __init__(self, facts: Facts) -> None:
-        self._facts = facts
+    def __init__(self, state_view: StateView) -> None:
+        self._state_view = state_view
         self._claims: dict[str, dict[str, list[VersionClaim]]] = {}
         self._content_digests: dict[VersionClaim, tuple[str, ...]] = {}
         self._irreversible: dict[tuple[str, str], dict[str, str]] = {}
@@ -90,7 +90,7 @@ class ReleaseIndex:
 
     def path(self, domain: str) -> tuple[str, ...]:
         """Returns the domains from the root down to `domain`."""
-        return tuple(committed_state(self._facts).authority.path_of(domain) or (domain,))
+        return tuple(committed_state(self._state_view).authority.path_of(domain) or (domain,))
 
     def claim(self, domain: str, version: str, component: str) -> VersionClaim | None:
         """Returns the claim that binds a version to a digest in `domain`.
@@ -165,7 +165,9 @@ class ReleaseIndex:
         if claim is None:
             return ""
         for artifact in self.declared_artifacts(domain, version, component):
-            values = self._facts.siblings(Key(artifact.claim.domain, artifact.subject, ARTIFACT))
+            values = self._state_view.siblings(
+                Key(artifact.claim.domain, artifact.subject, ARTIFACT)
+            )
             for value in values if artifact.exists else ():
                 other = VersionClaim(
                     artifact.claim.domain, *_decode_artifact_identity(value.raw)[1:]
@@ -212,12 +214,14 @@ class ReleaseIndex:
         """Returns a domain's artifacts, indexed by both the short and the qualified version."""
         if domain not in self._artifacts:
             by_version = self._artifacts[domain] = {}
-            for subject in sorted(committed_state(self._facts).subjects_of(domain, "artifacts")):
-                if (write := self._facts.winner(Key(domain, subject, ARTIFACT))) is not None:
+            for subject in sorted(
+                committed_state(self._state_view).subjects_of(domain, "artifacts")
+            ):
+                if (write := self._state_view.winner(Key(domain, subject, ARTIFACT))) is not None:
                     kind, *identity = _decode_artifact_identity(write.raw)
                     claim, is_present = (
                         VersionClaim(domain, *identity),
-                        exists(self._facts, domain, subject),
+                        exists(self._state_view, domain, subject),
                     )
                     artifact = DeclaredArtifact(claim, subject, write, kind, is_present)
                     for alias in _version_aliases(claim):
@@ -230,7 +234,7 @@ class ReleaseIndex:
         The empty string maps to all claims.
         """
         if domain not in self._claims:
-            state = committed_state(self._facts)
+            state = committed_state(self._state_view)
             keys = (
                 Key(domain, subject, RELEASE_CLAIM)
                 for subject in state.subjects_of(domain, "releases")
@@ -239,7 +243,7 @@ class ReleaseIndex:
             ranked = sorted(
                 (write.unconfirmed, state.effective_stamp(key, write), _decode_claim(write.raw))
                 for key in keys
-                for write in self._facts.siblings(key)
+                for write in self._state_view.siblings(key)
             )
             by_version = self._claims[domain] = {"": []}
             for _, _, (component, version, digest, contents) in ranked:

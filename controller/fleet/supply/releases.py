@@ -126,7 +126,7 @@ def build_node_release(
 ) -> NodeRelease:
     """Builds the `NodeRelease` for `artifact` as seen from `domain`, with `content` as the node's platform content."""
     owner, component, version, digest = artifact.claim
-    verdict = ARTIFACT_VERDICT.read(supply_policy.facts, owner, artifact.subject)
+    verdict = ARTIFACT_VERDICT.read(supply_policy.state_view, owner, artifact.subject)
     return NodeRelease(
         artifact.name,
         artifact.write.body(),

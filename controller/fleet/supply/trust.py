@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
-from controller.fleet.facts import Facts, committed_state
+from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.certificates import BadChain, require_supported_key
 from federation.events.aspects import SUPPLY_POLICY
 from federation.events.identifiers import Key
@@ -78,16 +78,16 @@ class SupplyTrust:
     digest: str
 
 
-def effective_policy(facts: Facts, domain: str) -> artifact_pb2.SupplyPolicySpec:
+def effective_policy(state_view: StateView, domain: str) -> artifact_pb2.SupplyPolicySpec:
     """Returns a domain's merged supply policy. The result is cached, so callers must not modify it."""
-    return _merge_policies(policy_events_on_path(facts, domain))
+    return _merge_policies(policy_events_on_path(state_view, domain))
 
 
-def policy_events_on_path(facts: Facts, domain: str) -> tuple[bytes, ...]:
+def policy_events_on_path(state_view: StateView, domain: str) -> tuple[bytes, ...]:
     """Returns the encoded supply policy events of a domain and its ancestors, from the root down."""
-    path = committed_state(facts).authority.path_of(domain) or (domain,)
+    path = committed_state(state_view).authority.path_of(domain) or (domain,)
     winners = (
-        facts.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
+        state_view.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
     )
     return tuple(winner.raw for winner in winners if winner is not None)
 
@@ -122,9 +122,9 @@ def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
     return sha256_digest(relevant.SerializeToString(deterministic=True))
 
 
-def load_supply_trust(facts: Facts, domain: str) -> SupplyTrust:
+def load_supply_trust(state_view: StateView, domain: str) -> SupplyTrust:
     """Returns a domain's effective trust policy with parsed keys. Signers with invalid keys are skipped."""
-    policy = effective_policy(facts, domain)
+    policy = effective_policy(state_view, domain)
     signers = []
     for signer_spec in policy.signers:
         try:

@@ -12,10 +12,10 @@ from typing import Final
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import node_pb2
 
-#: Sorted (component name, version) pairs. The primary component's version is repeated under `VIEW`.
+#: Sorted (component name, version) pairs. The primary component's version is repeated under `PRIMARY_COMPONENT`.
 ComponentVersions = tuple[tuple[str, str], ...]
 
-VIEW: Final = ""
+PRIMARY_COMPONENT: Final = ""
 
 
 def find_primary_component(
@@ -36,12 +36,16 @@ def find_primary_component(
 
 
 def to_component_versions(versions: Mapping[str, str], primary_name: str) -> ComponentVersions:
-    """Converts a version mapping to sorted pairs, repeating the primary component's version under `VIEW`."""
-    pairs = sorted(item for item in versions.items() if item[0] != VIEW)
-    return ((VIEW, versions[primary_name]), *pairs) if versions.get(primary_name) else tuple(pairs)
+    """Converts a version mapping to sorted pairs, repeating the primary component's version under `PRIMARY_COMPONENT`."""
+    pairs = sorted(item for item in versions.items() if item[0] != PRIMARY_COMPONENT)
+    return (
+        ((PRIMARY_COMPONENT, versions[primary_name]), *pairs)
+        if versions.get(primary_name)
+        else tuple(pairs)
+    )
 
 
-def get_component_version(versions: ComponentVersions, component: str = VIEW) -> str:
+def get_component_version(versions: ComponentVersions, component: str = PRIMARY_COMPONENT) -> str:
     """Returns a component's version (by default, the top-level version), or an empty string if it has none."""
     return next((version for name, version in versions if name == component), "")
 
@@ -59,7 +63,7 @@ def fill_target_versions(node: node_pb2.Node, versions: ComponentVersions) -> No
     """Sets the per-component versions and the top-level version in a node's effective desired state."""
     desired = node.effective_desired_state.desired_state
     for name, version in versions:
-        if name == VIEW:
+        if name == PRIMARY_COMPONENT:
             desired.target_version = version
         else:
             desired.components[name].target_version = version

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from controller.fleet.connectivity.schedule import node_schedule
 from controller.fleet.connectivity.table import LinkMeasurements
-from controller.fleet.facts import Facts, Winners, set_duration, set_time
+from controller.fleet.state_view import StateView, Winners, set_duration, set_time
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import LINK_STATE
 from souverix.formatting import is_linked
@@ -64,7 +64,7 @@ def reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshness)
 
 
 def current_node_mode(
-    facts: Facts, domain: str, subject: str, freshness: Freshness
+    state_view: StateView, domain: str, subject: str, freshness: Freshness
 ) -> connectivity_pb2.ConnectivityMode:
     """Returns a node's current connectivity mode.
 
@@ -72,7 +72,7 @@ def current_node_mode(
     """
     if freshness.unreachable_since_ms(domain) is not None:
         return connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
-    link = LINK_STATE.read(facts, domain, subject)
+    link = LINK_STATE.read(state_view, domain, subject)
     return link.mode if link is not None else connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
 
 

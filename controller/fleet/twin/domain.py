@@ -10,8 +10,9 @@ from controller.fleet.domain_rules import (
     effective_quarantine_rules,
     find_approval_domain,
 )
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.node_flags import IS_HOME, may_have_flags
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     compute_resource_etag,
     effective_time,
@@ -22,7 +23,6 @@ from controller.fleet.facts import (
     set_time,
     siblings_by_key,
 )
-from controller.fleet.node_flags import IS_HOME, may_have_flags
 from controller.fleet.twin.connectivity import controller_mode
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
@@ -42,36 +42,36 @@ ETAG_ASPECTS = (DOMAIN_SPEC, EXISTENCE)
 DOMAIN_ASPECTS = (*ETAG_ASPECTS, AUTHORITY)
 
 
-def domain_etag(facts: Facts, domain: str) -> str:
+def domain_etag(state_view: StateView, domain: str) -> str:
     """Returns a domain's etag, which changes whenever its spec or existence is written."""
     return compute_resource_etag(
-        facts, siblings_by_key(facts, domain, f"domains/{domain}", ETAG_ASPECTS)
+        state_view, siblings_by_key(state_view, domain, f"domains/{domain}", ETAG_ASPECTS)
     )
 
 
-def authority_etag(facts: Facts, domain: str) -> str:
+def authority_etag(state_view: StateView, domain: str) -> str:
     """Returns an etag that changes with every authority record of a domain. The root's initial record is its
     genesis.
     """
     keys: list[Key] = [authority_key(domain), Key(domain, f"domains/{domain}", GENESIS)]
     for key in keys:
-        winner = facts.winner(key)
+        winner = state_view.winner(key)
         if winner is not None:
-            return compute_etag(facts.siblings(key), winner)
+            return compute_etag(state_view.siblings(key), winner)
     return ""
 
 
-def is_known_domain(facts: Facts, domain: str) -> bool:
+def is_known_domain(state_view: StateView, domain: str) -> bool:
     """Returns whether a domain is known to this controller and is neither deleted nor retired.
 
     A domain with no existence event is assumed to exist. The root never has that event, and for other domains it may
     not have arrived yet.
     """
-    if domain not in committed_state(facts).authority.records:
+    if domain not in committed_state(state_view).authority.records:
         key = Key(domain, f"domains/{domain}", AUTHORITY)
-        if facts.winner(key) is None or is_retired(facts, domain):
+        if state_view.winner(key) is None or is_retired(state_view, domain):
             return False
-    existence = EXISTENCE.read(facts, domain, f"domains/{domain}")
+    existence = EXISTENCE.read(state_view, domain, f"domains/{domain}")
     return existence is None or existence.exists
 
 
@@ -80,14 +80,14 @@ def tree_sort_key(state: FederationState, domain: str) -> str:
     return "\0".join(state.authority.path_of(domain) or (domain,))
 
 
-def check_domain(facts: Facts, domain: str) -> None:
+def check_domain(state_view: StateView, domain: str) -> None:
     """Raises `NotFound` if the domain is deleted, retired or unknown to this controller."""
-    if is_retired(facts, domain):
+    if is_retired(state_view, domain):
         raise NotFound(
             f"domain {domain} is retired; only its audit log and historical state can be read",
             domain=domain,
         )
-    if not is_known_domain(facts, domain):
+    if not is_known_domain(state_view, domain):
         raise NotFound(
             f"domain {domain} not found; it was deleted or is unknown to this controller, so try its "
             "parent's controller",
@@ -95,13 +95,13 @@ def check_domain(facts: Facts, domain: str) -> None:
         )
 
 
-def nodes_in(facts: Facts, domain: str) -> Iterator[NodeAt]:
+def nodes_in(state_view: StateView, domain: str) -> Iterator[NodeAt]:
     """Yields the nodes directly in a domain, excluding subdomains, in no particular order.
 
     When reading committed state, evicted nodes are loaded without being cached.
     """
-    state = committed_state(facts)
-    reader: Facts = StateScan(state) if facts is state else facts
+    state = committed_state(state_view)
+    reader: StateView = StateScan(state) if state_view is state else state_view
     for subject in state.subjects_of(domain, "nodes"):
         if not may_have_flags(state, domain, subject, IS_HOME):
             continue
@@ -110,51 +110,51 @@ def nodes_in(facts: Facts, domain: str) -> Iterator[NodeAt]:
             yield node_at
 
 
-def live_subtree(facts: Facts, domain: str) -> list[str]:
+def live_subtree(state_view: StateView, domain: str) -> list[str]:
     """Returns the domains in a subtree that have not been deleted, parents first."""
     return [
         descendant
-        for descendant in committed_state(facts).authority.subtree_of(domain)
-        if is_known_domain(facts, descendant)
+        for descendant in committed_state(state_view).authority.subtree_of(domain)
+        if is_known_domain(state_view, descendant)
     ]
 
 
-def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb2.Domain:
+def compose_domain(state_view: StateView, domain: str, freshness: Freshness) -> domain_pb2.Domain:
     """Builds a `Domain` resource without its node aggregates."""
-    table, subject = get_authority_table(facts), f"domains/{domain}"
-    record = authority_key(domain).read(facts) or table.record_of(domain)
+    table, subject = get_authority_table(state_view), f"domains/{domain}"
+    record = authority_key(domain).read(state_view) or table.record_of(domain)
     resource = domain_pb2.Domain(
         name=subject,
         id=domain,
-        etag=domain_etag(facts, domain),
+        etag=domain_etag(state_view, domain),
         parent=record.parent if record is not None else "",
         path=table.path_of(domain),
         conflicted_aspects=find_conflicted_aspects(
-            facts, siblings_by_key(facts, domain, subject, DOMAIN_ASPECTS)
+            state_view, siblings_by_key(state_view, domain, subject, DOMAIN_ASPECTS)
         ),
         as_of_time=freshness.as_of(domain),
-        effective_drift_correction=effective_drift_correction(facts, domain),
-        effective_quarantine=effective_quarantine_rules(facts, domain),
-        hardware_keys_domain=domain_requiring_hardware_keys(facts, domain),
-        approval_domain=find_approval_domain(facts, domain),
+        effective_drift_correction=effective_drift_correction(state_view, domain),
+        effective_quarantine=effective_quarantine_rules(state_view, domain),
+        hardware_keys_domain=domain_requiring_hardware_keys(state_view, domain),
+        approval_domain=find_approval_domain(state_view, domain),
     )
     if record is not None:
         resource.authority.record.CopyFrom(record)
         resource.authority.term_path.extend(table.term_of(domain))
-        resource.authority.etag = authority_etag(facts, domain)
-    retirements = (retirement_key(ancestor).read(facts) for ancestor in resource.path)
+        resource.authority.etag = authority_etag(state_view, domain)
+    retirements = (retirement_key(ancestor).read(state_view) for ancestor in resource.path)
     if (retirement := next(filter(None, retirements), None)) is not None:
         resource.retirement.CopyFrom(retirement)
     else:
         _fill_link(resource, freshness)
     spec_key = Key(domain, subject, DOMAIN_SPEC)
-    spec = facts.winner(spec_key)
+    spec = state_view.winner(spec_key)
     if spec is not None:
         resource.spec.CopyFrom(spec.body())
         resource.effective_conflict_strategy = effective_conflict_strategy(resource.spec)
-        resource.update_time.CopyFrom(effective_time(facts, spec_key, spec))
-        resource.unconfirmed = is_unconfirmed(facts, domain, spec)
-    existence = EXISTENCE.read(facts, domain, subject)
+        resource.update_time.CopyFrom(effective_time(state_view, spec_key, spec))
+        resource.unconfirmed = is_unconfirmed(state_view, domain, spec)
+    existence = EXISTENCE.read(state_view, domain, subject)
     if existence is not None and existence.HasField("time"):
         resource.create_time.CopyFrom(existence.time)
     return resource

@@ -32,7 +32,7 @@ from controller.fleet.drift_waivers import (
     VERSION_FIELD,
     Waivers,
 )
-from controller.fleet.facts import Facts, effective_ms, set_duration, set_time, timestamp
+from controller.fleet.state_view import StateView, effective_ms, set_duration, set_time, timestamp
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker, is_policy
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
@@ -180,27 +180,27 @@ class NodeDrift:
 class DriftAnalyzer:
     """Computes the drift of many nodes as of `now_ms`, reading the data that a domain's nodes share only once."""
 
-    def __init__(self, facts: Facts, now_ms: int) -> None:
+    def __init__(self, state_view: StateView, now_ms: int) -> None:
         self.now_ms = now_ms
-        self._facts = facts
+        self._state_view = state_view
         self._assignments: dict[str, Assignments] = {}
-        self._supply_policy = AdmissionPolicy(facts, now_ms)
+        self._supply_policy = AdmissionPolicy(state_view, now_ms)
         self._compliance = ComplianceChecker()
 
     def assignments(self, domain: str) -> Assignments:
         """Returns the cached reader for the desired and assigned state of a domain's nodes."""
         if domain not in self._assignments:
-            self._assignments[domain] = Assignments(self._facts, domain, self._supply_policy)
+            self._assignments[domain] = Assignments(self._state_view, domain, self._supply_policy)
         return self._assignments[domain]
 
     def compute_drift(self, node_at: NodeAt) -> NodeDrift:
         """Computes a node's drift."""
-        facts, domain, subject = self._facts, node_at.home.domain, node_at.subject
+        state_view, domain, subject = self._state_view, node_at.home.domain, node_at.subject
         node = self.assignments(domain).read_node(subject)
         desired, rendered, actual = node.desired, node.rendered, node.report.actual
-        spec = NODE_SPEC.read(facts, domain, subject) or node_pb2.NodeSpec()
+        spec = NODE_SPEC.read(state_view, domain, subject) or node_pb2.NodeSpec()
         key = Key(domain, subject, ACTUAL_STATE)
-        report, rules = facts.winner(key), _comparison_rules(desired.policies)
+        report, rules = state_view.winner(key), _comparison_rules(desired.policies)
         compare = partial(
             ComponentComparison,
             actual=actual,
@@ -213,7 +213,7 @@ class DriftAnalyzer:
         components = compare(_applicable_components(desired, actual))
         policy = self._policy_to_follow(desired, actual)
         differences = components.differences + _compare_policy(policy, actual)
-        if differences and (rendered.guarded or node.policies_behind()):
+        if differences and (rendered.guarded or node.outdated_policies()):
             assigned = compare(rendered.components).differences
             assigned += _compare_policy(self._policy_to_follow(node.effective, actual), actual)
             assigned_fields = {item.field for item in assigned}
@@ -232,7 +232,7 @@ class DriftAnalyzer:
             limit_violations, next_violation_ms = self._check_value_limits(limits, actual, rules)
             differences.extend(limit_violations)
 
-        waivers = Waivers(DRIFT_WAIVER.read(facts, domain, subject), self.now_ms)
+        waivers = Waivers(DRIFT_WAIVER.read(state_view, domain, subject), self.now_ms)
         unwaived, waived = [], []
         for difference in differences:
             waiver = waivers.find_matching(difference.field, difference.actual)
@@ -246,7 +246,7 @@ class DriftAnalyzer:
         }
         return NodeDrift(
             self.now_ms,
-            None if report is None else effective_ms(facts, key, report),
+            None if report is None else effective_ms(state_view, key, report),
             tuple(unwaived),
             tuple(waived),
             tuple(unknown),
@@ -314,7 +314,7 @@ def _violations(
     if len(due_differences) == len(differences):
         return differences
     pending_revisions = (
-        node.assignments.staged[policy].current for policy in node.policies_behind()
+        node.assignments.staged[policy].current for policy in node.outdated_policies()
     )
     is_overdue = any(
         revision and (revision.is_stable or revision.is_aborted) for revision in pending_revisions

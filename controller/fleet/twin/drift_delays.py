@@ -37,7 +37,7 @@ def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
         fields = [item.field for item in unassigned if item.governed.component == component]
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_GUARDED, message=message, fields=fields)
     unassigned = [item for item in unassigned if item.governed.component not in drift.guarded]
-    lagging_policies = set(node.policies_behind())
+    lagging_policies = set(node.outdated_policies())
     causes = _find_delay_causes(node, unassigned, lagging_policies)
     for policy, history in node.assignments.staged.items():
         if policy in lagging_policies and (revision := history.current) is not None:
@@ -76,21 +76,21 @@ def _find_delay_causes(
 def _explain_policy_lag(
     node: AssignedNode, policy: str, revision: Revision, now_ms: int
 ) -> tuple[drift_pb2.DelayReason, str]:
-    facts, domain = node.facts, node.domain
+    state_view, domain = node.facts, node.domain
     if revision.is_aborted:
         return drift_pb2.DELAY_REASON_ABORTED, "was aborted"
     if revision.is_suspended:
         return drift_pb2.DELAY_REASON_APPROVAL, "awaits approval"
-    if revision.is_paused or why_release_changed(facts, revision):
+    if revision.is_paused or why_release_changed(state_view, revision):
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
     blocker = node.why_blocked(policy, revision.id)
     if not blocker:
-        levels = revision_constraints(facts, revision, domain)
+        levels = revision_constraints(state_view, revision, domain)
         if revision.emergency is not None:
             verdict = check_levels(levels, now_ms)
         else:
             verdict = check_change_allowed(
-                facts, domain, node.subject, node.desired, now_ms, levels
+                state_view, domain, node.subject, node.desired, now_ms, levels
             )
         blocker = "; ".join(verdict.reasons)
     if blocker:

@@ -29,7 +29,7 @@ from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import Schedule
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
-from controller.fleet.facts import Facts, is_retired, timestamp
+from controller.fleet.state_view import StateView, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
     hops_between,
@@ -100,12 +100,12 @@ class Freshness:
         now_ms: int,
         live_view: LiveView | None = None,
         *,
-        historical_state: Facts | None = None,
+        historical_state: StateView | None = None,
         log_age_ms: int = 0,
         is_log_stale: bool = False,
     ) -> None:
-        self._past = historical_state
-        self._is_old = is_log_stale
+        self._historical_state = historical_state
+        self._is_log_stale = is_log_stale
         #: The time up to which this replica's copy of the log is known to be complete.
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
@@ -158,7 +158,7 @@ class Freshness:
     def unreachable_domains(self, domains: Sequence[str]) -> dict[str, int]:
         """Maps each unreachable domain in `domains` to the time at which it became unreachable."""
         unreachable = {}
-        for domain in domains if self._is_old else self._remote_domains(domains):
+        for domain in domains if self._is_log_stale else self._remote_domains(domains):
             since_ms = self.unreachable_since_ms(domain)
             if since_ms is not None:
                 unreachable[domain] = since_ms
@@ -207,7 +207,7 @@ class Freshness:
         sync.
         """
         if domain not in self._schedules:
-            is_closed = not self._is_old and self.unreachable_since_ms(domain) is not None
+            is_closed = not self._is_log_stale and self.unreachable_since_ms(domain) is not None
             self._schedules[domain] = (
                 self._route_schedules(self._hops_to(domain)) if is_closed else ()
             )
@@ -219,7 +219,7 @@ class Freshness:
 
     def link_schedule(self, hop: Hop) -> Schedule | None:
         """Returns the recorded schedule of a link that is closed until its next periodic sync, otherwise None."""
-        return parse_link_schedule(recorded_link(self._past or self._state, hop))
+        return parse_link_schedule(recorded_link(self._historical_state or self._state, hop))
 
     def restricted_data(self, domain: str) -> Sequence[data_policy_pb2.RestrictedData]:
         """Returns the kinds of a domain's data that a data policy withholds from this controller."""
@@ -238,7 +238,7 @@ class Freshness:
         if self.unreachable_since_ms(domain) is not None:
             return False
         # Link failures are always recorded, so a link with no failure record was up.
-        has_link_data = self._live_view is not None or self._past is not None
+        has_link_data = self._live_view is not None or self._historical_state is not None
         return True if has_link_data and self._hops_to(domain) else None
 
     def link_measurements(self, node: str) -> LinkMeasurements | None:
@@ -258,8 +258,8 @@ class Freshness:
         A link that has not been in sync for long enough is treated as down. If `remaining_hops` lists further hops on
         the route, the result is when the link stopped providing information about the route's last controller.
         """
-        if self._past is not None:
-            return recorded_down_since_ms(self._past, hop)
+        if self._historical_state is not None:
+            return recorded_down_since_ms(self._historical_state, hop)
         report_delay_s = self._report_delay_s(len(remaining_hops))
         if self._live_view is not None and hop.near == self._state.controller:
             in_sync_since_s = self._live_view.reach.in_sync_since_s(hop.far)
@@ -268,7 +268,7 @@ class Freshness:
                 and self._live_view.now_s - in_sync_since_s >= report_delay_s
             ):
                 return None
-            last_contact_ms = self._last_heard().get((hop, *remaining_hops)[-1].far, 0)
+            last_contact_ms = self._last_arrival_times_ms().get((hop, *remaining_hops)[-1].far, 0)
             if in_sync_since_s is None and self._live_view.reach.link_up(hop.far):
                 # The session is still delivering the outage backlog, so arrival times do not indicate fresh data.
                 last_contact_ms = min(
@@ -285,7 +285,7 @@ class Freshness:
 
     def _is_closed_manual_link(self, hop: Hop) -> bool:
         """Returns whether a hop is a manually synced link that is currently closed."""
-        if self._past is not None or not is_manual(self._state.authority, hop):
+        if self._historical_state is not None or not is_manual(self._state.authority, hop):
             return False
         return recorded_link(self._state, hop).state != facts_pb2.PEER_LINK_STATE_UP
 
@@ -297,7 +297,9 @@ class Freshness:
         """
         if not self._is_closed_manual_link(hop):
             return 0
-        return min(self._last_write_ms.get(hop.far, 0), self._last_heard().get(hop.far, 0))
+        return min(
+            self._last_write_ms.get(hop.far, 0), self._last_arrival_times_ms().get(hop.far, 0)
+        )
 
     @cached_property
     def _last_write_ms(self) -> dict[str, int]:
@@ -313,8 +315,8 @@ class Freshness:
     def _compute_unreachable_since_ms(self, domain: str) -> int | None:
         """Returns the earliest time at which any hop on the route to a domain failed, or None if all hops are up."""
         if self._serving_controller(domain) == self._state.controller:
-            return self.known_ms if self._is_old else None
-        since_times_ms = [self.known_ms] if self._is_old else []
+            return self.known_ms if self._is_log_stale else None
+        since_times_ms = [self.known_ms] if self._is_log_stale else []
         hops = self._hops_to(domain)
         since_times_ms += [
             since_ms
@@ -327,20 +329,20 @@ class Freshness:
         """Returns the schedules of the closed links on a route, or an empty sequence if any link has failed."""
         schedules = []
         for hop in hops:
-            link = recorded_link(self._past or self._state, hop)
+            link = recorded_link(self._historical_state or self._state, hop)
             if (schedule := parse_link_schedule(link)) is not None:
                 schedules.append(schedule)
             elif (
                 link.state == facts_pb2.PEER_LINK_STATE_DOWN
-                or self._is_seen_down(hop)
+                or self._is_direct_link_down(hop)
                 or self._is_closed_manual_link(hop)
             ):
                 return ()
         return schedules
 
-    def _is_seen_down(self, hop: Hop) -> bool:
+    def _is_direct_link_down(self, hop: Hop) -> bool:
         """Returns whether a hop is one of this replica's own links and has no open session."""
-        live_view = self._live_view if self._past is None else None
+        live_view = self._live_view if self._historical_state is None else None
         is_own = hop.near == self._state.controller
         return is_own and live_view is not None and not live_view.reach.link_up(hop.far)
 
@@ -369,13 +371,13 @@ class Freshness:
         controller = self._serving_controller(domain)
         if domain == self.own_domain or controller == self._state.controller:
             return self.known_ms
-        last_contact_ms = self._last_heard().get(controller)
+        last_contact_ms = self._last_arrival_times_ms().get(controller)
         if last_contact_ms is None:
             return None
         unreachable_since_ms = self.unreachable_since_ms(domain)
         if unreachable_since_ms is not None:
             return unreachable_since_ms
-        if self._past is not None:
+        if self._historical_state is not None:
             return min(last_contact_ms, self.now_ms)
         hops = self._hops_to(domain)
         if self._live_view is None or not hops:
@@ -393,7 +395,8 @@ class Freshness:
         return [
             domain
             for domain in domains
-            if domain not in local_domains and not is_retired(self._past or self._state, domain)
+            if domain not in local_domains
+            and not is_retired(self._historical_state or self._state, domain)
         ]
 
     def _serving_controller(self, domain: str) -> str:
@@ -404,13 +407,13 @@ class Freshness:
         record = self._state.authority.records.get(domain)
         return record.master_of_record if record is not None else ""
 
-    def _last_heard(self) -> dict[str, int]:
+    def _last_arrival_times_ms(self) -> dict[str, int]:
         """Returns the arrival time of the latest event from each controller, in milliseconds since the epoch."""
         if self._last_heard_ms is None:
             arrival_times_ms: dict[str, int] = {}
             for stream, stream_state in self._state.streams.items():
                 time_ms = stream_state.index.commit_time_ms(stream_state.received)
-                if time_ms is not None and time_ms > self.now_ms and self._past is None:
+                if time_ms is not None and time_ms > self.now_ms and self._historical_state is None:
                     # This controller's clock was ahead when the event arrived. Use the last event whose arrival time is
                     # not in the future.
                     sequence = stream_state.index.first_after(self.now_ms) - 1

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 
-from controller.fleet.facts import subject_domains
+from controller.fleet.state_view import subject_domains
 from controller.fleet.twin.updates import is_installation
 from federation.events.aspects import ATTESTATION, LOCAL_EVENT
 from federation.events.codec import Write
@@ -38,13 +38,13 @@ class Histories:
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
-        self._past: TransitionLoader | None = None
+        self._load_saved: TransitionLoader | None = None
         self._unsaved: dict[tuple[str, str], list[Write]] = {}
         self._saving: dict[tuple[str, str], list[Write]] = {}
 
     def attach(self, load_saved: TransitionLoader) -> None:
         """Sets the function that loads saved transitions from the store."""
-        self._past = load_saved
+        self._load_saved = load_saved
 
     def record_commit(self, applied: AppliedCommit) -> None:
         """Adds the transitions from one commit.
@@ -92,7 +92,7 @@ class Histories:
         """Yields (domain, write) for every known transition of a subject."""
         for domain in subject_domains(self._state, subject):
             history_key = (domain, subject)
-            saved_writes = self._past(*history_key) if self._past is not None else []
+            saved_writes = self._load_saved(*history_key) if self._load_saved is not None else []
             stored_ids = {(write.origin, write.sequence, write.aspect) for write in saved_writes}
             yield from ((domain, write) for write in saved_writes)
             for write in self._saving.get(history_key, ()):

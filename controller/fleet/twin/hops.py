@@ -10,7 +10,7 @@ import math
 from typing import Final, NamedTuple
 
 from controller.fleet.connectivity.schedule import Schedule
-from controller.fleet.facts import Facts, arrived_ms, effective_ms
+from controller.fleet.state_view import StateView, arrived_ms, effective_ms
 from federation.events.aspects import PEER_LINK
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
@@ -79,9 +79,9 @@ def link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:
     return Key(hop.domain, f"controllers/{hop.far}", PEER_LINK)
 
 
-def recorded_link(facts: Facts, hop: Hop) -> facts_pb2.PeerLink:
+def recorded_link(state_view: StateView, hop: Hop) -> facts_pb2.PeerLink:
     """Returns the nearer controller's record of a hop, or an empty message if there is none."""
-    write = facts.winner(link_key(hop))
+    write = state_view.winner(link_key(hop))
     if write is None or write.origin.controller != hop.near:
         return facts_pb2.PeerLink()
     return write.body()
@@ -94,7 +94,9 @@ def parse_link_schedule(link: facts_pb2.PeerLink) -> Schedule | None:
     return Schedule.from_record(link.last_heard_time, link.next_sync_time, link.sync_interval)
 
 
-def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.inf) -> int | None:
+def recorded_down_since_ms(
+    state_view: StateView, hop: Hop, up_before_ms: float = math.inf
+) -> int | None:
     """Returns when a hop went down, in milliseconds since the epoch, or None if it is up or has no record.
 
     A record that shows the link as up is only trusted if it arrived by `up_before_ms`. To tolerate clock skew, the
@@ -102,17 +104,17 @@ def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.in
     silence, and the record's local arrival time.
     """
     key = link_key(hop)
-    write = facts.winner(key)
+    write = state_view.winner(key)
     if write is None or write.origin.controller != hop.near:
         return None
     link = write.body()
-    received_ms = arrived_ms(facts, key, write)
+    received_ms = arrived_ms(state_view, key, write)
     if link.state != facts_pb2.PEER_LINK_STATE_DOWN and (received_ms or 0) <= up_before_ms:
         return None
     silence_ms = link.time.ToMilliseconds() - link.last_heard_time.ToMilliseconds()
     bounds: list[int] = [
         link.last_heard_time.ToMilliseconds(),
-        effective_ms(facts, key, write) - max(0, silence_ms),
+        effective_ms(state_view, key, write) - max(0, silence_ms),
     ]
     if received_ms is not None:
         bounds.append(received_ms)

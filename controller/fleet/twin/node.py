@@ -1,6 +1,6 @@
 """Builds the `Node` API resource, which is the node's digital twin. Drift is computed in `drift.py`.
 
-All values are read through `Facts`, so the result of a dry run can be shown too.
+All values are read through `StateView`, so the result of a dry run can be shown too.
 """
 
 from __future__ import annotations
@@ -10,15 +10,16 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from controller.fleet.attestation.record import integrity_at, recorded_integrity
-from controller.fleet.facts import (
-    Facts,
-    Home,
+from controller.fleet.lifecycle.updates import display_lifecycle
+from controller.fleet.state_view import (
+    NodePlacement,
+    StateView,
     Winners,
     compute_resource_etag,
     effective_ms,
     exists,
     find_conflicted_aspects,
-    find_node_home,
+    find_node_placement,
     get_authority_table,
     is_unconfirmed,
     select_winners,
@@ -27,7 +28,6 @@ from controller.fleet.facts import (
     siblings_by_key,
     updated_ms,
 )
-from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.supply.hardware import REPORTED_FIELDS
 from controller.fleet.twin.component_views import (
     reported_version,
@@ -90,7 +90,7 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
 
 def fill_authority(
     view: authority_pb2.AuthorityView,
-    facts: Facts,
+    state_view: StateView,
     domain: str,
     desired_state_write: Write | None = None,
 ) -> None:
@@ -98,7 +98,7 @@ def fill_authority(
 
     `desired_state_write` is the winning desired-state write. Its time is included if the master-of-record wrote it.
     """
-    table = get_authority_table(facts)
+    table = get_authority_table(state_view)
     record = table.records.get(domain)
     if record is None:
         return
@@ -109,7 +109,9 @@ def fill_authority(
     view.term.extend(table.term_of(domain))
     if desired_state_write is not None and not desired_state_write.unconfirmed:
         key = Key(domain, desired_state_write.subject, desired_state_write.aspect)
-        set_time(view.last_authoritative_update_time, effective_ms(facts, key, desired_state_write))
+        set_time(
+            view.last_authoritative_update_time, effective_ms(state_view, key, desired_state_write)
+        )
 
 
 def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
@@ -177,7 +179,7 @@ class NodeAt(NamedTuple):
     """An existing node and its home domain."""
 
     subject: str
-    home: Home
+    home: NodePlacement
 
     @property
     def node_id(self) -> str:
@@ -185,40 +187,44 @@ class NodeAt(NamedTuple):
         return self.subject.partition("/")[2]
 
 
-def find_node(facts: Facts, subject: str, within: str = "") -> NodeAt | None:
+def find_node(state_view: StateView, subject: str, within: str = "") -> NodeAt | None:
     """Looks up a node, or returns None if it is deleted or unknown.
 
     If several nodes share the ID, a node in the subtree of the domain `within` is preferred.
     """
-    home = find_node_home(facts, subject, within)
-    if home is None or not exists(facts, home.domain, subject):
+    placement = find_node_placement(state_view, subject, within)
+    if placement is None or not exists(state_view, placement.domain, subject):
         return None
-    return NodeAt(subject, home)
+    return NodeAt(subject, placement)
 
 
-def node_etag(facts: Facts, domain: str, subject: str) -> str:
+def node_etag(state_view: StateView, domain: str, subject: str) -> str:
     """Returns a node's etag, which changes with every client write to the node."""
-    return compute_resource_etag(facts, siblings_by_key(facts, domain, subject, WRITABLE_ASPECTS))
+    return compute_resource_etag(
+        state_view, siblings_by_key(state_view, domain, subject, WRITABLE_ASPECTS)
+    )
 
 
-def compose_node(facts: Facts, node_at: NodeAt, freshness: Freshness) -> node_pb2.Node:
+def compose_node(state_view: StateView, node_at: NodeAt, freshness: Freshness) -> node_pb2.Node:
     """Builds a node's twin from the records in its home domain."""
     node = node_pb2.Node()
-    fill_node(node, facts, node_at, freshness)
+    fill_node(node, state_view, node_at, freshness)
     return node
 
 
-def fill_node(node: node_pb2.Node, facts: Facts, node_at: NodeAt, freshness: Freshness) -> None:
+def fill_node(
+    node: node_pb2.Node, state_view: StateView, node_at: NodeAt, freshness: Freshness
+) -> None:
     """Populates the empty message `node` with the twin of `node_at`, using `freshness` for time-dependent fields."""
-    values = siblings_by_key(facts, node_at.home.domain, node_at.subject, NODE_ASPECTS)
-    winners = select_winners(facts, values)
-    fill_stored_fields(node, facts, node_at, values, winners)
-    fill_dynamic_fields(node, facts, winners, freshness)
+    values = siblings_by_key(state_view, node_at.home.domain, node_at.subject, NODE_ASPECTS)
+    winners = select_winners(state_view, values)
+    fill_stored_fields(node, state_view, node_at, values, winners)
+    fill_dynamic_fields(node, state_view, winners, freshness)
 
 
 def fill_stored_fields(
     node: node_pb2.Node,
-    facts: Facts,
+    state_view: StateView,
     node_at: NodeAt,
     values: Sequence[tuple[Key, Siblings]],
     winners: Winners,
@@ -229,7 +235,7 @@ def fill_stored_fields(
 
     Args:
         node: The empty message to populate.
-        facts: The replicated state.
+        state_view: The replicated state.
         node_at: The node's subject and home domain.
         values: The concurrent values of each aspect, in `NODE_ASPECTS` order.
         winners: The winning write of each aspect.
@@ -237,9 +243,9 @@ def fill_stored_fields(
     node.name = node_at.subject
     node.id = node_at.node_id
     node.domain = node_at.home.domain
-    node.etag = compute_resource_etag(facts, values[: len(WRITABLE_ASPECTS)])
+    node.etag = compute_resource_etag(state_view, values[: len(WRITABLE_ASPECTS)])
     node.placement_epoch = node_at.home.epoch
-    conflicted_aspects = find_conflicted_aspects(facts, values)
+    conflicted_aspects = find_conflicted_aspects(state_view, values)
     if node_at.home.disputed and PLACEMENT not in conflicted_aspects:
         conflicted_aspects.append(PLACEMENT)
     node.conflicted_aspects.extend(conflicted_aspects)
@@ -247,29 +253,29 @@ def fill_stored_fields(
     _fill_reported(node, winners)
     fill_recorded_link(node, winners)
     fill_supply_chain(node, winners)
-    _fill_times(node, facts, node_at, winners)
+    _fill_times(node, state_view, node_at, winners)
 
 
 def fill_dynamic_fields(
-    node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness
+    node: node_pb2.Node, state_view: StateView, winners: Winners, freshness: Freshness
 ) -> None:
     """Populates the fields that depend on the current time, the domain tree, link states or write confirmations.
 
     `node` must already have been populated by `fill_stored_fields` with the same `winners`.
     """
-    node.unconfirmed = has_unconfirmed_writes(facts, node.domain, winners)
+    node.unconfirmed = has_unconfirmed_writes(state_view, node.domain, winners)
     as_of_ms = freshness.as_of_ms(node.domain)
     if as_of_ms is not None:
         set_time(node.as_of_time, as_of_ms)
     node.restricted_data.extend(freshness.restricted_data(node.domain))
     fill_attestation(node, winners, freshness.now_ms)
     fill_current_link(node, freshness)
-    _fill_last_contact(node, facts, winners, freshness)
-    fill_authority(node.authority, facts, node.domain, winners.get(DESIRED_STATE))
+    _fill_last_contact(node, state_view, winners, freshness)
+    fill_authority(node.authority, state_view, node.domain, winners.get(DESIRED_STATE))
 
 
 def _fill_last_contact(
-    node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness
+    node: node_pb2.Node, state_view: StateView, winners: Winners, freshness: Freshness
 ) -> None:
     """Advances a node's heartbeat time and uptime to its last known contact.
 
@@ -279,7 +285,7 @@ def _fill_last_contact(
     if report is None:
         return
     runtime = node.actual_state.runtime
-    report_ms = effective_ms(facts, Key(node.domain, node.name, ACTUAL_STATE), report)
+    report_ms = effective_ms(state_view, Key(node.domain, node.name, ACTUAL_STATE), report)
     connectivity = node.connectivity
     link = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
     if connectivity.HasField("last_seen_time"):
@@ -293,12 +299,12 @@ def _fill_last_contact(
         set_duration(runtime.uptime, min(uptime_ms, MAX_DURATION_SECONDS * 1000))
 
 
-def has_unconfirmed_writes(facts: Facts, domain: str, winners: Winners) -> bool:
+def has_unconfirmed_writes(state_view: StateView, domain: str, winners: Winners) -> bool:
     """Returns whether any of a node's declared values awaits confirmation by the master-of-record."""
     # An explicit loop is faster than any(), and this runs for every node in a list.
     for aspect in DECLARED_ASPECTS:
         write = winners.get(aspect)
-        if write is not None and write.unconfirmed and is_unconfirmed(facts, domain, write):
+        if write is not None and write.unconfirmed and is_unconfirmed(state_view, domain, write):
             return True
     return False
 
@@ -340,14 +346,18 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
         node.observations.last_event_ref = observation_id(report)
 
 
-def _fill_times(node: node_pb2.Node, facts: Facts, node_at: NodeAt, winners: Winners) -> None:
+def _fill_times(
+    node: node_pb2.Node, state_view: StateView, node_at: NodeAt, winners: Winners
+) -> None:
     existence = winners.get(EXISTENCE)
     if existence is not None:
         body = existence.body()
         if body.HasField("time"):
             node.create_time.CopyFrom(body.time)
     if winners:
-        set_time(node.update_time, updated_ms(facts, node_at.home.domain, node_at.subject, winners))
+        set_time(
+            node.update_time, updated_ms(state_view, node_at.home.domain, node_at.subject, winners)
+        )
 
 
 def observation_id(write: Write) -> str:
@@ -362,9 +372,9 @@ NODE_CACHE_SIZE = 4_096
 class _CachedNode(NamedTuple):
     """A partially built twin, with the home domain and aspect values that it was built from."""
 
-    at: NodeAt
+    node_at: NodeAt
     aspects: Aspects
-    written: node_pb2.Node
+    partial_node: node_pb2.Node
     winners: Winners
 
 
@@ -382,7 +392,7 @@ class NodeCache:
         """
         aspects = state.table.get_if_hot(node_at.home.domain, node_at.subject)
         cached = self._nodes.get(node_at.subject)
-        if cached is None or cached.at != node_at or cached.aspects != aspects:
+        if cached is None or cached.node_at != node_at or cached.aspects != aspects:
             if (
                 aspects is None
                 or node_at.home.disputed
@@ -394,7 +404,7 @@ class NodeCache:
                 return
             cached = self._compose(state, node_at, aspects)
         self._nodes.move_to_end(node_at.subject)
-        node.MergeFrom(cached.written)
+        node.MergeFrom(cached.partial_node)
         fill_dynamic_fields(node, state, cached.winners, freshness)
 
     def _compose(self, state: FederationState, node_at: NodeAt, aspects: Aspects) -> _CachedNode:

@@ -10,7 +10,7 @@ from functools import partial
 
 from controller.auth.client_identity import current_client
 from controller.fleet.attestation.bindings import read_active_binding, tls_key_hash
-from controller.fleet.facts import Home
+from controller.fleet.state_view import NodePlacement
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
 from controller.nodelink.handshake import ConnectionRejected, check_names, locate_served_node
 from controller.nodelink.incidents import is_backlog_rejected
@@ -62,16 +62,18 @@ class DepositHandler:
             )
         ack = relay_pb2.DepositAck(node=deposit.node, source=deposit.source)
         try:
-            home = self._require_home(relay, deposit)
-            key = self._require_agent_key(home, deposit)
+            placement = self._require_home(relay, deposit)
+            key = self._require_agent_key(placement, deposit)
         except _DepositDeferred as error:
             ack.problem = str(error)
             return ack
-        facts = self._link_manager.replica.state
-        binding = read_active_binding(facts, home.domain, deposit.node)
+        state_view = self._link_manager.replica.state
+        binding = read_active_binding(state_view, placement.domain, deposit.node)
         # A cloned disk contains the agent key, and the relay may still accept the node's earlier certificate.
         if binding is not None and batch.tls_key_hash != tls_key_hash(binding):
-            ack.sequence = last_report_sequence(facts, home.domain, deposit.node, deposit.source)
+            ack.sequence = last_report_sequence(
+                state_view, placement.domain, deposit.node, deposit.source
+            )
             ack.problem = (
                 f"the reports of node {deposit.node} were not submitted with its TPM-bound key"
             )
@@ -102,43 +104,43 @@ class DepositHandler:
                 await self._link_manager.record_caller_incident(caller.identity, incident, journal)
             else:
                 await self._link_manager.record_incident(
-                    home.domain, deposit.node, incident, journal
+                    placement.domain, deposit.node, incident, journal
                 )
             return ack
-        await self._commit(home, staging, journal, ack)
+        await self._commit(placement, staging, journal, ack)
         return ack
 
-    def _require_home(self, relay: str, deposit: relay_pb2.Deposit) -> Home:
+    def _require_home(self, relay: str, deposit: relay_pb2.Deposit) -> NodePlacement:
         """Returns the node's location. Raises `_DepositDeferred` if this relay may not submit the node's
         reports now.
         """
-        facts = self._link_manager.replica.state
+        state_view = self._link_manager.replica.state
         try:
             check_names(deposit.node, deposit.source)
-            home = locate_served_node(facts, self._link_manager.controller, deposit.node)
+            placement = locate_served_node(state_view, self._link_manager.controller, deposit.node)
         except ConnectionRejected as error:
             raise _DepositDeferred(str(error)) from error
-        if home is None:
+        if placement is None:
             raise _DepositDeferred(f"node {deposit.node} not found")
-        if is_backlog_rejected(facts, home.domain, deposit.node):
+        if is_backlog_rejected(state_view, placement.domain, deposit.node):
             raise _DepositDeferred(
                 f"node {deposit.node} is isolated; its reports are rejected until it is released"
             )
-        link_state = LINK_STATE.read(facts, home.domain, f"nodes/{deposit.node}")
+        link_state = LINK_STATE.read(state_view, placement.domain, f"nodes/{deposit.node}")
         if deposit.node != relay and (link_state is None or link_state.relay != relay):
             raise _DepositDeferred(
                 f"the last connection of node {deposit.node} was not through relay {relay}"
             )
-        return home
+        return placement
 
-    def _require_agent_key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:
+    def _require_agent_key(self, placement: NodePlacement, deposit: relay_pb2.Deposit) -> bytes:
         """Returns the key that must have signed the relayed reports. Raises `_DepositDeferred` if no key is trusted."""
-        facts = self._link_manager.replica.state
-        key = pinned_key(facts, home.domain, deposit.node)
+        state_view = self._link_manager.replica.state
+        key = pinned_key(state_view, placement.domain, deposit.node)
         if not key:
             raise _DepositDeferred(f"node {deposit.node} has no pinned agent key")
         if self._link_manager.authenticator is not None and not is_bound_to_certificate(
-            facts, self._link_manager.replica.revocations, home.domain, deposit.node
+            state_view, self._link_manager.replica.revocations, placement.domain, deposit.node
         ):
             raise _DepositDeferred(
                 f"the agent key of node {deposit.node} is not bound to a certificate, or the "
@@ -147,12 +149,16 @@ class DepositHandler:
         return key
 
     async def _commit(
-        self, home: Home, staging: StagedBacklog, journal: Journal, ack: relay_pb2.DepositAck
+        self,
+        placement: NodePlacement,
+        staging: StagedBacklog,
+        journal: Journal,
+        ack: relay_pb2.DepositAck,
     ) -> None:
         """Commits the new reports of a verified batch, up to the first report that is throttled or has
         missing blobs.
         """
-        reporter = Reporter(home.domain, staging.node, staging.source)
+        reporter = Reporter(placement.domain, staging.node, staging.source)
         last_committed = ack.sequence = last_report_sequence(
             self._link_manager.replica.state, *reporter
         )
@@ -166,7 +172,7 @@ class DepositHandler:
             for raw in staging.reports[last_committed + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
                 chunks = (
-                    ContentClaim(home.domain, digest)
+                    ContentClaim(placement.domain, digest)
                     for digest in inventory_chunk_digests(report.inventory)
                 )
                 if await self._link_manager.blobs.missing_for_owners(chunks):

@@ -139,12 +139,12 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         """Rejects a relay that does not belong to this controller, or a node that is not a relay."""
         check_names(hello.relay, hello.source, hello.relay_version)
         check_client(Kind.RELAY, hello.relay, self._replica.config.controller.domain)
-        home = locate_served_node(
+        placement = locate_served_node(
             self._replica.state, self._replica.config.controller.id, hello.relay
         )
-        if home is None:
+        if placement is None:
             return
-        spec = NODE_SPEC.read(self._replica.state, home.domain, f"nodes/{hello.relay}")
+        spec = NODE_SPEC.read(self._replica.state, placement.domain, f"nodes/{hello.relay}")
         if spec is not None and spec.kind != node_pb2.NODE_KIND_RELAY:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR,

@@ -131,12 +131,12 @@ class RelayStream:
         self._heartbeats = RelayHeartbeats(link_manager.replica.connectivity)
         self._streams: dict[int, _NodeStream] = {}
         self._heartbeat_s = link_manager.links.timing.min_interval_s
-        self._late_at_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
+        self._heartbeat_deadline_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
         self._has_answered = False
         self._outbox: FairQueue[relay_pb2.RelayedResponse] = FairQueue()
         #: Signed challenges that are waiting for bandwidth, by node index.
         self._challenges: dict[int, relay_pb2.RelayedResponse] = {}
-        self._answers: deque[Response] = deque()
+        self._responses: deque[Response] = deque()
         self._goodbye: nodelink_pb2.LinkGoodbye | None = None
         self._is_closed = False
         self._task: asyncio.Task[object] | None = None
@@ -172,10 +172,10 @@ class RelayStream:
             FragmentError: If a fragment is invalid.
         """
         self.heard_s, self._has_answered = now_s, True
-        if now_s > self._late_at_s:
+        if now_s > self._heartbeat_deadline_s:
             # Data is arriving but heartbeats are not, so the heartbeats are probably queued behind other data on a
             # congested link.
-            self._late_at_s = now_s + HEARTBEATS_LATE_S
+            self._heartbeat_deadline_s = now_s + HEARTBEATS_LATE_S
             self._heartbeats.extend_timeouts(now_s)
         complete_request = self.flow.receive(request, now_s)
         if complete_request is None or request.position:
@@ -185,7 +185,7 @@ class RelayStream:
     def handle_heartbeats(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
         """Applies and acknowledges a heartbeat batch. Raises `LinkProtocolError` if the batch is invalid."""
         self._heartbeats.apply_batch(batch, now_s)
-        self._late_at_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
+        self._heartbeat_deadline_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
         if batch.relay_rtt_us:
             self.flow.record_round_trip(batch.relay_rtt_us / 1e6, now_s)
         self.respond(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=batch.number)))
@@ -294,14 +294,14 @@ class RelayStream:
         """Queues a response to the relay itself. Closes the stream if the queue is full."""
         if self._is_closed:
             return
-        if len(self._answers) >= MAX_QUEUED_RESPONSES:
+        if len(self._responses) >= MAX_QUEUED_RESPONSES:
             self.close(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
                 f"send queue is full ({MAX_QUEUED_RESPONSES} responses): the relay is reading too slowly",
                 SLOW_RETRY_S,
             )
             return
-        self._answers.append(response)
+        self._responses.append(response)
         self._wake_sender.set()
 
     def close(self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0) -> None:
@@ -344,8 +344,8 @@ class RelayStream:
         """Returns the next message to send, if any. Responses to the relay itself are small and bypass flow control."""
         if self._is_closed:
             return None
-        if self._answers:
-            return self._answers.popleft()
+        if self._responses:
+            return self._responses.popleft()
         flow, now_s = self.flow, time.monotonic()
         if (message := flow.next_frame(now_s)) is not None:
             return message

@@ -17,7 +17,7 @@ from datetime import timedelta
 from controller.auth.client_identity import current_client
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
-from controller.fleet.facts import Home
+from controller.fleet.state_view import NodePlacement
 from controller.nodelink.admission import ReconnectStage
 from controller.nodelink.agent_keys import (
     draft_pin,
@@ -203,12 +203,12 @@ class AgentSession:
     # Handshake.
 
     def _build_challenge(
-        self, hello: nodelink_pb2.AgentHello, home: Home, nonce: bytes
+        self, hello: nodelink_pb2.AgentHello, placement: NodePlacement, nonce: bytes
     ) -> Response:
         if not self._link_manager.replica.is_lease_valid():
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
-        frame.fence.CopyFrom(self._link_manager.fence(home.epoch))
+        frame.fence.CopyFrom(self._link_manager.fence(placement.epoch))
         if self._link_manager.authenticator is not None and hello.exchange_key:
             self._sealer = Sealer(
                 self._link_manager.authenticator.credentials.current, hello, frame
@@ -217,7 +217,9 @@ class AgentSession:
         self._session.transition(SessionTrigger.CAPACITY_FREE)
         return frame
 
-    async def _open_link(self, identification: Identification, home: Home) -> Reconnect:
+    async def _open_link(
+        self, identification: Identification, placement: NodePlacement
+    ) -> Reconnect:
         """Completes the handshake: records the agent's keys, replaces any previous link, and sends the welcome
         frame.
         """
@@ -228,18 +230,18 @@ class AgentSession:
             identification.journal,
         )
         encryption_key = identification.encryption_key
-        facts = link_manager.replica.state
+        state_view = link_manager.replica.state
         if not identification.is_known:
             await link_manager.enrollment.enroll(
                 journal, hello, self._peer, identification.relay, encryption_key, certificate_owner
             )
         elif (
-            not pinned_key(facts, home.domain, hello.node)
-            or not has_encryption_key(facts, home.domain, hello.node, encryption_key)
+            not pinned_key(state_view, placement.domain, hello.node)
+            or not has_encryption_key(state_view, placement.domain, hello.node, encryption_key)
             or (
                 certificate_owner is not None
                 and not is_bound_to_certificate(
-                    facts, link_manager.replica.revocations, home.domain, hello.node
+                    state_view, link_manager.replica.revocations, placement.domain, hello.node
                 )
             )
         ):
@@ -247,7 +249,7 @@ class AgentSession:
                 journal,
                 lambda proposal: draft_pin(
                     proposal,
-                    home.domain,
+                    placement.domain,
                     hello.node,
                     hello.public_key,
                     encryption_key,
@@ -255,32 +257,39 @@ class AgentSession:
                 ),
             )
             if key != hello.public_key:
-                await identification.reject_key(home, key, certificate_owner)
+                await identification.reject_key(placement, key, certificate_owner)
         installed_trust = truncate_installed_trust(hello.trust) if hello.HasField("trust") else None
         # Record the certificate that the agent authenticated with, if it is new.
         if (
             certificate_owner is not None
             and link_manager.authenticator is not None
             and not is_trust_chain_recorded(
-                facts, home.domain, hello.node, certificate_owner, installed_trust
+                state_view, placement.domain, hello.node, certificate_owner, installed_trust
             )
         ):
             chain = link_manager.authenticator.build_chain(certificate_owner)
             await commit(
                 journal,
                 lambda proposal: draft_trust_chain(
-                    proposal, home.domain, hello.node, certificate_owner, chain, installed_trust
+                    proposal,
+                    placement.domain,
+                    hello.node,
+                    certificate_owner,
+                    chain,
+                    installed_trust,
                 ),
             )
-        identification.check_unchanged(home)
+        identification.check_unchanged(placement)
         now_s = time.monotonic()
         fingerprint = certificate_owner.fingerprint if certificate_owner is not None else ""
         link_manager.evict_previous_link(
             hello, ConnectionAttempt(self._peer, self._relay, fingerprint, now_s)
         )
-        last_committed = last_report_sequence(facts, home.domain, hello.node, hello.source)
+        last_committed = last_report_sequence(
+            state_view, placement.domain, hello.node, hello.source
+        )
         backlog = count_backlog(hello, last_committed)
-        if is_backlog_rejected(facts, home.domain, hello.node):
+        if is_backlog_rejected(state_view, placement.domain, hello.node):
             self._session.transition(SessionTrigger.PROVED_ISOLATED)
         else:
             self._session.transition(
@@ -288,11 +297,11 @@ class AgentSession:
             )
         link = Link(
             hello.node,
-            home.domain,
+            placement.domain,
             hello.source,
             hello.run,
             self._session,
-            link_manager.fence(home.epoch),
+            link_manager.fence(placement.epoch),
             now_s,
             link_manager.replica.is_lease_valid,
             link_manager.links.timing,
@@ -394,7 +403,7 @@ class AgentSession:
             if not link.is_open:
                 return
             link.record_activity(time.monotonic())
-            if link.challenger is not None:
+            if link.duplicate_attempt is not None:
                 await link_manager.record_duplicate_agent(link, reconnect.journal)
             request = (
                 received if self._signed_frames is None else self._signed_frames.unwrap(received)

@@ -19,7 +19,7 @@ from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.domain_rules import domain_requiring_hardware_keys
 from controller.fleet.enrollment.enrollments import read_issued_certificate
-from controller.fleet.facts import Home, find_node_home
+from controller.fleet.state_view import NodePlacement, find_node_placement
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import (
     REJECTED_RETRY_S,
@@ -74,7 +74,7 @@ class Identification:
         #: The node's secret encryption key, or an empty message.
         self.encryption_key = reconnect_pb2.EncryptionKey()
 
-    async def check_hello(self) -> Home:
+    async def check_hello(self) -> NodePlacement:
         """Checks the claimed identity, and returns the domain that the node belongs to or will be enrolled in.
 
         Raises:
@@ -82,9 +82,9 @@ class Identification:
         """
         link_manager, hello, now_s = self._link_manager, self.hello, time.monotonic()
         await self._check_client()
-        facts = link_manager.replica.state
+        state_view = link_manager.replica.state
         try:
-            home = locate_served_node(facts, link_manager.controller, hello.node)
+            home = locate_served_node(state_view, link_manager.controller, hello.node)
         except ConnectionRejected as rejection:
             if rejection.reason == nodelink_pb2.LINK_END_MOVED:
                 await self._check_duplicate(now_s)
@@ -98,19 +98,19 @@ class Identification:
             await self._check_pinned_key(home, None)
         return home
 
-    async def wait_for_admission(self, home: Home) -> None:
+    async def wait_for_admission(self, placement: NodePlacement) -> None:
         """Waits in the admission queue. Raises `ConnectionRejected` if the controller is full or too busy."""
         link_manager, hello, client = self._link_manager, self.hello, current_client()
         link_manager.check_capacity(hello.node)
         last_committed = last_report_sequence(
-            link_manager.replica.state, home.domain, hello.node, hello.source
+            link_manager.replica.state, placement.domain, hello.node, hello.source
         )
         caller = client.principal if client is not None else ""
         await link_manager.admission.admit(
             hello, caller, is_behind=count_backlog(hello, last_committed) > 0
         )
 
-    def check_unchanged(self, home: Home) -> None:
+    def check_unchanged(self, placement: NodePlacement) -> None:
         """Rechecks the conditions that can change during the handshake.
 
         Raises:
@@ -121,14 +121,16 @@ class Identification:
         if link_manager.journal is not self.journal:
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
         current_home = locate_served_node(link_manager.replica.state, link_manager.controller, node)
-        if current_home is not None and current_home != home:
+        if current_home is not None and current_home != placement:
             message = f"node {node} has moved to domain {current_home.domain}"
             raise ConnectionRejected(nodelink_pb2.LINK_END_MOVED, message)
         authenticator, owner = link_manager.authenticator, self.certificate_owner
         if authenticator and owner and (cause := authenticator.rejection_reason(owner)):
             raise ConnectionRejected(nodelink_pb2.LINK_END_IDENTITY, cause, REJECTED_RETRY_S)
 
-    async def verify_proof(self, home: Home, nonce: bytes, proof: nodelink_pb2.AgentProof) -> None:
+    async def verify_proof(
+        self, placement: NodePlacement, nonce: bytes, proof: nodelink_pb2.AgentProof
+    ) -> None:
         """Verifies the agent's response to the challenge. Raises `ConnectionRejected` if any check fails."""
         hello, self.encryption_key = self.hello, proof.encryption_key
         check_encryption_key(self.encryption_key)
@@ -139,17 +141,19 @@ class Identification:
             message += proof_attachments(proof)
         if not self._link_manager.verifier.verify(hello.public_key, message, proof.signature):
             evidence = f"the handshake proof is not signed with key {key_id}"
-            await self._reject(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
+            await self._reject(
+                placement, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id
+            )
         if self._link_manager.authenticator is not None:
             await self._check_key_binding(
-                self._link_manager.authenticator, home, nonce, proof.voucher
+                self._link_manager.authenticator, placement, nonce, proof.voucher
             )
-        self._charge_budget(home)
+        self._charge_budget(placement)
 
     async def _check_key_binding(
         self,
         authenticator: CertificateAuthenticator,
-        home: Home,
+        placement: NodePlacement,
         nonce: bytes,
         binding: nodelink_pb2.KeyBinding,
     ) -> None:
@@ -157,38 +161,40 @@ class Identification:
         hello, key_id = self.hello, compute_key_id(self.hello.public_key)
         fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
         self._has_node_credential |= hello.public_key == pinned_key(
-            self._link_manager.replica.state, home.domain, hello.node
+            self._link_manager.replica.state, placement.domain, hello.node
         )
         message = key_binding_message(*fields, hello.public_key, nonce)
         try:
             certificate_owner = check_key_binding(authenticator, binding, message)
         except KeyBindingRejected as rejection:
             kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED
-            await self._reject(home, kind, rejection.evidence, key_id, reason=rejection.reason)
+            await self._reject(placement, kind, rejection.evidence, key_id, reason=rejection.reason)
         identity = certificate_owner.identity
         if identity.name != hello.node or not self._matches_kind_and_scope(
-            identity, (Kind.NODE, Kind.RELAY), home.domain
+            identity, (Kind.NODE, Kind.RELAY), placement.domain
         ):
             kind = reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
             await self._reject(
-                home,
+                placement,
                 kind,
                 _format_identity(identity),
                 identity.name,
                 certificate_owner=certificate_owner,
             )
         self._has_node_credential = True
-        await self._check_pinned_key(home, certificate_owner)
-        await self._check_hardware(home, certificate_owner)
+        await self._check_pinned_key(placement, certificate_owner)
+        await self._check_hardware(placement, certificate_owner)
         self.certificate_owner = certificate_owner
 
-    async def _check_hardware(self, home: Home, certificate_owner: ClientIdentity) -> None:
+    async def _check_hardware(
+        self, placement: NodePlacement, certificate_owner: ClientIdentity
+    ) -> None:
         """Rejects an encryption key that differs from the TPM binding, and a new node that lacks a required TPM."""
-        facts, node = self._link_manager.replica.state, self.hello.node
-        binding = read_active_binding(facts, home.domain, node)
+        state_view, node = self._link_manager.replica.state, self.hello.node
+        binding = read_active_binding(state_view, placement.domain, node)
         if binding is not None and self.encryption_key.public_key not in (b"", binding.secrets_key):
             await self._reject(
-                home,
+                placement,
                 reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED,
                 "the secret encryption key does not match the key in the node's TPM",
                 compute_key_id(self.hello.public_key),
@@ -198,9 +204,9 @@ class Identification:
         # A manually issued certificate bypasses enrollment, so enforce the hardware key requirement here as well.
         if (
             binding is None
-            and not pinned_key(facts, home.domain, node)
-            and (requiring_domain := domain_requiring_hardware_keys(facts, home.domain))
-            and not self._may_have_key_files(home, certificate_owner)
+            and not pinned_key(state_view, placement.domain, node)
+            and (requiring_domain := domain_requiring_hardware_keys(state_view, placement.domain))
+            and not self._may_have_key_files(placement, certificate_owner)
         ):
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_IDENTITY,
@@ -209,37 +215,44 @@ class Identification:
                 REJECTED_RETRY_S,
             )
 
-    def _may_have_key_files(self, home: Home, certificate_owner: ClientIdentity) -> bool:
+    def _may_have_key_files(
+        self, placement: NodePlacement, certificate_owner: ClientIdentity
+    ) -> bool:
         """Returns whether the node is exempt from the hardware key requirement.
 
         Relays are exempt, as are nodes that were already admitted with this certificate or one of its predecessors.
         """
-        facts, node = self._link_manager.replica.state, self.hello.node
+        state_view, node = self._link_manager.replica.state, self.hello.node
         if certificate_owner.identity.kind is Kind.RELAY:
-            spec = NODE_SPEC.read(facts, home.domain, f"nodes/{node}")
+            spec = NODE_SPEC.read(state_view, placement.domain, f"nodes/{node}")
             return spec is None or spec.kind == node_pb2.NODE_KIND_RELAY
         admitted_fingerprints = {
-            hashlib.sha256(read_issued_certificate(facts, certificate_owner.domain, node)).digest()
+            hashlib.sha256(
+                read_issued_certificate(state_view, certificate_owner.domain, node)
+            ).digest()
         }
-        if chain := TRUST_CHAIN.read(facts, home.domain, f"nodes/{node}"):
+        if chain := TRUST_CHAIN.read(state_view, placement.domain, f"nodes/{node}"):
             admitted_fingerprints |= {bytes.fromhex(chain.fingerprint), *chain.renewed_from}
         lineage = (bytes.fromhex(certificate_owner.fingerprint), *certificate_owner.renewed_from)
         return not admitted_fingerprints.isdisjoint(lineage)
 
-    def _charge_budget(self, home: Home) -> None:
+    def _charge_budget(self, placement: NodePlacement) -> None:
         """Charges the handshake to the node's budget, because a handshake can write new keys to the event log.
 
         Raises:
             ConnectionRejected: If the node is over budget.
         """
         budgets, node = self._link_manager.budgets, self.hello.node
-        if wait_s := budgets.upload_wait_s(home.domain, node):
+        if wait_s := budgets.upload_wait_s(placement.domain, node):
             message = f"node {node} has exceeded its budget for handshakes and blobs (agents.budget_kib_per_s)"
             raise ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, max(1.0, wait_s))
-        budgets.charge_upload(home.domain, node, self.encryption_key.ByteSize())
+        budgets.charge_upload(placement.domain, node, self.encryption_key.ByteSize())
 
     async def reject_key(
-        self, home: Home, expected_key: bytes, certificate_owner: ClientIdentity | None
+        self,
+        placement: NodePlacement,
+        expected_key: bytes,
+        certificate_owner: ClientIdentity | None,
     ) -> NoReturn:
         """Records an incident and raises `ConnectionRejected` because the agent key differs from the pinned key."""
         hello = self.hello
@@ -261,7 +274,7 @@ class Identification:
             f"agent-key {hello.node} --reason TEXT'"
         )
         await self._reject(
-            home,
+            placement,
             kind,
             evidence,
             offered_key_id,
@@ -276,9 +289,11 @@ class Identification:
         client = current_client()
         if client is None:
             return
-        facts, identity, hello = self._link_manager.replica.state, client.identity, self.hello
-        home = find_node_home(facts, f"nodes/{hello.node}")
-        domain = home.domain if home else self._link_manager.replica.config.controller.domain
+        state_view, identity, hello = self._link_manager.replica.state, client.identity, self.hello
+        placement = find_node_placement(state_view, f"nodes/{hello.node}")
+        domain = (
+            placement.domain if placement else self._link_manager.replica.config.controller.domain
+        )
         self._has_node_credential = identity.name == hello.node and self._matches_kind_and_scope(
             identity, (Kind.NODE, Kind.RELAY), domain
         )
@@ -287,7 +302,7 @@ class Identification:
         ):
             return
         await self._reject(
-            home or Home(domain, 0),
+            placement or NodePlacement(domain, 0),
             reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,
             _format_identity(identity),
             identity.name,
@@ -299,15 +314,19 @@ class Identification:
         elsewhere.
         """
         link_manager, node, client = self._link_manager, self.hello.node, current_client()
-        home = find_node_home(link_manager.replica.state, f"nodes/{node}")
-        if client is None or home is None or client.identity.kind is not Kind.NODE:
+        placement = find_node_placement(link_manager.replica.state, f"nodes/{node}")
+        if client is None or placement is None or client.identity.kind is not Kind.NODE:
             return
-        if current_freshness(link_manager.replica).is_reachable(home.domain) is not True:
+        if current_freshness(link_manager.replica).is_reachable(placement.domain) is not True:
             return
-        facts, run = link_manager.replica.state, self.hello.run
-        if not link_manager.duplicate_agents.is_duplicate(facts, home.domain, node, run, now_s):
+        state_view, run = link_manager.replica.state, self.hello.run
+        if not link_manager.duplicate_agents.is_duplicate(
+            state_view, placement.domain, node, run, now_s
+        ):
             return
-        other_controller = delivering_controller(link_manager.replica.state.authority, home.domain)
+        other_controller = delivering_controller(
+            link_manager.replica.state.authority, placement.domain
+        )
         incident = reconnect_pb2.ReconnectIncident(
             kind=reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED,
             evidence=f"an agent at {self._peer} used the node certificate to connect to "
@@ -318,7 +337,7 @@ class Identification:
             offered_key_id=compute_key_id(self.hello.public_key),
             certificate=client.fingerprint,
         )
-        await link_manager.record_incident(home.domain, node, incident, self.journal)
+        await link_manager.record_incident(placement.domain, node, incident, self.journal)
 
     def _matches_kind_and_scope(
         self, identity: Identity, kinds: tuple[Kind, ...], domain: str
@@ -326,10 +345,14 @@ class Identification:
         """Returns whether an identity is one of `kinds` and belongs to `domain` or one of its ancestors."""
         return identity.kind in kinds and self._link_manager.is_in_scope(identity, domain)
 
-    async def _check_pinned_key(self, home: Home, certificate_owner: ClientIdentity | None) -> None:
-        expected_key = pinned_key(self._link_manager.replica.state, home.domain, self.hello.node)
+    async def _check_pinned_key(
+        self, placement: NodePlacement, certificate_owner: ClientIdentity | None
+    ) -> None:
+        expected_key = pinned_key(
+            self._link_manager.replica.state, placement.domain, self.hello.node
+        )
         if expected_key and expected_key != self.hello.public_key:
-            await self.reject_key(home, expected_key, certificate_owner)
+            await self.reject_key(placement, expected_key, certificate_owner)
 
     def _live_link(self) -> Link | None:
         """Returns the node's existing link if it is still alive, otherwise None."""
@@ -339,7 +362,7 @@ class Identification:
 
     async def _reject(
         self,
-        home: Home,
+        placement: NodePlacement,
         kind: reconnect_pb2.IncidentKind,
         evidence: str,
         key_id: str,
@@ -367,7 +390,7 @@ class Identification:
             await self._link_manager.record_caller_incident(caller.identity, incident, self.journal)
         elif self.is_known:
             await self._link_manager.record_incident(
-                home.domain, self.hello.node, incident, self.journal
+                placement.domain, self.hello.node, incident, self.journal
             )
         code = reason or enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, kind)
         message = f"{code}: authentication failed for node {self.hello.node}: {evidence}"

@@ -70,7 +70,7 @@ class Reconnect:
         self._public_key = public_key
         self._staging: StagedBacklog | None = None
         self._result: asyncio.Future[int | BacklogViolation] | None = None
-        self._heard_s = 0.0
+        self._last_seen_s = 0.0
         self._is_resumed = False
         self._remaining = link.backlog_reports
         #: Evidence from a rejected chunk.
@@ -95,7 +95,7 @@ class Reconnect:
         staging, result = self._staging, self._result
         if staging is None or result is None or result.done():
             return
-        self._heard_s = time.monotonic()
+        self._last_seen_s = time.monotonic()
         if chunk.number == 1 and self._is_resumed:
             # The agent no longer has the reports that were staged before the link broke, and has restarted the replay.
             # None of the staged reports were applied.
@@ -132,16 +132,16 @@ class Reconnect:
     async def _replay_backlog(self) -> None:
         """Receives, verifies and applies one round of the node's buffered reports."""
         link, link_manager = self.link, self._link_manager
-        self._heard_s = time.monotonic()
+        self._last_seen_s = time.monotonic()
         staging = link_manager.suspended_replays.resume(
-            link.node, link.source, self.intake.last_sequence + 1, self._heard_s
+            link.node, link.source, self.intake.last_sequence + 1, self._last_seen_s
         )
         self._staging = staging
         self._is_resumed = staging.next_chunk > 1
         self._result = asyncio.get_running_loop().create_future()
-        link_manager.replica.connectivity.record_replay_start(link.node, self._heard_s)
+        link_manager.replica.connectivity.record_replay_start(link.node, self._last_seen_s)
         if self._replay.slot_granted_s is None:
-            self._replay.slot_granted_s = self._heard_s
+            self._replay.slot_granted_s = self._last_seen_s
             self._replay.resumed = len(staging.reports)
         self._record_progress(staging)
         self._transition(SessionTrigger.SLOT_GRANTED)
@@ -179,7 +179,7 @@ class Reconnect:
         flow = self.link.flow
         while not result.done():
             limit_s = flow.silence_limit_s(STALLED_AFTER_S)
-            remaining_s = max(self._heard_s, flow.last_progress_s) + limit_s - time.monotonic()
+            remaining_s = max(self._last_seen_s, flow.last_progress_s) + limit_s - time.monotonic()
             if remaining_s <= 0:
                 message = f"backlog replay stalled: no data received for {limit_s:.0f} s"
                 reason = nodelink_pb2.LINK_END_UNSPECIFIED

@@ -35,7 +35,7 @@ def answer_leave_request(
     )
     # A repeated request means that the agent stayed connected to finish earlier work. Resume command delivery, which
     # was paused when the previous request was granted.
-    is_repeated_request, link.granted_leave = link.granted_leave is not None, None
+    is_repeated_request, link.disconnect_grant = link.disconnect_grant is not None, None
     if is_repeated_request:
         link_manager.dispatcher.link_opened(link)
     is_granted = not (
@@ -47,7 +47,7 @@ def answer_leave_request(
     reconnect_s = link.heard_s + _clamp_seconds(request.return_after, link.connect_interval_s)
     if is_granted:
         # Pause delivery. A command queued after the grant would be recorded as sent, but never arrive.
-        link.granted_leave = link.heard_s, reconnect_s
+        link.disconnect_grant = link.heard_s, reconnect_s
         link_manager.dispatcher.link_closed(link)
     link.send(nodelink_pb2.ConnectResponse(leave_answer={"granted": is_granted}))
 

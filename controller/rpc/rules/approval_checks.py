@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from controller.auth.roles import Role
 from controller.fleet.desired.software import added_releases, declared_releases
 from controller.fleet.domain_rules import domains_requiring_approval, find_approval_domain, path_to
-from controller.fleet.facts import Facts, committed_state, exists, resource_name
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.rollouts.jobs import Job, read_job
+from controller.fleet.state_view import StateView, committed_state, exists, resource_name
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -145,11 +145,11 @@ def _require_software_unchanged(
             )
 
 
-def _approved_jobs(facts: Facts, domain: str, now_ms: int) -> Iterator[Job]:
+def _approved_jobs(state_view: StateView, domain: str, now_ms: int) -> Iterator[Job]:
     """Yields the approved jobs that can still change the software of a domain's nodes."""
-    for job_domain in path_to(facts, domain):
-        for subject in committed_state(facts).subjects_of(job_domain, "jobs"):
-            job = read_job(facts, resource_name(job_domain, subject))
+    for job_domain in path_to(state_view, domain):
+        for subject in committed_state(state_view).subjects_of(job_domain, "jobs"):
+            job = read_job(state_view, resource_name(job_domain, subject))
             if job is None or job.marks.has_abort or job.expire_ms <= now_ms:
                 continue
             if job.marks.approval is not None and specifies_software(job.spec.action):
@@ -157,15 +157,16 @@ def _approved_jobs(facts: Facts, domain: str, now_ms: int) -> Iterator[Job]:
 
 
 def _evaluate_job_filters(
-    facts: Facts, job: Job, domain: str, subject: str, now_ms: int
+    state_view: StateView, job: Job, domain: str, subject: str, now_ms: int
 ) -> tuple[bool, bool]:
     """Returns whether a job selects a node, and whether the node meets the job's condition."""
-    node, job_domain = find_node(facts, subject, within=domain), job.rollout.owner
-    if node is None or job_domain not in path_to(facts, domain):
+    node, job_domain = find_node(state_view, subject, within=domain), job.rollout.owner
+    if node is None or job_domain not in path_to(state_view, domain):
         return False, False
-    columns = NodeColumns(facts)
+    columns = NodeColumns(state_view)
     columns.put(
-        subject.partition("/")[2], summarize_node(facts, DriftAnalyzer(facts, now_ms), node)
+        subject.partition("/")[2],
+        summarize_node(state_view, DriftAnalyzer(state_view, now_ms), node),
     )
     row = Snapshot(columns, now_ms, {})
     is_selected, is_eligible = (

@@ -17,9 +17,9 @@ from controller.fleet.desired.software import (
     may_change_versions,
     written_policies_on_path,
 )
-from controller.fleet.facts import exists
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.revisions.history import PolicyHistory
+from controller.fleet.state_view import exists
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.replica.node_rules import (
     OPERATE,
@@ -96,8 +96,8 @@ def _flags_for_policy(change: RecordChange[policy_pb2.PolicySpec]) -> Permission
     restart a stopped version rollout.
     """
     old_policies, new_policies = (
-        written_policies_on_path(facts, change.key.domain)
-        for facts in (change.before, change.after)
+        written_policies_on_path(state_view, change.key.domain)
+        for state_view in (change.before, change.after)
     )
     history = history_before(change)
     stable_releases = declared_releases(history.stable.spec) if history.stable else frozenset()

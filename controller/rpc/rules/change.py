@@ -12,7 +12,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.fleet.desired.release_review import ReviewedRelease
-from controller.fleet.facts import Facts, Home, find_node_home
+from controller.fleet.state_view import NodePlacement, StateView, find_node_placement
 from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.events.codec import Write
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class ProposalSnapshot:
-    """A `Facts` view of a proposal that excludes the writes drafted after `mark`."""
+    """A `StateView` view of a proposal that excludes the writes drafted after `mark`."""
 
     def __init__(self, proposal: Proposal, mark: Savepoint) -> None:
         self.state = proposal.state
@@ -52,7 +52,7 @@ class RecordChange(NamedTuple, Generic[B]):
     #: The new value, or None if the resource is being deleted.
     new: B | None
     #: The state before this request or batch item.
-    before: Facts
+    before: StateView
     #: Lets a check draft additional writes, which are not checked themselves.
     context: WriteContext
     caller: Caller
@@ -81,12 +81,12 @@ class RecordChange(NamedTuple, Generic[B]):
         return self.context.proposal
 
     @property
-    def former_home(self) -> Home | None:
+    def former_home(self) -> NodePlacement | None:
         """The node's placement before the change, or None if the node has never been in `key.domain`.
 
         The domain disambiguates between nodes that have the same ID.
         """
-        return find_node_home(self.before, self.key.subject, lived_in=self.key.domain)
+        return find_node_placement(self.before, self.key.subject, lived_in=self.key.domain)
 
     def has_role(self, role: Role, domain: str) -> bool:
         """Returns whether the caller has `role` in `domain`. Always True if RBAC is disabled."""

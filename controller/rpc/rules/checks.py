@@ -10,13 +10,13 @@ from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
-from controller.fleet.facts import Facts, committed_state, find_node_home
 from controller.fleet.lifecycle.stages import (
     TRANSITIONS,
     LifecycleStage,
     allowed_transitions,
     get_lifecycle_stage,
 )
+from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
 from controller.fleet.vertices import DOMAINS, NODES, edge_endpoints
 from controller.replica.node_rules import require_node
@@ -97,8 +97,8 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
 
     Raises `AccessDenied`, `NotFound`.
     """
-    home = change.former_home
-    for domain in (home.domain, change.new_value.domain) if home is not None else ():
+    placement = change.former_home
+    for domain in (placement.domain, change.new_value.domain) if placement is not None else ():
         if domain != change.key.domain:
             change.authorizer.check_domain(
                 method_for_request(change.request), change.caller, domain
@@ -160,16 +160,16 @@ def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
         _check_empty(change.after, domain)
 
 
-def _check_empty(facts: Facts, domain: str) -> None:
-    all_children = committed_state(facts).authority.children_of(domain)
-    children = [child for child in all_children if is_known_domain(facts, child)]
+def _check_empty(state_view: StateView, domain: str) -> None:
+    all_children = committed_state(state_view).authority.children_of(domain)
+    children = [child for child in all_children if is_known_domain(state_view, child)]
     if children:
         raise WrongState(
             f"domain {domain} still has the child domain {children[0]}; delete its child domains first",
             domain=domain,
             child=children[0],
         )
-    if any(nodes_in(facts, domain)):
+    if any(nodes_in(state_view, domain)):
         raise WrongState(
             f"domain {domain} still has nodes; move or delete them first", domain=domain
         )
@@ -177,7 +177,7 @@ def _check_empty(facts: Facts, domain: str) -> None:
 
 def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
     """Validates a relationship's endpoints. Raises `InvalidWrite` or `NotFound`."""
-    facts, new, old = change.after, change.new, change.old
+    state_view, new, old = change.after, change.new, change.old
     if new is None:
         return
     if old is not None and edge_endpoints(new) != edge_endpoints(old):
@@ -193,36 +193,38 @@ def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
         old = None
     if old is None:
         _check_endpoints(
-            facts, change.key.domain, new, change.authorizer.visibility_for(change.caller)
+            state_view, change.key.domain, new, change.authorizer.visibility_for(change.caller)
         )
-    _check_membership(facts, new)
+    _check_membership(state_view, new)
 
 
-def endpoint_domains(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
+def endpoint_domains(state_view: StateView, spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
     """Returns the domains of both endpoints. Raises `NotFound` if an endpoint is deleted or unknown."""
     domains = []
     for node, domain in ((spec.from_node, spec.from_domain), (spec.to_node, spec.to_domain)):
         if node:
-            domains.append(require_node(facts, f"nodes/{node}").home.domain)
+            domains.append(require_node(state_view, f"nodes/{node}").home.domain)
         else:
-            check_domain(facts, domain)
+            check_domain(state_view, domain)
             domains.append(domain)
     return domains[0], domains[1]
 
 
 def _check_endpoints(
-    facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, can_read: DomainVisibility
+    state_view: StateView, domain: str, spec: graph_pb2.RelationshipSpec, can_read: DomainVisibility
 ) -> None:
     for endpoint in edge_endpoints(spec):
-        node_home = find_node_home(facts, endpoint) if endpoint.startswith(f"{NODES}/") else None
+        node_home = (
+            find_node_placement(state_view, endpoint) if endpoint.startswith(f"{NODES}/") else None
+        )
         if not can_read(
             node_home.domain if node_home is not None else endpoint.removeprefix(f"{DOMAINS}/")
         ):
             raise NotFound(
                 f"{endpoint} not found in domain {domain} or its descendants", subject=endpoint
             )
-    for endpoint_domain in endpoint_domains(facts, spec):
-        if not committed_state(facts).authority.is_within(endpoint_domain, domain):
+    for endpoint_domain in endpoint_domains(state_view, spec):
+        if not committed_state(state_view).authority.is_within(endpoint_domain, domain):
             raise InvalidField(
                 "domain",
                 f"{domain} does not contain both endpoints (one is in {endpoint_domain}); omit the domain to use "
@@ -230,10 +232,10 @@ def _check_endpoints(
             )
 
 
-def _check_membership(facts: Facts, spec: graph_pb2.RelationshipSpec) -> None:
+def _check_membership(state_view: StateView, spec: graph_pb2.RelationshipSpec) -> None:
     if spec.type != graph_pb2.EDGE_TYPE_MEMBER:
         return
-    domain_spec = DOMAIN_SPEC.read(facts, spec.to_domain, f"domains/{spec.to_domain}")
+    domain_spec = DOMAIN_SPEC.read(state_view, spec.to_domain, f"domains/{spec.to_domain}")
     if domain_spec is None or domain_spec.kind != domain_pb2.DOMAIN_KIND_CLUSTER:
         raise InvalidWrite(
             f"domain {spec.to_domain} is not a cluster; a MEMBER relationship must point to a domain "

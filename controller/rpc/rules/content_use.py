@@ -9,10 +9,10 @@ from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.desired.effective import (
     StateDeclaration,
 )
-from controller.fleet.facts import resource_name
 from controller.fleet.revisions.approvals import related_domains
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.state_view import resource_name
 from controller.fleet.supply.platforms import release_contents, required_payloads
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim, matches_version
 from controller.fleet.twin.domain import live_subtree, nodes_in
@@ -93,11 +93,11 @@ def _uses_in_jobs(
 def _uses_in_nodes(
     state: FederationState, domains: list[str], release: VersionClaim
 ) -> Iterator[str]:
-    facts, encoded_version = StateScan(state), release.version.encode()
+    state_view, encoded_version = StateScan(state), release.version.encode()
     for domain in domains:
-        for node in nodes_in(facts, domain):
-            desired = facts.winner(Key(domain, node.subject, DESIRED_STATE))
-            actual = facts.winner(Key(domain, node.subject, ACTUAL_STATE))
+        for node in nodes_in(state_view, domain):
+            desired = state_view.winner(Key(domain, node.subject, DESIRED_STATE))
+            actual = state_view.winner(Key(domain, node.subject, ACTUAL_STATE))
             # The version appears verbatim in encoded events, so skip decoding events that do not contain it.
             if not any(
                 write is not None and encoded_version in write.raw for write in (desired, actual)
@@ -116,13 +116,15 @@ def _uses_in_assignments(
     state: FederationState, domains: list[str], release: VersionClaim
 ) -> Iterator[str]:
     """Yields a description of each node whose current assignment or rollback target uses `release`."""
-    facts = StateScan(state)
+    state_view = StateScan(state)
     # Revision IDs appear literally in the events, so only the assignments that contain one need decoding.
-    encoded_ids = [revision_id.encode() for revision_id in _find_revisions_using(facts, release)]
+    encoded_ids = [
+        revision_id.encode() for revision_id in _find_revisions_using(state_view, release)
+    ]
     for domain in domains if encoded_ids else ():
-        assignments = Assignments(facts, domain)
-        for node in nodes_in(facts, domain):
-            writes = facts.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
+        assignments = Assignments(state_view, domain)
+        for node in nodes_in(state_view, domain):
+            writes = state_view.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
             if any(
                 encoded_id in write.raw for write in writes for encoded_id in encoded_ids
             ) and any(
@@ -132,10 +134,10 @@ def _uses_in_assignments(
                 yield f"{node.subject} has version {release.version} in its current or previous assignment"
 
 
-def _find_revisions_using(facts: StateScan, release: VersionClaim) -> Iterator[str]:
-    for domain in related_domains(facts, release.domain):
-        for subject in facts.state.subjects_of(domain, "revisions"):
-            record = POLICY_REVISION.read(facts, domain, subject)
+def _find_revisions_using(state_view: StateScan, release: VersionClaim) -> Iterator[str]:
+    for domain in related_domains(state_view, release.domain):
+        for subject in state_view.state.subjects_of(domain, "revisions"):
+            record = POLICY_REVISION.read(state_view, domain, subject)
             if record is not None and _references_release(record.spec, release):
                 yield subject.partition(".")[2]
 

@@ -53,12 +53,12 @@ def authorize_emergency(
     Raises `AccessDenied` if the caller may not override an active freeze. The freeze would block the change anyway, but
     in an emergency the caller needs to know that immediately.
     """
-    facts, override_domain = (
+    state_view, override_domain = (
         context.proposal,
         authorizer.highest_domain_with_role(OVERRIDING_ROLE, caller, domain),
     )
     for frozen_domain, description in _active_freezes(
-        inherited_freezes(facts, domain, override_domain), facts.wall_ms
+        inherited_freezes(state_view, domain, override_domain), state_view.wall_ms
     ):
         authorizer.require(
             OVERRIDING_ROLE, f"{_OVERRIDE_ACTION} ({description})", caller, frozen_domain

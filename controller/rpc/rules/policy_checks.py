@@ -38,8 +38,8 @@ from controller.fleet.desired.sources import winning_contributions
 from controller.fleet.documents import merge
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import entry_node_spec
-from controller.fleet.facts import Facts
 from controller.fleet.revisions.history import histories_in, read_policy_history
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.domain import live_subtree
@@ -63,7 +63,7 @@ from souverix.v1 import (
 _NodeRef = tuple[str, str]
 
 #: A function that selects one revision of each policy on a domain's path.
-_RevisionSelector = Callable[[Facts, str], list[PolicyAtRevision]]
+_RevisionSelector = Callable[[StateView, str], list[PolicyAtRevision]]
 
 
 class _GovernedNode(NamedTuple):
@@ -125,9 +125,9 @@ def check_desired_state(change: RecordChange[node_pb2.DesiredState]) -> None:
 
 def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     """Checks a node move, because different policies apply in the target domain."""
-    home = change.former_home
-    if home is not None and home.domain != change.new_value.domain:
-        _check_node(change, home.domain, change.new_value.domain)
+    placement = change.former_home
+    if placement is not None and placement.domain != change.new_value.domain:
+        _check_node(change, placement.domain, change.new_value.domain)
 
 
 def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
@@ -247,17 +247,17 @@ def _check_node(change: RecordChange, old_domain: str | None, new_domain: str | 
 
 
 def _policy_effects(
-    change: RecordChange, facts: Facts, domain: str, select_revisions: _RevisionSelector
+    change: RecordChange, state_view: StateView, domain: str, select_revisions: _RevisionSelector
 ) -> set[tuple[str, str]]:
     """Returns the effects of policies on the node, as pairs of a policy name and a description."""
     subject = change.key.subject
     effective = effective_state(
-        facts, domain, subject, _policies_on_path(change, domain, select_revisions)
+        state_view, domain, subject, _policies_on_path(change, domain, select_revisions)
     )
-    node, effects = node_declaration(facts, domain, subject), set()
+    node, effects = node_declaration(state_view, domain, subject), set()
     for policy in effective.policies:
         effects.add((policy.name, "applies"))
-        if node.matches(policy.spec) or not _may_be_shadowed(facts, policy, domain):
+        if node.matches(policy.spec) or not _may_be_shadowed(state_view, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
     for field, values in effective.contributions.items():
         winning_values = [
@@ -268,16 +268,17 @@ def _policy_effects(
     return effects
 
 
-def _may_be_shadowed(facts: Facts, policy: PolicyAtRevision, domain: str) -> bool:
+def _may_be_shadowed(state_view: StateView, policy: PolicyAtRevision, domain: str) -> bool:
     """Returns whether a domain between the policy's domain and `domain` has ever had a policy with the same ID.
 
     An approval or rollback could activate the other policy without these checks, and it would then take precedence for
     nodes that select the policy by ID.
     """
-    path = path_to(facts, domain)
+    path = path_to(state_view, domain)
     downstream = path[path.index(policy.domain) + 1 :]
     return any(
-        read_policy_history(facts, descendant, policy.policy).revisions for descendant in downstream
+        read_policy_history(state_view, descendant, policy.policy).revisions
+        for descendant in downstream
     )
 
 
@@ -290,9 +291,9 @@ def _check_policy_visible(
     """Requires the viewer role for a newly applied policy, unless it already applies to a node in `domain`."""
 
     def applies_already() -> bool:
-        facts = StateScan(change.after.state)
+        state_view = StateScan(change.after.state)
         return any(
-            policy in select_node_policies(facts, *node, path_policies)
+            policy in select_node_policies(state_view, *node, path_policies)
             for node in sample_policy_nodes(policy, {domain}, change.after.state, change.nodes)
         )
 
@@ -343,10 +344,10 @@ def _find_governed_nodes(
             if candidate.name in protected_names
             for node in _sample_subtree_nodes(change, candidate)
         )
-    facts = StateScan(change.after.state)
+    state_view = StateScan(change.after.state)
     for domain, subject in nodes if protected_names else ():
         for policy in select_node_policies(
-            facts, domain, subject, _policies_on_path(change, domain, select_revisions)
+            state_view, domain, subject, _policies_on_path(change, domain, select_revisions)
         ):
             if policy.name in protected_names:
                 yield _GovernedNode(policy, domain)
@@ -386,9 +387,9 @@ def _apply_configuration(
 
 def _is_selected_by_id(change: RecordChange, policy: PolicyAtRevision) -> bool:
     """Returns whether any node in the changed domain's subtree selects the policy by ID."""
-    facts = StateScan(change.after.state)
+    state_view = StateScan(change.after.state)
     return any(
-        referenced_policy_id(facts, *node) == policy.policy
+        referenced_policy_id(state_view, *node) == policy.policy
         for node in _sample_subtree_nodes(change, policy)
     )
 
@@ -414,13 +415,15 @@ def _has_policy_caller_cannot_edit(change: RecordChange, domain: str) -> bool:
     )
 
 
-def _current_inherited_policies(facts: Facts, domain: str) -> list[PolicyAtRevision]:
+def _current_inherited_policies(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
     """Returns the policies inherited by `domain`, each at the revision that is current in the policy's own domain.
 
     Unlike `policies_on_path`, this ignores downstream approval requirements, which must not suspend enforcement.
     """
     histories = (
-        history for owner in path_to(facts, domain) for history in histories_in(facts, owner)
+        history
+        for owner in path_to(state_view, domain)
+        for history in histories_in(state_view, owner)
     )
     return policies_at_revisions((history, history.current) for history in histories)
 

@@ -17,7 +17,7 @@ from controller.fleet.desired.software import (
     stable_policies_on_path,
     written_policies_on_path,
 )
-from controller.fleet.facts import exists, resource_name
+from controller.fleet.state_view import exists, resource_name
 from controller.rpc.rules.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, PLACEMENT

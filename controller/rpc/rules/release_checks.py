@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.facts import resource_name
+from controller.fleet.state_view import resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import format_platform, release_contents
 from controller.fleet.supply.release_index import VersionClaim, claim_subject

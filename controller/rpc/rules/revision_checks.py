@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from controller.fleet.facts import resource_name, timestamp
 from controller.fleet.revisions.approvals import related_domains, required_since_ms
 from controller.fleet.revisions.edits import draft_revision
 from controller.fleet.revisions.history import PolicyHistory, histories_in, read_policy_history
 from controller.fleet.revisions.marks import draft_emergency_override
 from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.state_view import resource_name, timestamp
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.freeze_checks import authorize_emergency
 from federation.events.aspects import APPROVAL_REQUIREMENT, POLICY_HISTORY
@@ -49,16 +49,16 @@ def record_requirement(change: RecordChange[domain_pb2.DomainSpec]) -> None:
     was_required = change.old is not None and change.old.requires_approval
     if was_required or change.new is None or not change.new.requires_approval:
         return
-    facts, (domain, subject, _) = change.before, change.key
+    state_view, (domain, subject, _) = change.before, change.key
     is_new = domain not in change.after.state.authority.records
     known_domain = change.new.parent if is_new else domain
     times_ms = (
         max(revision.time_ms, revision.stable_ms or 0) + 1
-        for related_domain in related_domains(facts, known_domain)
-        for history in histories_in(facts, related_domain)
+        for related_domain in related_domains(state_view, known_domain)
+        for history in histories_in(state_view, related_domain)
         for revision in history.revisions
     )
-    start_ms = required_since_ms(facts, known_domain) or max([change.after.wall_ms, *times_ms])
+    start_ms = required_since_ms(state_view, known_domain) or max([change.after.wall_ms, *times_ms])
     # A descendant may have recorded the maximum timestamp, and anything later would be read as unset.
     start_time = timestamp(min(start_ms, MAX_SECONDS * 1000))
     change.context.write(

@@ -13,7 +13,7 @@ from controller.fleet.desired.release_review import (
     requested_versions,
     resolve_releases,
 )
-from controller.fleet.facts import resource_name
+from controller.fleet.state_view import resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.supply.platforms import release_contents, select_sbom

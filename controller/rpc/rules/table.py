@@ -16,7 +16,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.fleet.desired.release_review import ReviewedRelease
-from controller.fleet.facts import Facts, exists
+from controller.fleet.state_view import StateView, exists
 from controller.replica.node_rules import (
     Permissions,
     check_autonomy,
@@ -249,17 +249,17 @@ def _changed_keys(proposal: Proposal, before: ProposalSnapshot) -> Iterator[Key]
                 yield key if aspect == key.aspect else Key(key.domain, key.subject, aspect)
 
 
-def _read_live_value(facts: Facts, key: Key, rule: AdmissionRule) -> Any:
+def _read_live_value(state_view: StateView, key: Key, rule: AdmissionRule) -> Any:
     """Returns the value of a key, or None if it has none or its resource is deleted."""
-    winner = facts.winner(key)
+    winner = state_view.winner(key)
     if winner is None:
         return None
     domain, subject, _ = key
     # A missing existence record is not a deletion: the root domain has none, and others may not have synced yet.
     if (
         rule.collection
-        and not exists(facts, domain, subject)
-        and facts.siblings(Key(domain, subject, EXISTENCE))
+        and not exists(state_view, domain, subject)
+        and state_view.siblings(Key(domain, subject, EXISTENCE))
     ):
         return None
     return winner.body()

@@ -156,7 +156,7 @@ class BundleImporter:
         self.feed_packs: list[str] = []
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
         #: The stream forks that the exporter (a child) must discard.
-        self._rejected_versions: dict[StreamId, bundle_pb2.RejectedVersion] = {}
+        self._rejected_forks: dict[StreamId, bundle_pb2.RejectedVersion] = {}
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -339,10 +339,8 @@ class BundleImporter:
             await repair_from_child(self._replica, child_forks, peer.controller)
             if child_forks.needs_full_bundle and manifest.volume == manifest.volumes:
                 raise full_bundle_required_error(peer.controller)
-            self._rejected_versions = child_forks.rejected
-        gaps = (
-            gap for gap in checker.missing.values() if gap.stream not in self._rejected_versions
-        )
+            self._rejected_forks = child_forks.rejected
+        gaps = (gap for gap in checker.missing.values() if gap.stream not in self._rejected_forks)
         for gap in islice(gaps, MAX_REPORTED_GAPS):
             result.missing.add(
                 stream=stream_to_message(gap.stream),
@@ -420,7 +418,7 @@ class BundleImporter:
                 accepted_runs = (
                     run
                     for run in content.runs
-                    if stream_from_message(run.stream) not in self._rejected_versions
+                    if stream_from_message(run.stream) not in self._rejected_forks
                 )
                 for runs in _batch_runs(accepted_runs, self._is_awaiting_key):
                     limit = 1 if self._is_awaiting_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
@@ -514,9 +512,7 @@ class BundleImporter:
         """Records which events the exporter and its ancestors have acknowledged."""
         state, durability = self._replica.state, self._replica.durability
         positions = clamp_peer_positions(manifest.held, state)
-        positions |= {
-            stream: fork.last_sequence for stream, fork in self._rejected_versions.items()
-        }
+        positions |= {stream: fork.last_sequence for stream, fork in self._rejected_forks.items()}
         own_positions = {
             stream_id: sequence
             for stream_id, sequence in positions.items()
@@ -534,7 +530,7 @@ class BundleImporter:
             positions,
             self._now_ms,
             self._wanted_feeds,
-            self._rejected_versions.values(),
+            self._rejected_forks.values(),
         )
 
 

@@ -15,8 +15,8 @@ from controller.fleet.desired.effective import (
     merge_untagged_policies,
     policies_on_path,
 )
-from controller.fleet.facts import exists
 from controller.fleet.revisions.history import histories_on_path
+from controller.fleet.state_view import exists
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     read_node_platform,
@@ -166,9 +166,9 @@ async def _iter_nodes(
     for index, subject in enumerate([node.subject for node in nodes_in(state, domain)]):
         if not index % NODES_PER_SLICE:
             await asyncio.sleep(0)
-            facts = StateScan(state)
-            assignments = Assignments(facts, domain, supply_policy)
-        platform = read_node_platform(facts, domain, subject)
+            state_view = StateScan(state)
+            assignments = Assignments(state_view, domain, supply_policy)
+        platform = read_node_platform(state_view, domain, subject)
         yield (
             assignments.read_node(subject),
             _NodePlatform(platform.architecture, platform.hardware_model),

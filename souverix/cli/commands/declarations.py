@@ -191,7 +191,7 @@ def parse_declaration(document: Mapping[str, Any], location: str) -> Declaration
     resource = kind.message()
     parse_into(content, resource, field)
     with prefix_errors(f"{field}.name"):
-        resource.name = options.full_name(kind.names, resource.name, kind.listed_by)
+        resource.name = options.full_name(kind.names, resource.name, kind.list_command)
     paths = (
         ["spec"] if kind in POLICY_KINDS else _iter_field_paths(content, kind.message.DESCRIPTOR)
     )

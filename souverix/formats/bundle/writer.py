@@ -80,7 +80,7 @@ class BundleWriter:
             raise ValueError(f"the volume size must be at least {MIN_VOLUME_BYTES} bytes")
         self.events = 0
         self._directory = directory
-        self._head = head
+        self._base_manifest = head
         self._signer = signer
         self._volume_bytes = volume_bytes
         self._recipient = X25519PublicKey.from_public_bytes(recipient) if recipient else None
@@ -94,8 +94,8 @@ class BundleWriter:
         """Adds the exporter's grant to every manifest. Call it first, because it reduces the space in each volume."""
         data = grant.SerializeToString()
         if self._recipient is not None:
-            data = encrypt(data, self._recipient, self._head.set_id, *GRANT_POSITION)
-        self._head.grant = data
+            data = encrypt(data, self._recipient, self._base_manifest.set_id, *GRANT_POSITION)
+        self._base_manifest.grant = data
 
     def put_payload(self, digest: str, size_bytes: int, offset: int, data: bytes) -> None:
         """Adds the chunk at `offset` of a payload whose total size is `size_bytes`. `data` must fit in one segment."""
@@ -171,7 +171,7 @@ class BundleWriter:
         data = self._compressor.compress(serialized)
         volume = self._select_volume(len(data))
         if self._recipient is not None:
-            position = (self._head.set_id, volume.number, len(volume.segments))
+            position = (self._base_manifest.set_id, volume.number, len(volume.segments))
             data = encrypt(data, self._recipient, *position)
         with volume.body.open("ab") as body:
             body.write(data)
@@ -199,14 +199,14 @@ class BundleWriter:
             + size
             + ENCRYPTION_BYTES
             + _estimate_manifest_bytes(current_volume)
-            > max_bytes - self._head.ByteSize()
+            > max_bytes - self._base_manifest.ByteSize()
         ):
             return self._start_volume()
         return current_volume
 
     def _start_volume(self) -> _Volume:
         number = len(self._volumes) + 1
-        body = self._directory / f"{self._head.set_id}-{number:05}.segments"
+        body = self._directory / f"{self._base_manifest.set_id}-{number:05}.segments"
         body.touch(exist_ok=False)
         volume = _Volume(number, body)
         self._volumes.append(volume)
@@ -215,7 +215,7 @@ class BundleWriter:
     def _finish_volume(self, volume: _Volume) -> Path:
         """Writes and fsyncs a volume with its manifest, then removes its temporary file."""
         manifest = bundle_pb2.Manifest()
-        manifest.CopyFrom(self._head)
+        manifest.CopyFrom(self._base_manifest)
         manifest.volume = volume.number
         manifest.volumes = len(self._volumes)
         manifest.ranges.extend(volume.ranges.values())
@@ -235,7 +235,7 @@ class BundleWriter:
                 BundleErrorReason.TOO_LARGE,
                 f"the manifest is too large ({len(volume.ranges)} streams)",
             )
-        path = self._directory / f"{self._head.set_id}-{volume.number:05}.svxb"
+        path = self._directory / f"{self._base_manifest.set_id}-{volume.number:05}.svxb"
         with path.open("xb") as file, volume.body.open("rb") as body:
             file.write(header(len(signed)))
             file.write(signed)

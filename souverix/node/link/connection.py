@@ -168,12 +168,12 @@ class LinkConnection:
 
     def __post_init__(self) -> None:
         self._now_s = self.clock.monotonic_s
-        self._to_send = asyncio.Event()
+        self._writer_wakeup = asyncio.Event()
         self._state_changed = asyncio.Event()
 
     def wake_writer(self) -> None:
         """Wakes the writer task because a report or result is ready."""
-        self._to_send.set()
+        self._writer_wakeup.set()
 
     def close_scheduled(self, pause_s: float) -> None:
         """Closes a scheduled connection and reconnects after `pause_s` seconds."""
@@ -196,7 +196,7 @@ class LinkConnection:
     async def _stop_when(self, stop: asyncio.Event) -> None:
         await stop.wait()
         self.link.stop(self._now_s())
-        self._to_send.set()
+        self._writer_wakeup.set()
         self._state_changed.set()
 
     async def _run_stream(self) -> None:
@@ -228,7 +228,7 @@ class LinkConnection:
                 if frame.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY:
                     self.on_rejected()
                 self._apply_all(self.link.receive(self.open_frame(frame), self._now_s()))
-                self._to_send.set()
+                self._writer_wakeup.set()
                 self._state_changed.set()
                 if self.link.state is LinkState.DISCONNECTED:
                     return
@@ -244,10 +244,10 @@ class LinkConnection:
         """Sends the frames that the link permits until the stream closes. Stream errors are reported by `_read`."""
         try:
             while self.link.state not in (LinkState.DISCONNECTED, LinkState.STOPPED):
-                self._to_send.clear()
+                self._writer_wakeup.clear()
                 frame = await self._next_frame()
                 if frame is None:
-                    await self._wait_until(self._to_send, self.link.heartbeat_due_s())
+                    await self._wait_until(self._writer_wakeup, self.link.heartbeat_due_s())
                     continue
                 await call.write(self.sign_frame(frame))
                 if frame.HasField("goodbye"):

@@ -82,7 +82,7 @@ class DialPlan:
         """Returns whether `address` is excluded from the next dial by a retry-after delay."""
         return address in self.addresses and address not in self.next().addresses
 
-    def spread_over(self, spread_s: float) -> None:
+    def set_reconnect_spread(self, spread_s: float) -> None:
         """Sets the window in seconds over which the controller's nodes spread their reconnection attempts."""
         self._spread_s = min(max(spread_s, 0.0), MAX_SPREAD_S)
 

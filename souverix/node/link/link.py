@@ -142,17 +142,17 @@ class Link:
         self._opened_s = 0.0
         self._hello_sent = False
         self._challenge: SendProof | None = None
-        self._has_turn = False
-        self._custody_bytes = 0
+        self._may_replay = False
+        self._relay_batch_bytes = 0
         #: The nonce of the pending attestation challenge, and whether its statement is ready.
         self._attestation_nonce = b""
-        self._has_attested = False
+        self._is_attestation_ready = False
         self._reports_sent = 0
         self._reports_acknowledged = 0
         self._results: deque[str] = deque()
         self._requested_chunks: deque[str] = deque()
         #: Whether the last frame that went through `flow` was a chunk.
-        self._sends_chunk = False
+        self._is_sending_chunk = False
         self._leave_request: SendLeaveRequest | None = None
 
     @property
@@ -218,7 +218,7 @@ class Link:
         if kind not in ALLOWED_FRAMES[self.state]:
             detail = f"unexpected frame of kind {kind or 'unknown'} in state {self.state.value}"
             return self.close_stream(LinkTrigger.PROTOCOL_ERROR, detail, now_s)
-        if self.state in ESTABLISHED and self._is_unconfirmed(now_s):
+        if self.state in ESTABLISHED and self._is_confirmation_overdue(now_s):
             detail = "the controller did not confirm the link in time, although the peer is answering heartbeats"
             return self.close_stream(LinkTrigger.NOT_AUTHENTIC, detail, now_s)
         effects: list[Effect] = []
@@ -261,7 +261,7 @@ class Link:
             case "custody_offer":
                 self._on_custody_offer(now_s)
             case "replay_turn":
-                self._has_turn = True
+                self._may_replay = True
             case "lock_released":
                 self._transition(LinkTrigger.LOCK_RELEASED)
             case "isolated":
@@ -292,7 +292,7 @@ class Link:
                 nonce = frame.attestation_challenge.nonce
                 if len(nonce) != NONCE_BYTES:
                     return f"the attestation challenge nonce has {len(nonce)} bytes, expected {NONCE_BYTES}"
-                self._attestation_nonce, self._has_attested = nonce, False
+                self._attestation_nonce, self._is_attestation_ready = nonce, False
         return ""
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
@@ -300,15 +300,15 @@ class Link:
         arrives.
         """
         self._transition(LinkTrigger.WELCOMED_LOCKED if welcome.locked else LinkTrigger.WELCOMED)
-        self._plan.spread_over(to_seconds(welcome.return_spread))
+        self._plan.set_reconnect_spread(to_seconds(welcome.return_spread))
         self._path.record_round_trip(now_s - self._opened_s, now_s)
         self.flow.start(welcome.resumption.held)
         self._set_timing(welcome, now_s)
         self._linked_at_s = now_s
         self._on_confirmed(now_s)
         self._reports_acknowledged = self._reports_sent = welcome.reports_acknowledged
-        self._has_turn = False
-        self._attestation_nonce, self._has_attested = b"", False
+        self._may_replay = False
+        self._attestation_nonce, self._is_attestation_ready = b"", False
         self._results.clear()
         self._requested_chunks.clear()
         self._leave_request = None
@@ -328,8 +328,8 @@ class Link:
         self._transition(LinkTrigger.CUSTODY_OFFERED)
         elapsed_s = max(now_s - self._dialled_at_s, 0.001)
         limit_s = self._silence_limit_s + min(elapsed_s, MAX_SILENCE_S)
-        self._custody_bytes = int(HANDSHAKE_BYTES * limit_s / elapsed_s / 2)
-        self._idle_deadline_s, self._has_turn = now_s + limit_s, True
+        self._relay_batch_bytes = int(HANDSHAKE_BYTES * limit_s / elapsed_s / 2)
+        self._idle_deadline_s, self._may_replay = now_s + limit_s, True
 
     def _new_flow(self) -> Flow[nodelink_pb2.ConnectRequest, nodelink_pb2.ConnectResponse]:
         return Flow(nodelink_pb2.ConnectRequest, self._path, self._reassembler)
@@ -353,7 +353,7 @@ class Link:
         self._confirm_at_s = now_s + CONFIRMATION_INTERVAL_S
         self._nonce, self._nonce_sent_s = secrets.token_bytes(NONCE_BYTES), math.inf
 
-    def _is_unconfirmed(self, now_s: float) -> bool:
+    def _is_confirmation_overdue(self, now_s: float) -> bool:
         return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._silence_limit_s)
 
     def on_fence_stored(self, fence: nodelink_pb2.Fence) -> None:
@@ -380,7 +380,7 @@ class Link:
     @property
     def has_unsent(self) -> bool:
         """Whether data that the controller requested is ready but has not been sent."""
-        has_queued_data = self._has_attested or self._results or self._requested_chunks
+        has_queued_data = self._is_attestation_ready or self._results or self._requested_chunks
         return bool(has_queued_data) or self.flow.is_sending
 
     def request_leave(self, pause_s: float) -> None:
@@ -413,7 +413,7 @@ class Link:
 
     def on_attested(self, nonce: bytes) -> None:
         """Marks the attestation statement for `nonce` as ready. Ignored unless that challenge is pending."""
-        self._has_attested |= nonce == self._attestation_nonce and nonce != b""
+        self._is_attestation_ready |= nonce == self._attestation_nonce and nonce != b""
 
     def sendable(self, now_s: float) -> Iterator[Send]:
         """Yields the current send permissions in priority order. The driver sends the first frame that it can build.
@@ -429,21 +429,21 @@ class Link:
                 yield self._challenge
         if self.state is LinkState.CLOSING:
             yield SendGoodbye()
-        if self.state is LinkState.CUSTODY and self._has_turn:
-            yield SendReplayChunk(self._custody_bytes)
+        if self.state is LinkState.CUSTODY and self._may_replay:
+            yield SendReplayChunk(self._relay_batch_bytes)
         if self.state not in ESTABLISHED:
             return
         if now_s >= self._heartbeat_at_s:
             is_due = now_s >= self._confirm_at_s - self._path.silence_limit_s(0.0)
             nonce = self._nonce if is_due else b""
             yield SendHeartbeat(round(now_s * 1000), self.rtt_s, nonce)
-        while self._results and self._sends_chunk and self.flow.is_sending:
+        while self._results and self._is_sending_chunk and self.flow.is_sending:
             yield SendResult(self._results[0])
         if not self.flow.has_capacity:
             return
-        if self._has_turn and self.state is LinkState.RETURNING:
+        if self._may_replay and self.state is LinkState.RETURNING:
             yield SendReplayChunk(self.flow.fragment_bytes)
-        if self._has_attested:
+        if self._is_attestation_ready:
             yield SendAttestation(self._attestation_nonce)
         while self._results:
             yield SendResult(self._results[0])
@@ -461,7 +461,7 @@ class Link:
             case SendResult():
                 self._results.popleft()
             case SendAttestation():
-                self._attestation_nonce, self._has_attested = b"", False
+                self._attestation_nonce, self._is_attestation_ready = b"", False
             case SendChunk():
                 self._requested_chunks.popleft()
             case SendLeaveRequest():
@@ -480,7 +480,7 @@ class Link:
         """
         self.drop(send)
         if not self.flow.is_sending:
-            self._sends_chunk = isinstance(send, SendChunk)
+            self._is_sending_chunk = isinstance(send, SendChunk)
         match send:
             case SendHello():
                 self._hello_sent = True
@@ -488,7 +488,7 @@ class Link:
                 self._challenge, self._opened_s = None, now_s
             case SendReplayChunk():
                 self._reports_sent = max(self._reports_sent, report)
-                self._has_turn = not is_end
+                self._may_replay = not is_end
             case SendHeartbeat():
                 self._heartbeat_at_s = now_s + self._heartbeat_s
                 if send.nonce == self._nonce:

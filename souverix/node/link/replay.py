@@ -50,12 +50,12 @@ class Replay:
                 f"the controller requested a replay from report {turn.first_sequence}, but the "
                 f"backlog starts at {backlog.acknowledged + 1}"
             )
-        self._remaining = backlog.waiting
-        self._sent = 0
-        self._size = 0
-        self._number = 1
-        self._last = turn.first_sequence - 1
-        self._head = chain_start(identity.node, identity.source, turn.first_sequence)
+        self._remaining_reports = backlog.waiting
+        self._sent_reports = 0
+        self._sent_bytes = 0
+        self._chunk_number = 1
+        self._last_sequence = turn.first_sequence - 1
+        self._chain_hash = chain_start(identity.node, identity.source, turn.first_sequence)
         self._skip_staged()
 
     @classmethod
@@ -76,22 +76,24 @@ class Replay:
         The last chunk is signed. A batch for a relay's store is always a single chunk. Raises StateUnavailable.
         """
         remaining_bytes = min(max_bytes, CHUNK_BYTES)
-        chunk = nodelink_pb2.ReplayChunk(number=self._number, first_sequence=self._last + 1)
+        chunk = nodelink_pb2.ReplayChunk(
+            number=self._chunk_number, first_sequence=self._last_sequence + 1
+        )
         while len(chunk.reports) < MAX_REPORTS_PER_CHUNK and not self._is_full():
             raw = self._next_report(remaining_bytes if chunk.reports else math.inf)
             if raw is None:
                 break
             chunk.reports.append(raw)
             remaining_bytes -= len(raw)
-        self._number += 1
-        chunk.chain_hash = self._head
+        self._chunk_number += 1
+        chunk.chain_hash = self._chain_hash
         if self._is_full() or not chunk.reports or self._token is None:
-            chunk.remaining_reports = self._remaining
+            chunk.remaining_reports = self._remaining_reports
             if self._token is None:
-                message_to_sign = custody_message(self._last, self._head)
+                message_to_sign = custody_message(self._last_sequence, self._chain_hash)
             else:
                 message_to_sign = replay_end_message(
-                    self._token, self._last, self._remaining, self._head
+                    self._token, self._last_sequence, self._remaining_reports, self._chain_hash
                 )
             chunk.signature = self._identity.sign(message_to_sign)
         return chunk
@@ -99,34 +101,46 @@ class Replay:
     def _skip_staged(self) -> None:
         """Skips the reports that the controller staged before the link was lost, if the chain hashes match."""
         turn = self._turn
-        initial = (self._remaining, self._sent, self._size, self._last, self._head)
-        while self._last < turn.staged_sequence:
+        initial = (
+            self._remaining_reports,
+            self._sent_reports,
+            self._sent_bytes,
+            self._last_sequence,
+            self._chain_hash,
+        )
+        while self._last_sequence < turn.staged_sequence:
             if self._next_report() is None:
                 break
-        if self._last == turn.staged_sequence and self._head == turn.staged_hash:
-            self._number = turn.next_chunk
+        if self._last_sequence == turn.staged_sequence and self._chain_hash == turn.staged_hash:
+            self._chunk_number = turn.next_chunk
         else:
-            self._remaining, self._sent, self._size, self._last, self._head = initial
+            (
+                self._remaining_reports,
+                self._sent_reports,
+                self._sent_bytes,
+                self._last_sequence,
+                self._chain_hash,
+            ) = initial
 
     def _is_full(self) -> bool:
         limits = self._turn
         return (
-            not self._remaining
-            or self._sent >= limits.max_reports
-            or (bool(limits.max_bytes) and self._size >= limits.max_bytes)
+            not self._remaining_reports
+            or self._sent_reports >= limits.max_reports
+            or (bool(limits.max_bytes) and self._sent_bytes >= limits.max_bytes)
         )
 
     def _next_report(self, max_bytes: float = math.inf) -> bytes | None:
-        report = self._backlog.next_after(self._last)
+        report = self._backlog.next_after(self._last_sequence)
         if report is None:
-            self._remaining = 0
+            self._remaining_reports = 0
             return None
         raw = report.SerializeToString(deterministic=True)
         if len(raw) > max_bytes:
             return None
-        self._head = chain_next(self._head, raw)
-        self._last = report.sequence
-        self._remaining = max(0, self._remaining - 1)
-        self._sent += 1
-        self._size += len(raw)
+        self._chain_hash = chain_next(self._chain_hash, raw)
+        self._last_sequence = report.sequence
+        self._remaining_reports = max(0, self._remaining_reports - 1)
+        self._sent_reports += 1
+        self._sent_bytes += len(raw)
         return raw

@@ -83,13 +83,13 @@ class ConnectionSchedule:
             if stop.is_set():
                 return
             await first_done(self._plan_pause(renew), stop.wait())  # Renewal can block on a TPM.
-            await self._leave_when_idle(stop)
+            await self._disconnect_when_idle(stop)
 
     async def _plan_pause(self, renew: Renew) -> None:
         """Chooses the time until the next scheduled connection, renewing the certificate first if necessary."""
         self._pause_s = await renew(self.interval_s * (1 - JITTER * self.random_source()))
 
-    async def _leave_when_idle(self, stop: asyncio.Event) -> None:
+    async def _disconnect_when_idle(self, stop: asyncio.Event) -> None:
         """Waits for all work to finish, sends a final report, and asks the controller for permission to disconnect."""
         has_reported = False
         while self._active.is_set() and not stop.is_set():

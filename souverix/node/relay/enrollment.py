@@ -97,7 +97,7 @@ class EnrollmentTunnel:
         self._log = EventLog(relay)
         self._slots = ProxySlots()
         #: Maps each open connection, oldest first, to whether it is being proxied.
-        self._open: dict[asyncio.Task[None], bool] = {}
+        self._connections: dict[asyncio.Task[None], bool] = {}
         self._leader: Route | None = None
         self._leader_until_s = -math.inf
         self._lookup_lock = asyncio.Lock()
@@ -113,19 +113,19 @@ class EnrollmentTunnel:
             yield
         finally:
             server.close()
-            for task in self._open:
+            for task in self._connections:
                 task.cancel()
-            await asyncio.gather(*self._open, return_exceptions=True)
+            await asyncio.gather(*self._connections, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._open) >= MAX_OPEN_CONNECTIONS:
-            oldest = next(task for task, is_proxied in self._open.items() if not is_proxied)
-            del self._open[oldest]
+        if len(self._connections) >= MAX_OPEN_CONNECTIONS:
+            oldest = next(task for task, is_proxied in self._connections.items() if not is_proxied)
+            del self._connections[oldest]
             oldest.cancel()
         host = (writer.get_extra_info("peername") or ("",))[0]
         task = spawn(self._serve(host, reader, writer), on_failure=None)
-        self._open[task] = False
-        task.add_done_callback(lambda _: self._open.pop(task, None))
+        self._connections[task] = False
+        task.add_done_callback(lambda _: self._connections.pop(task, None))
         task.add_done_callback(lambda _: writer.close())
 
     async def _serve(
@@ -145,7 +145,7 @@ class EnrollmentTunnel:
     ) -> None:
         """Copies bytes between the client and the leader until either side closes. Raises `OSError`."""
         if task := asyncio.current_task():
-            self._open[task] = True
+            self._connections[task] = True
         route = await self._find_leader()
         if route is None:
             return

@@ -104,14 +104,14 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         #: Set when the controller reconnects, so that agents in store-and-forward mode redial.
         self._reconnected = asyncio.Event()
         #: Nodes that must wait until their stored reports have been offered to the controller.
-        self._blocked: dict[str, asyncio.Event] = {}
+        self._blocked_nodes: dict[str, asyncio.Event] = {}
         #: The (node, source) keys of stored batches that are queued for delivery, and of batches whose node stopped
         #: waiting and is sending the reports itself.
-        self._queued: set[tuple[str, str]] = set()
-        self._overtaken: set[tuple[str, str]] = set()
+        self._queued_batches: set[tuple[str, str]] = set()
+        self._skipped_batches: set[tuple[str, str]] = set()
         self._forwarding: asyncio.Task[None] | None = None
         #: When the upstream session last opened or closed, and the latest reconnect time assigned to an agent.
-        self._changed_s = self._last_turn_s = clock.monotonic_s()
+        self._changed_s = self._last_retry_slot_s = clock.monotonic_s()
 
     async def run(self) -> None:
         """Periodically flushes received batches until cancelled."""
@@ -133,7 +133,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     reason = nodelink_pb2.LINK_END_IDENTITY
                     yield _build_goodbye(problem, REJECTED_RETRY_S, reason)
                     return
-                await self._wait_for_deposit(node, first_frame.hello.source)
+                await self._wait_for_stored_batch(node, first_frame.hello.source)
         except (TimeoutError, StopAsyncIteration):
             yield _build_goodbye("the handshake timed out")
             return
@@ -168,8 +168,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 if not is_welcomed and (content := unwrap_frame(frame)).HasField("welcome"):
                     is_welcomed = True
                     self._welcomes[hello.hello.node] = StoredWelcome(hello.hello.source, content)
-                if key in self._overtaken:
-                    self._drop_if_durable(key, unwrap_frame(frame))
+                if key in self._skipped_batches:
+                    self._drop_if_acknowledged(key, unwrap_frame(frame))
                 yield frame
         finally:
             reader.cancel()
@@ -202,7 +202,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if not self._can_store_for(hello):
             yield _build_goodbye(
                 "the relay is not connected to its controller and cannot store reports for this node",
-                self._next_pause_s(),
+                self._next_retry_delay_s(),
             )
             return
         self._log.info("store_and_forward_started", agent=hello.node, backlog=hello.backlog_reports)
@@ -215,15 +215,15 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             retry_after_s=0,
         )
 
-    def _next_pause_s(self) -> float:
+    def _next_retry_delay_s(self) -> float:
         """Returns the next agent's retry delay, which grows with the outage duration and the number of waiting
         agents.
         """
         now_s = self._clock.monotonic_s()
-        retry_slot_s = max(self._last_turn_s, now_s) + 1 / MAX_REDIALS_PER_S
-        self._last_turn_s = min(retry_slot_s, now_s + MAX_SPREAD_S)
+        retry_slot_s = max(self._last_retry_slot_s, now_s) + 1 / MAX_REDIALS_PER_S
+        self._last_retry_slot_s = min(retry_slot_s, now_s + MAX_SPREAD_S)
         outage_delay_s = min(OUTAGE_DELAY_FRACTION * (now_s - self._changed_s), MAX_BACKOFF_S)
-        return max(UNAVAILABLE_RETRY_S, outage_delay_s, self._last_turn_s - now_s)
+        return max(UNAVAILABLE_RETRY_S, outage_delay_s, self._last_retry_slot_s - now_s)
 
     def _can_store_for(self, hello: nodelink_pb2.AgentHello) -> bool:
         """Returns whether the relay can buffer this agent's reports while the controller is unreachable.
@@ -282,8 +282,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if self._forwarding is not None:
             self._forwarding.cancel()
             self._forwarding = None
-        for node in list(self._blocked):
-            self._blocked.pop(node).set()
+        for node in list(self._blocked_nodes):
+            self._blocked_nodes.pop(node).set()
         if self.upstream.session is None:
             return
         self.flush()
@@ -293,22 +293,22 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         except StateUnavailable as error:
             self._log.error("stored_batch_unreadable", cause=error)
             return
-        self._blocked = {node: asyncio.Event() for node, _ in batch_keys}
-        self._queued, self._overtaken = set(batch_keys), set()
+        self._blocked_nodes = {node: asyncio.Event() for node, _ in batch_keys}
+        self._queued_batches, self._skipped_batches = set(batch_keys), set()
         self._forwarding = spawn(self._forward_stored_batches(batch_keys), on_failure=None)
         self._reconnected.set()
         self._reconnected = asyncio.Event()
 
-    async def _wait_for_deposit(self, node: str, source: str) -> None:
+    async def _wait_for_stored_batch(self, node: str, source: str) -> None:
         """Waits until a node's stored batch has been offered to the controller, or skipped."""
-        while (offered := self._blocked.get(node)) is not None:
+        while (offered := self._blocked_nodes.get(node)) is not None:
             await wait_for_any(offered, timeout_s=DEPOSIT_WAIT_S)
-            if node in self._blocked and (node, source) in self._queued:
-                self._queued.remove((node, source))
-                self._overtaken.add((node, source))
-                self._blocked.pop(node).set()
+            if node in self._blocked_nodes and (node, source) in self._queued_batches:
+                self._queued_batches.remove((node, source))
+                self._skipped_batches.add((node, source))
+                self._blocked_nodes.pop(node).set()
 
-    def _drop_if_durable(self, key: tuple[str, str], frame: Response) -> None:
+    def _drop_if_acknowledged(self, key: tuple[str, str], frame: Response) -> None:
         """Deletes a buffered batch once the controller has acknowledged receiving the same reports from the node
         itself.
         """
@@ -319,16 +319,16 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             with suppress(StateUnavailable):  # The batch is retried in the next session.
                 self._store.acknowledge(*key, sequence)
                 if self._store.get_batch(*key) is None:
-                    self._overtaken.discard(key)
+                    self._skipped_batches.discard(key)
 
     async def _forward_stored_batches(self, batch_keys: list[tuple[str, str]]) -> None:
-        slots, blocked = asyncio.Semaphore(MAX_CONCURRENT_DEPOSITS), self._blocked
+        slots, blocked = asyncio.Semaphore(MAX_CONCURRENT_DEPOSITS), self._blocked_nodes
 
         async def forward(node: str, source: str) -> None:
             try:
                 async with slots:
-                    if (node, source) in self._queued:
-                        self._queued.remove((node, source))
+                    if (node, source) in self._queued_batches:
+                        self._queued_batches.remove((node, source))
                         await self._forward_stored_batch(node, source)
             except StateUnavailable as error:
                 self._log.error("stored_batch_unreadable", agent=node, cause=error)

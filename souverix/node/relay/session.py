@@ -163,14 +163,14 @@ class RelaySession:
         )
         self.last_receive_s = now_s
         self._streams: dict[int, AgentStream | None] = {}
-        self._free: list[int] = []
+        self._free_indices: list[int] = []
         self._next_index = 0
         self._frames: FairQueue[relay_pb2.RelayedRequest] = FairQueue()
         self._deposits: deque[relay_pb2.Deposit] = deque()
         #: The node indices in the most recently started batch of frames.
         self._last_indices: set[int] = set()
         self._heartbeats: dict[int, nodelink_pb2.AgentHeartbeat] = {}
-        self._batch = 0
+        self._batch_number = 0
         self._batch_at_s = self._keepalive_at_s = now_s
         self._batching_until_s = now_s
         self._unanswered: dict[int, _PendingHeartbeats] = {}
@@ -196,8 +196,8 @@ class RelaySession:
 
     def open(self, stream: AgentStream, hello: nodelink_pb2.ConnectRequest) -> int:
         """Adds a node and returns its index. Raises `RelaySessionFull`."""
-        if self._free:
-            index = heapq.heappop(self._free)
+        if self._free_indices:
+            index = heapq.heappop(self._free_indices)
         elif self._next_index < self.max_nodes:
             index = self._next_index
             self._next_index += 1
@@ -250,9 +250,9 @@ class RelaySession:
         is_due = now_s >= self._batch_at_s + self.heartbeat_s
         if not is_due and now_s < self._batching_until_s:
             return
-        ready = [index for index in self._heartbeats if self._may_overtake(index)]
+        ready = [index for index in self._heartbeats if self._can_bypass_queue(index)]
         if ready or is_due:
-            yield Request(heartbeats=self._heartbeat_batch(ready, now_s))
+            yield Request(heartbeats=self._build_heartbeat_batch(ready, now_s))
 
     def heartbeat_due_s(self, now_s: float) -> float:
         """Returns when the next heartbeat batch is due. A batch is sent even if it is empty."""
@@ -275,7 +275,7 @@ class RelaySession:
         self._last_indices = {frame.node for frame in frames}
         return flow.send(Request(requests={"requests": frames}), now_s)
 
-    def _may_overtake(self, index: int) -> bool:
+    def _can_bypass_queue(self, index: int) -> bool:
         """Returns whether a node's heartbeat may bypass the frame queue. It must not arrive before the node's hello."""
         stream = self._streams.get(index)
         if stream is not None and stream.is_answered:
@@ -284,8 +284,8 @@ class RelaySession:
             index in self._frames or (self._flow.is_sending and index in self._last_indices)
         )
 
-    def _heartbeat_batch(self, indices: list[int], now_s: float) -> relay_pb2.HeartbeatBatch:
-        self._batch += 1
+    def _build_heartbeat_batch(self, indices: list[int], now_s: float) -> relay_pb2.HeartbeatBatch:
+        self._batch_number += 1
         rtt_s = self._flow.path.round_trip_s or 0.0
         self._batch_at_s = now_s
         pause_s = min(rtt_s / 4, MAX_HEARTBEAT_DELAY_S)
@@ -293,7 +293,7 @@ class RelaySession:
         self._batching_until_s = unused_since_s + pause_s
         heartbeats = [self._heartbeats.pop(index) for index in indices]
         batch = relay_pb2.HeartbeatBatch(
-            number=self._batch, nodes=indices, relay_rtt_us=_microseconds(rtt_s)
+            number=self._batch_number, nodes=indices, relay_rtt_us=_microseconds(rtt_s)
         )
         rtts_us = [_rtt_us(heartbeat) for heartbeat in heartbeats]
         if any(rtts_us):
@@ -306,7 +306,7 @@ class RelaySession:
             for index, heartbeat in zip(indices, heartbeats, strict=True)
             if (stream := self._streams.get(index)) is not None
         ]
-        self._unanswered[self._batch] = _PendingHeartbeats(now_s, pings)
+        self._unanswered[self._batch_number] = _PendingHeartbeats(now_s, pings)
         if len(self._unanswered) > MAX_UNANSWERED_BATCHES:
             del self._unanswered[next(iter(self._unanswered))]
         return batch
@@ -360,7 +360,7 @@ class RelaySession:
                 stream.close()
                 self._send_closed(index)
             del self._streams[index]
-            heapq.heappush(self._free, index)
+            heapq.heappush(self._free_indices, index)
         elif stream is not None:
             stream.is_answered = True
             stream.deliver(frame.response)

@@ -96,7 +96,7 @@ class Backlog:
         Raises StateUnavailable if the stored report is corrupt, because skipping it would leave a gap.
         """
         while (row := self._first_row_after(sequence)) is None:
-            if not self._number_batch():
+            if not self._assign_sequence_numbers():
                 return None
         try:
             report = nodelink_pb2.Report.FromString(row["body"])
@@ -167,7 +167,7 @@ class Backlog:
             sequence,
         )
 
-    def _number_batch(self) -> bool:
+    def _assign_sequence_numbers(self) -> bool:
         """Assigns sequence numbers to the next batch of reports. Returns False if no report needs one."""
         with self._database.transaction():
             rows = self._database.rows(

@@ -90,7 +90,7 @@ class Ledger:
         count = self._database.query_int("SELECT COUNT(*) FROM command WHERE node = ?", self._node)
         return count < self._max_entries or self.purge(now_us, acknowledged_only=False) > 0
 
-    def count_open(self) -> int:
+    def count_unfinished(self) -> int:
         """Returns the number of pending or running commands."""
         return self._database.query_int(
             "SELECT COUNT(*) FROM command WHERE node = ? AND state <> 'FINISHED'", self._node

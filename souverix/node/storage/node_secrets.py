@@ -112,7 +112,7 @@ class NodeSecrets:
         return (self.state_dir / WRAPPED_FILE).exists() and not self._file.exists()
 
     @property
-    def is_used(self) -> bool:
+    def has_secrets(self) -> bool:
         """Whether the node has ever had a secret."""
         return self._fields_file.exists() or (self.state_dir / SECRETS_FILE).exists()
 

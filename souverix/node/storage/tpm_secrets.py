@@ -165,7 +165,7 @@ class TpmSecrets:
                 return self._secrets.keys_on_tmpfs()  # Available until the next reboot.
             if self._can_unwrap(previous):
                 return previous.parse_keys(self._unwrap(previous))
-            if self._secrets.is_used:
+            if self._secrets.has_secrets:
                 EventLog().error(
                     "secrets_lost",
                     cause="the TPM was cleared or replaced; set the node-specific secrets again",

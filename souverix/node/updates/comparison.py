@@ -39,18 +39,21 @@ def is_update_needed(
         return True
     if target.command and last_update.target.key == target.key:
         return last_update.state is UpdateState.UNDONE and not (
-            last_update.has_come_up or is_reverted_repeatedly(target, record, now_us)
+            last_update.has_passed_verification or is_reverted_repeatedly(target, record, now_us)
         )
     if last_update.state is UpdateState.UNDONE:
         return not is_reverted_repeatedly(target, record, now_us)
-    return last_update.has_come_up or last_update.refused_with not in ("", gate_inputs)
+    return last_update.has_passed_verification or last_update.rejection_digest not in (
+        "",
+        gate_inputs,
+    )
 
 
 def is_reverted_repeatedly(target: Target, record: ComponentRecord, now_us: int) -> bool:
     """Returns whether the target was reapplied so often in the last hour that another tool must be reverting it."""
     recent_successes = (
         update.target.key == target.key
-        and update.has_come_up
+        and update.has_passed_verification
         and update.has_same_labels(target)
         # Ignore start times in the future, which were recorded while the clock was wrong.
         and now_us - HOUR_US < update.start_us <= now_us
@@ -65,7 +68,7 @@ def new_update(target: Target, record: ComponentRecord, now_us: int) -> Update:
     installed_targets = (
         update.target
         for update in record.updates
-        if update.has_come_up
+        if update.has_passed_verification
         and update.target.payload
         and update.target.version == measured.version
         and measured.digest in ("", update.target.installed_digest)
@@ -84,7 +87,7 @@ def new_update(target: Target, record: ComponentRecord, now_us: int) -> Update:
         previous=previous,
         previous_digest=measured.digest,
         reinstalls=measured.version == target.version and measured.needs_content(target),
-        was_unwell=measured.health in ("degraded", "failed") and not previous.is_empty,
+        was_unhealthy=measured.health in ("degraded", "failed") and not previous.is_empty,
         start_us=now_us,
         change_us=now_us,
     )
@@ -137,7 +140,7 @@ def describe_difference(measured: Measurement, update: Update) -> str:
         return file_difference or "the desired configuration is not in effect"
     # The component only has to be as healthy as before. A rollback accepts degraded health, because it has no
     # alternative.
-    may_be_degraded = update.was_unwell or update.state is UpdateState.ROLLING_BACK
+    may_be_degraded = update.was_unhealthy or update.state is UpdateState.ROLLING_BACK
     acceptable_health = ("", "ok", "degraded") if may_be_degraded else ("", "ok")
     if measured.health not in acceptable_health:
         result = "failed" if measured.health == "failed" else f"reports {measured.health}"

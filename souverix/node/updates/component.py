@@ -122,15 +122,15 @@ class Component:
         self._runner.problem = self.record.problem
         self._target: Target | None = None
         self._target_version: tuple[int, int] | None = None
-        self._next_s = 0.0
+        self._next_step_s = 0.0
         self._soak_monitor = SoakMonitor(settings, monotonic_s())
         #: When the next inspection is due while a staged update waits.
-        self._inspect_s = 0.0
+        self._next_inspection_s = 0.0
         #: The target key and verification inputs of the last adoption attempt.
         self._last_adoption = ("", "")
         #: Progress in the current state: its start time, whether its verb has finished, and since when the component
         #: has been healthy and on target.
-        self._start_s = monotonic_s()
+        self._state_start_s = monotonic_s()
         self.is_verb_done = False
         self._healthy_since_s: float | None = None
         self._gate.refresh()
@@ -158,17 +158,17 @@ class Component:
             changed = self._reload_target() | self._gate.refresh()
             if not self._restore_secrets():
                 return CHECK_INTERVAL_S
-            if self._monotonic_s() >= self._next_s or (changed and not self._is_changing):
-                self._next_s = self._monotonic_s() + self._reconcile(self.record.update)
+            if self._monotonic_s() >= self._next_step_s or (changed and not self._is_changing):
+                self._next_step_s = self._monotonic_s() + self._reconcile(self.record.update)
             if self._soaking_update is not None:
                 self._soak(self._soaking_update)
         except (OSError, SecretUnreadable) as error:
             self._log.error("disk_write_failed", cause=error)
-            self._next_s = self._soak_monitor.next_s = self._monotonic_s() + DISK_RETRY_S
+            self._next_step_s = self._soak_monitor.next_s = self._monotonic_s() + DISK_RETRY_S
         next_s = (
-            self._next_s
+            self._next_step_s
             if self._soaking_update is None
-            else min(self._next_s, self._soak_monitor.next_s)
+            else min(self._next_step_s, self._soak_monitor.next_s)
         )
         return max(0.0, next_s - self._monotonic_s())
 
@@ -189,9 +189,9 @@ class Component:
             degraded = replace(record.measured or Measurement(), health="degraded", reason=error)
             self._write(replace(record, measured=degraded))
         if error or (runner.is_restart_due and runner.restart_with_secrets(record)):
-            self._start_s = self._next_s = self._monotonic_s()
+            self._state_start_s = self._next_step_s = self._monotonic_s()
             self._soak_monitor, self.is_verb_done = (
-                SoakMonitor(self._settings, self._start_s),
+                SoakMonitor(self._settings, self._state_start_s),
                 False,
             )
         return not error
@@ -212,17 +212,17 @@ class Component:
         if update.state is UpdateState.STAGING:
             return self._stage(update, group)
         if update.state is UpdateState.VERIFYING and (failed_update := group.find_member_failure()):
-            return self._end_state(failed_update, StateOutcome.FAILED)
+            return self._advance_state(failed_update, StateOutcome.FAILED)
         if update.state is UpdateState.ROLLING_BACK and not self.is_verb_done:
             if blocker := find_rollback_blocker(update):
                 annotated = replace(update, reason=f"{update.reason}; {blocker}")
-                return self._end_state(annotated, StateOutcome.FAILED)
+                return self._advance_state(annotated, StateOutcome.FAILED)
             if not group.can_roll_back:
-                self._start_s = self._monotonic_s()
+                self._state_start_s = self._monotonic_s()
                 return CHECK_INTERVAL_S
         if update.state is UpdateState.COMMITTING and self.record.soaking is not None:
             # `commit` would discard the rollback target of the soaking update.
-            return self._end_state(replace(update, reason=""), StateOutcome.DONE)
+            return self._advance_state(replace(update, reason=""), StateOutcome.DONE)
         if not self.is_verb_done and update.state in VERBS:
             return self._call_verb(update, VERBS[update.state])
         return self._verify_change(update)
@@ -254,7 +254,7 @@ class Component:
             update.target.attempt,
         )
         if failed_update := group.find_member_failure():
-            return self._end_state(failed_update, StateOutcome.FAILED)
+            return self._advance_state(failed_update, StateOutcome.FAILED)
         if is_replaced and not group.has_started:
             self._write(_without_staging(self.record))
             self._work.remove_copies()
@@ -262,17 +262,17 @@ class Component:
             return 0.0
         if not is_replaced and (reason := find_downgrade_blocker(target, self.record)):
             rejected_update = replace(
-                update, reason=reason, refused_with=self._gate.input_digest(target)
+                update, reason=reason, rejection_digest=self._gate.input_digest(target)
             )
-            return self._end_state(rejected_update, StateOutcome.FAILED)
+            return self._advance_state(rejected_update, StateOutcome.FAILED)
         if is_reverted_repeatedly(update.target, self.record, self._wall_us()):
-            return self._end_state(update, StateOutcome.UNDONE)
+            return self._advance_state(update, StateOutcome.UNDONE)
         # A restart has nothing to stage, and `stage` could discard the rollback target of the soaking update.
         if not (self.is_verb_done or (update.target.is_restart and self.record.soaking)):
             return self._call_verb(update, VERBS[update.state])
         if awaited_member := group.find_blocking_member(open_attempt=target.attempt):
             if group.is_busy(awaited_member):  # That member has its own, possibly longer, timeouts.
-                self._start_s = self._monotonic_s()
+                self._state_start_s = self._monotonic_s()
             return self._postpone(
                 update, f"waiting for component {awaited_member}", CHECK_INTERVAL_S
             )
@@ -282,17 +282,19 @@ class Component:
             return self._postpone(update, reason, TEMPFAIL_RETRY_S)
         # Exclude waiting time, because the controller uses update durations to estimate future updates.
         start_us = self._wall_us() if update.reason else update.start_us
-        return self._end_state(replace(update, reason="", start_us=start_us), StateOutcome.DONE)
+        return self._advance_state(replace(update, reason="", start_us=start_us), StateOutcome.DONE)
 
     def _postpone(self, update: Update, reason: str, pause_s: float) -> float:
         """Postpones a staged update, and fails it once it has waited too long."""
         now_s = self._monotonic_s()
-        if now_s - self._start_s > (SHORT_TEMPFAIL_S if update.target.command else MAX_TEMPFAIL_S):
-            return self._end_state(
+        if now_s - self._state_start_s > (
+            SHORT_TEMPFAIL_S if update.target.command else MAX_TEMPFAIL_S
+        ):
+            return self._advance_state(
                 replace(update, reason=f"{reason}; timed out"), StateOutcome.FAILED
             )
-        if reason != update.reason or now_s >= self._inspect_s:
-            self._inspect_s = now_s + self._settings.inspect_interval_s
+        if reason != update.reason or now_s >= self._next_inspection_s:
+            self._next_inspection_s = now_s + self._settings.inspect_interval_s
             self._retry_later(update, update.target, reason)
         return pause_s
 
@@ -320,7 +322,7 @@ class Component:
             summary = f"{verb} was interrupted {update.interruptions} times"
             message = f"{summary}; check whether it restarts the updater service"
             reason = "; ".join(filter(None, (update.reason, message)))
-            return self._end_state(replace(update, reason=reason), StateOutcome.FAILED)
+            return self._advance_state(replace(update, reason=reason), StateOutcome.FAILED)
         desired = update.previous if update.state is UpdateState.ROLLING_BACK else update.target
         if update.target.is_restart and update.state is UpdateState.APPLYING:
             desired = replace(desired, version="", payload="", release=None, config="")
@@ -352,7 +354,7 @@ class Component:
         is_retryable = result.exit_code == EXIT_TEMPFAIL or result.exit_code < 0
         may_wait_long = result.exit_code == EXIT_TEMPFAIL and not desired.command
         retry_timeout_s = MAX_TEMPFAIL_S if may_wait_long else SHORT_TEMPFAIL_S
-        if is_retryable and self._monotonic_s() - self._start_s <= retry_timeout_s:
+        if is_retryable and self._monotonic_s() - self._state_start_s <= retry_timeout_s:
             return self._retry_later(update, desired, result.reason)
         failed = result.exit_code != 0
         reason = f"{verb}: {result.reason}" if failed else ""
@@ -364,7 +366,7 @@ class Component:
             return 0.0
         if update.state in (UpdateState.STAGING, UpdateState.COMMITTING):
             outcome = StateOutcome.FAILED if failed else StateOutcome.DONE
-            return self._end_state(replace(update, reason=reason), outcome)
+            return self._advance_state(replace(update, reason=reason), outcome)
         # The verb may have changed the component regardless of its exit code, so an inspection decides the outcome.
         self.is_verb_done = True
         if update.state is UpdateState.APPLYING:
@@ -376,7 +378,7 @@ class Component:
             is_visible = (update.changes_release or changes_config) and not update.target.is_restart
             is_proven = is_applied and is_visible
             outcome = StateOutcome.FAILED if failed and not is_proven else StateOutcome.DONE
-            self._end_state(replace(update, reason=reason), outcome)
+            self._advance_state(replace(update, reason=reason), outcome)
         elif failed:
             annotated = replace(update, reason=f"{update.reason}; {reason}")
             self._write(replace(self.record, update=annotated))
@@ -391,9 +393,9 @@ class Component:
         rejected_update = replace(
             update,
             reason=f"release rejected by the node: {reason}",
-            refused_with=self._gate.input_digest(target),
+            rejection_digest=self._gate.input_digest(target),
         )
-        return self._end_state(rejected_update, StateOutcome.FAILED)
+        return self._advance_state(rejected_update, StateOutcome.FAILED)
 
     def _retry_later(self, update: Update, desired: Target, reason: str) -> float:
         """Records why an updater command was postponed and inspects the component. Returns the retry delay in
@@ -419,14 +421,14 @@ class Component:
                 needs_soak = update.state is UpdateState.VERIFYING and (
                     update.target.soak_s or update.target.group
                 )
-                return self._end_state(
+                return self._advance_state(
                     update, StateOutcome.DONE_SO_FAR if needs_soak else StateOutcome.DONE
                 )
             return CHECK_INTERVAL_S
         self._healthy_since_s = None
-        if now_s - self._start_s > self._settings.start_timeout_s:
+        if now_s - self._state_start_s > self._settings.start_timeout_s:
             reason = "; ".join(filter(None, (update.reason, problem)))
-            return self._end_state(replace(update, reason=reason), StateOutcome.FAILED)
+            return self._advance_state(replace(update, reason=reason), StateOutcome.FAILED)
         return CHECK_INTERVAL_S
 
     def _measure(self, expected: Target) -> Measurement | None:
@@ -449,10 +451,10 @@ class Component:
         """Runs the soak inspection if it is due, and ends the soak once it has passed or failed."""
         group = UpdateGroup(self.name, update, self._members)
         if failed_update := group.find_member_failure():
-            self._end_state(failed_update, StateOutcome.FAILED)
+            self._advance_state(failed_update, StateOutcome.FAILED)
         elif group.is_committed:
-            self._end_state(update, StateOutcome.DONE)
-        elif group.is_coming_up:
+            self._advance_state(update, StateOutcome.DONE)
+        elif group.has_member_starting:
             # This component may depend on the member that is restarting, so the soak starts when all members are up.
             self._soak_monitor = SoakMonitor(self._settings, self._monotonic_s() + CHECK_INTERVAL_S)
         elif self._monotonic_s() >= self._soak_monitor.next_s:
@@ -466,9 +468,9 @@ class Component:
                 update = self._soak_monitor.record_success(update, now_s)
             self._write(replace(self.record, measured=measured, soaking=update))
             if self._soak_monitor.has_failed:
-                self._end_state(replace(update, reason=problem), StateOutcome.FAILED)
+                self._advance_state(replace(update, reason=problem), StateOutcome.FAILED)
             elif not problem and update.soaked_s >= update.target.soak_s and group.has_soaked:
-                self._end_state(update, StateOutcome.DONE)
+                self._advance_state(update, StateOutcome.DONE)
 
     # Persistence.
 
@@ -486,7 +488,7 @@ class Component:
             self._log.error("file_damaged", cause=error)
             return None
 
-    def _end_state(self, update: Update, outcome: StateOutcome) -> float:
+    def _advance_state(self, update: Update, outcome: StateOutcome) -> float:
         """Transitions to the next state. Returns 0, because that state's work is due immediately."""
         record, now_us = self.record, self._wall_us()
         if update.state is UpdateState.SOAKING:
@@ -517,7 +519,7 @@ class Component:
             self._write(replace(record, update=update))
         if update.state is UpdateState.SOAKING or self._is_changing:
             self._soak_monitor = SoakMonitor(self._settings, now_s, is_up=True)
-        self._start_s = self._next_s = now_s
+        self._state_start_s = self._next_step_s = now_s
         self.is_verb_done, self._healthy_since_s = False, None
         is_failure = update.state in FINAL_STATES - {UpdateState.SUCCEEDED}
         log = self._log.warning if is_failure else self._log.info

@@ -45,8 +45,10 @@ class UpdateGroup:
     def __init__(self, name: str, update: Update, members: Mapping[str, GroupMember]) -> None:
         self._update, self._attempt = update, update.target.attempt
         order = update.target.group if name in update.target.group else (name,)
-        self._earlier = order[: order.index(name)]
-        self._others = {peer: members[peer] for peer in order if peer != name and peer in members}
+        self._earlier_members = order[: order.index(name)]
+        self._other_members = {
+            peer: members[peer] for peer in order if peer != name and peer in members
+        }
         #: Each other member's latest update that shares a rollout attempt with this update. Members that needed no
         #: update are absent.
         self._member_updates = self._find_latest_updates(
@@ -59,7 +61,7 @@ class UpdateGroup:
     def _find_latest_updates(self, predicate: Callable[[Update], bool]) -> dict[str, Update]:
         return {
             name: update
-            for name, member in self._others.items()
+            for name, member in self._other_members.items()
             if (update := next(filter(predicate, member.record.updates), None))
         }
 
@@ -70,7 +72,7 @@ class UpdateGroup:
         return is_changed and not self._is_follow_up
 
     @property
-    def is_coming_up(self) -> bool:
+    def has_member_starting(self) -> bool:
         """Whether another member is still staging, applying or verifying."""
         return any(update.state in _STARTING_STATES for update in self._member_updates.values())
 
@@ -78,7 +80,7 @@ class UpdateGroup:
     def has_soaked(self) -> bool:
         """Whether all other soaking members are healthy and have completed their soak time."""
         return all(
-            update.soaked_s >= update.target.soak_s and self._others[name].is_healthy
+            update.soaked_s >= update.target.soak_s and self._other_members[name].is_healthy
             for name, update in self._member_updates.items()
             if update.state is UpdateState.SOAKING
         )
@@ -99,7 +101,7 @@ class UpdateGroup:
             lambda other: other.target.attempt in self._update.attempts
         )
         for name, update in (related_updates | self._member_updates).items():
-            if not (update.has_come_up or update.state in _STARTING_STATES):
+            if not (update.has_passed_verification or update.state in _STARTING_STATES):
                 reason = update.reason if update.fails_with else f"{name} failed: {update.reason}"
                 return replace(self._update, reason=reason, fails_with=update.fails_with or name)
         return None
@@ -109,14 +111,14 @@ class UpdateGroup:
 
         All members must be staged, and members earlier in the update order must also be healthy.
         """
-        for name, member in self._others.items():
+        for name, member in self._other_members.items():
             update = self._member_updates.get(name)
             if update is None:
                 if open_attempt == self._attempt != member.record.compared_attempt:
                     return name
             elif update.state in _STARTING_STATES:
                 is_staged = update.state is UpdateState.STAGING and member.is_verb_done
-                if name in self._earlier or not is_staged:
+                if name in self._earlier_members or not is_staged:
                     return name
         return ""
 
@@ -124,7 +126,7 @@ class UpdateGroup:
         """Returns whether a member is staging or changing its component, rather than waiting for another member."""
         update = self._member_updates.get(name)
         return update is not None and not (
-            update.state is UpdateState.STAGING and self._others[name].is_verb_done
+            update.state is UpdateState.STAGING and self._other_members[name].is_verb_done
         )
 
     def run_before_change_hooks(self) -> str:
@@ -135,7 +137,10 @@ class UpdateGroup:
             if update.state is UpdateState.STAGING
         )
         return next(
-            filter(None, (self._others[name].run_before_change_hook() for name in staged_names)), ""
+            filter(
+                None, (self._other_members[name].run_before_change_hook() for name in staged_names)
+            ),
+            "",
         )
 
     @property
@@ -146,8 +151,12 @@ class UpdateGroup:
         """
         return not any(
             update.state in _ACTIVE_STATES
-            or (update.state is UpdateState.ROLLING_BACK and not self._others[name].is_verb_done)
+            or (
+                update.state is UpdateState.ROLLING_BACK
+                and not self._other_members[name].is_verb_done
+            )
             for name, update in self._member_updates.items()
             # Ignore members with a different group order, which could otherwise deadlock.
-            if name not in self._earlier and update.target.group == self._update.target.group
+            if name not in self._earlier_members
+            and update.target.group == self._update.target.group
         )

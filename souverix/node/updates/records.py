@@ -92,7 +92,7 @@ class Target:
     #: enforced until it is replaced.
     command: str = ""
     #: The target to enforce again after the command, if any.
-    standing: Target | None = None
+    persistent: Target | None = None
     #: The ID of the rollout attempt that requested this target. If empty, `soak_s` and `group` do not apply.
     attempt: str = ""
     #: How long the component is monitored after it becomes healthy.
@@ -270,9 +270,9 @@ class Update:
     #: How many times the updater service was terminated while running this state's verb.
     interruptions: int = 0
     #: If the node rejected the release, a digest of the signatures and pins used for that decision.
-    refused_with: str = ""
+    rejection_digest: str = ""
     #: Whether the component was degraded or failed before the update. If so, degraded health is accepted afterwards.
-    was_unwell: bool = False
+    was_unhealthy: bool = False
     #: When the soak started, or 0 if it has not.
     soak_start_us: int = 0
     #: The healthy time accumulated during the soak, measured with the monotonic clock.
@@ -280,10 +280,10 @@ class Update:
     #: The group member whose failure aborted this update, if any.
     fails_with: str = ""
     #: The rollout attempts whose changes a rollback of this update reverts. Defaults to the target's attempt.
-    made_in: tuple[str, ...] = ()
+    rollout_attempts: tuple[str, ...] = ()
     #: The key of the latest target that this update satisfied while soaking. The update also counts as an attempt at
     #: that target.
-    stands_for: str = ""
+    satisfied_target: str = ""
     #: The node labels that the update's templates can read.
     label_names: tuple[str, ...] = ()
 
@@ -295,7 +295,7 @@ class Update:
     @property
     def attempts(self) -> tuple[str, ...]:
         """The rollout attempts that this update belongs to. Updates that share an attempt roll back together."""
-        return self.made_in or (self.target.attempt,)
+        return self.rollout_attempts or (self.target.attempt,)
 
     @property
     def changes_release(self) -> bool:
@@ -316,7 +316,7 @@ class Update:
         return bool(self.target.config) and not self.previous.config
 
     @property
-    def has_come_up(self) -> bool:
+    def has_passed_verification(self) -> bool:
         """Whether the update passed verification and has not failed since."""
         is_replaced = self.state is UpdateState.UNDONE and self.soak_start_us != 0
         return is_replaced or self.state in (
@@ -335,7 +335,7 @@ class Update:
         release = target.release and replace(target.release, signatures=(), platform_list="")
         return replace(
             self,
-            target=replace(target, config=target.config_hash, release=release, standing=None),
+            target=replace(target, config=target.config_hash, release=release, persistent=None),
             previous=replace(previous, config=previous.config_hash, release=None),
         )
 
@@ -420,7 +420,10 @@ class ComponentRecord:
 
         def is_attempt_at_target(update: Update) -> bool:
             attempted_target = update.target
-            if update.stands_for == target.key and target.attempt in ("", attempted_target.attempt):
+            if update.satisfied_target == target.key and target.attempt in (
+                "",
+                attempted_target.attempt,
+            ):
                 return True
             if target.attempt:
                 is_same_attempt = attempted_target.attempt == target.attempt
@@ -447,7 +450,7 @@ def retained_releases(history: tuple[Update, ...]) -> list[Target]:
     """Returns the latest target of each release whose payloads are retained."""
     releases: dict[str, Target] = {}
     for update in history:
-        if update.has_come_up and update.target.payload:
+        if update.has_passed_verification and update.target.payload:
             releases.setdefault(update.target.payload, update.target)
     return [*releases.values()][:RETAINED_RELEASES]
 

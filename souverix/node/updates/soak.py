@@ -105,11 +105,13 @@ def inherit_rollback_target(soaking: Update, new_update: Update) -> Update:
     return replace(
         new_update,
         target=replace(new_update.target, group=group),
-        made_in=tuple(dict.fromkeys((*soaking.attempts, *new_update.attempts)))[-MAX_HISTORY:],
+        rollout_attempts=tuple(dict.fromkeys((*soaking.attempts, *new_update.attempts)))[
+            -MAX_HISTORY:
+        ],
         previous=soaking.previous,
         previous_digest=soaking.previous_digest,
         reinstalls=soaking.reinstalls,
-        was_unwell=soaking.was_unwell,
+        was_unhealthy=soaking.was_unhealthy,
     )
 
 
@@ -124,8 +126,8 @@ def attach_soak_to_target(
         return soaking
     if target.version and not target.command:
         relabelled_target = replace(soaking.target, labels=target.labels)
-        soaking = replace(soaking, target=relabelled_target, stands_for=target.key)
+        soaking = replace(soaking, target=relabelled_target, satisfied_target=target.key)
     if not target.attempt:
         return soaking
     reported_target = replace(soaking.target, attempt=target.attempt, soak_s=target.soak_s)
-    return replace(soaking, target=reported_target, made_in=soaking.attempts)
+    return replace(soaking, target=reported_target, rollout_attempts=soaking.attempts)

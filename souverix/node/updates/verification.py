@@ -346,7 +346,7 @@ class ReleaseGate:
             pins=file.read_text("utf-8"),
             accepted=accepted,
             offered=self._read_offered_successions(),
-            target=target and replace(target, config="", standing=None),
+            target=target and replace(target, config="", persistent=None),
             highest_counter=ledger.highest_counter,
             recent=ledger.recent,
         )

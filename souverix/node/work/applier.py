@@ -288,7 +288,7 @@ class Applier:
         """Returns whether a target is for a component without an updater, or creates one."""
         if target.updater and not target.is_removal:
             return False
-        may_create = bool(target.config) and not self._components.is_used
+        may_create = bool(target.config) and not self._components.is_enabled
         return may_create or name in self.reporter.unmanaged_names()
 
     async def _set_target(self, name: str, target: Target) -> None:
@@ -351,10 +351,12 @@ class Applier:
         """
         persistent_target = self._components.persistent_target(name)
         target = await self._prepare_target(name, target)
-        update = await self._components.update_to(name, replace(target, standing=persistent_target))
+        update = await self._components.update_to(
+            name, replace(target, persistent=persistent_target)
+        )
         if persistent_target is not None:
             self._components.set_target(name, persistent_target)
-        if update is not None and not update.has_come_up:
+        if update is not None and not update.has_passed_verification:
             raise UpdateFailed(f"{update.state}: {update.reason}")
         return update
 

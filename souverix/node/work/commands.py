@@ -75,7 +75,7 @@ class Commands:
         self._traces: dict[str, str] = {}
         #: Commands, in arrival order, and cancellations that have not been written to the ledger yet.
         self._unrecorded: dict[str, _ReceivedCommand] = {}
-        self._cancels: set[str] = set()
+        self._pending_cancellations: set[str] = set()
         self._reporter = self.workers.applier.reporter
         self._clock = self._reporter.clock
         self._node = self._reporter.identity.node
@@ -121,7 +121,7 @@ class Commands:
             expire_us = now_us + lifetime_us - round(delay_s * US_PER_S)
         self._unrecorded.setdefault(command_id, _ReceivedCommand(frame, now_us, expire_us))
         self._wake.set()
-        if cause := self._record_arrivals():
+        if cause := self._persist_buffered_commands():
             self._log.error("command_write_failed", command=command_id, cause=cause)
         if len(self._unrecorded) > MAX_UNFINISHED_COMMANDS:
             self._unrecorded.popitem()
@@ -135,7 +135,7 @@ class Commands:
         Raises StateUnavailable if the cancellation cannot be recorded. No command starts until it has been recorded.
         """
         if command_id in self._unrecorded or self.ledger.has_command(command_id):
-            self._cancels.add(command_id)
+            self._pending_cancellations.add(command_id)
             self._wake.set()
             self._record_cancels()
 
@@ -149,7 +149,7 @@ class Commands:
                 self._wake.clear()
                 retry_s: float | None = None
                 try:
-                    if self._record_arrivals():
+                    if self._persist_buffered_commands():
                         retry_s = STORAGE_RETRY_S
                     self._record_cancels()
                     entry = self.ledger.next_pending()
@@ -235,7 +235,7 @@ class Commands:
                 return
             await asyncio.sleep(STORAGE_RETRY_S)
 
-    def _record_arrivals(self) -> str:
+    def _persist_buffered_commands(self) -> str:
         """Writes buffered commands to the ledger in order. Returns an error message, or an empty string on success."""
         now_us = self._clock.wall_us()
         try:
@@ -263,7 +263,7 @@ class Commands:
             self._traces[frame.command_id] = parse(frame.traceparent)
         if arrival.expire_us is None:
             self._reject(frame, now_us, "a command requires a valid send_time and expire_time")
-        elif self.ledger.count_open() >= MAX_UNFINISHED_COMMANDS:
+        elif self.ledger.count_unfinished() >= MAX_UNFINISHED_COMMANDS:
             self._reject(
                 frame,
                 now_us,
@@ -275,9 +275,9 @@ class Commands:
 
     def _record_cancels(self) -> None:
         """Applies the buffered cancellations to recorded commands. Raises StateUnavailable."""
-        for command_id in self._cancels - self._unrecorded.keys():
+        for command_id in self._pending_cancellations - self._unrecorded.keys():
             was_cancelled = self._finish_pending(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
-            self._cancels.remove(command_id)
+            self._pending_cancellations.remove(command_id)
             self._log.info("cancel_requested", command=command_id, granted=was_cancelled)
 
     def _reject(self, frame: nodelink_pb2.CommandFrame, now_us: int, reason: str) -> None:

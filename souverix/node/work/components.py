@@ -91,7 +91,7 @@ class Components:
         self._configured_names = sorted(declared)
         self.applications = ApplicationNames(state_dir, declared, updaters)
         #: Whether the node has components or allows applications to be added.
-        self.is_used = bool(self.names or updaters)
+        self.is_enabled = bool(self.names or updaters)
         #: Each component's pending update while its payloads are not available yet.
         self.pending_updates: dict[str, Update] = {}
         #: Each component's upcoming target, whose payloads are prefetched (`souverix.node.work.prefetch`).
@@ -147,7 +147,7 @@ class Components:
     def persistent_target(self, name: str) -> Target | None:
         """Returns the target that is enforced when no command overrides it, or None if there is none."""
         target = self._target_or_empty(name)
-        persistent = target.standing if target.command else target
+        persistent = target.persistent if target.command else target
         return None if persistent is None or persistent.is_empty else persistent
 
     def needs_download(self, name: str, target: Target) -> bool:
@@ -205,7 +205,7 @@ class Components:
         for name, record in self._records().items():
             target = self._target_or_empty(name)
             yield from (
-                source.config for source in (target, target.standing, record.measured) if source
+                source.config for source in (target, target.persistent, record.measured) if source
             )
             for update in filter(None, (record.update, record.soaking)):
                 yield from (update.target.config, update.previous.config)
@@ -225,7 +225,9 @@ class Components:
         needed_targets.append(self.upcoming.get(name, next_target))
         # A rollback by version name has no payload of its own, but the following update records that payload.
         installations = [
-            update for update in record.history if update.has_come_up and update.changes_release
+            update
+            for update in record.history
+            if update.has_passed_verification and update.changes_release
         ]
         for update in filter(None, (record.update, record.soaking, *installations[:1])):
             needed_targets += [update.target, update.previous]
@@ -275,7 +277,7 @@ class Components:
                 problem = "the updater service is not running, or does not manage this component"
                 break
             await asyncio.sleep(POLL_S)
-        self.set_target(name, target.standing or Target())
+        self.set_target(name, target.persistent or Target())
         raise UpdateFailed(problem)
 
     def is_updating(self) -> bool:
@@ -292,7 +294,7 @@ class Components:
         state.applications.CopyFrom(
             node_pb2.AllowedApplications(updaters=self.applications.updaters)
         )
-        if not self.is_used:
+        if not self.is_enabled:
             return
         is_updater_running = self._is_updater_running()
         for name in self.names:
@@ -327,7 +329,7 @@ class Components:
             StableValueWatcher(_collect_values(records)),
         )
         self._report_ended(records, on_finished)
-        while self.is_used and not stop.is_set():
+        while self.is_enabled and not stop.is_set():
             await wait_for_any(stop, timeout_s=POLL_S)
             if self.applications.updaters:
                 self.applications.reload()

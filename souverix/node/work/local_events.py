@@ -75,7 +75,7 @@ class LocalEvents:
         self._on_stored = on_append
         self._log = EventLog(node)
         #: The monotonic time at which each program's burst allowance is fully replenished.
-        self._paid_at_s: dict[str, float] = {}
+        self._refill_times_s: dict[str, float] = {}
         self._rejected_counts: Counter[str] = Counter()
         self._outage: _Outage | None = None
 
@@ -142,7 +142,7 @@ class LocalEvents:
         return True
 
     def _store(self, event: observation_pb2.LocalEvent, rate_key: str) -> None:
-        problem = self._charge(rate_key) or self._backlog_full_reason(event.program)
+        problem = self._apply_rate_limit(rate_key) or self._backlog_full_reason(event.program)
         if problem:
             is_counted = (
                 event.program in self._rejected_counts or len(self._rejected_counts) < MAX_PROGRAMS
@@ -154,20 +154,22 @@ class LocalEvents:
         self._backlog.append(nodelink_pb2.Report(time=now, local_event=event), {})
         self._on_stored()
 
-    def _charge(self, rate_key: str) -> str:
+    def _apply_rate_limit(self, rate_key: str) -> str:
         """Counts an event against its rate limit. Returns a rejection reason, or an empty string if it is allowed."""
         now_s = self._clock.monotonic_s()
-        self._paid_at_s = {name: at_s for name, at_s in self._paid_at_s.items() if at_s > now_s}
-        is_new = rate_key not in self._paid_at_s and not rate_key.startswith(f"{AGENT} ")
-        if is_new and len(self._paid_at_s) >= MAX_PROGRAMS:
+        self._refill_times_s = {
+            name: at_s for name, at_s in self._refill_times_s.items() if at_s > now_s
+        }
+        is_new = rate_key not in self._refill_times_s and not rate_key.startswith(f"{AGENT} ")
+        if is_new and len(self._refill_times_s) >= MAX_PROGRAMS:
             return f"too many different programs sent events recently (limit {MAX_PROGRAMS})"
-        refill_time_s = self._paid_at_s.get(rate_key, now_s) + EVENT_INTERVAL_S
+        refill_time_s = self._refill_times_s.get(rate_key, now_s) + EVENT_INTERVAL_S
         if refill_time_s > now_s + BURST_WINDOW_S:
             return (
                 f"too many events from {rate_key}: the limit is a burst of "
                 f"{BURST_WINDOW_S / EVENT_INTERVAL_S:.0f}, then one every {EVENT_INTERVAL_S:.0f} seconds"
             )
-        self._paid_at_s[rate_key] = refill_time_s
+        self._refill_times_s[rate_key] = refill_time_s
         return ""
 
     def _backlog_full_reason(self, program: str) -> str:

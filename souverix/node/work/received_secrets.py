@@ -79,14 +79,14 @@ class ReceivedSecrets:
                 if self._credentials is not None and secrets.is_in_tpm:
                     secrets.load_or_create_key()  # The node has switched back to a file-based key.
                 return False
-            await tpm.device.run(partial(tpm.prepare, is_needed=secrets.is_used))
+            await tpm.device.run(partial(tpm.prepare, is_needed=secrets.has_secrets))
         except (OSError, TrustError, TpmError) as error:
             if str(error) != self._problem:
                 EventLog().error("secrets_key_unavailable", cause=error)
             self._problem = str(error)
             return False
         self._problem = ""
-        return secrets.is_used and self._store.restore()
+        return secrets.has_secrets and self._store.restore()
 
     async def receive_with_retries(self, request: ResolvedConfig) -> None:
         """Stores a request's secrets, retrying while the TPM is temporarily unavailable. Raises StateUnavailable."""

@@ -172,7 +172,7 @@ class Reporter:
 
     def _describe_unmanaged(self, state: node_pb2.ActualState) -> None:
         """Adds the components that have no updater, and their stored configurations, to a state report."""
-        state.stores_documents = not self.components.is_used
+        state.stores_documents = not self.components.is_enabled
         for name in sorted(self.unmanaged_names()):
             version = self.unmanaged_versions.get(name, "")
             component = state.components.add(name=name, version=version, is_unmanaged=True)

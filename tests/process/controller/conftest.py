@@ -21,7 +21,7 @@ __all__ = ["_clock_for_coroutines", "root"]
 PAUSES_S: tuple[tuple[object, str, float], ...] = (
     (attention, "RECHECK_S", 0.1),
     (attention_feed, "PAUSE_S", 0.02),
-    (attention_feed, "SWEEP_S", 0.1),
+    (attention_feed, "PROBE_INTERVAL_S", 0.1),
     (attention_service, "UPDATE_INTERVAL_S", 0.02),
     (LifecycleReconciler, "commit_interval_s", 0.05),
     (quarantine, "POLL_INTERVAL_S", 0.05),

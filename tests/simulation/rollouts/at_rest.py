@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from controller.features.rollouts.status import rollout_message
 from controller.fleet.domain_rules import effective_drift_correction
-from controller.fleet.facts import exists
+from controller.fleet.state_view import exists
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.node import find_node

@@ -15,9 +15,9 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, Step, find_step
 from controller.fleet.assignment.states import BROKEN
 from controller.fleet.assignment.states import StepPhase as StepState
-from controller.fleet.facts import exists
 from controller.fleet.revisions.history import Revision, read_policy_history
 from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import exists
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState

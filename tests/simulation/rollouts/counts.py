@@ -47,7 +47,7 @@ class Counted:
             self._targets[path] = rollout.target if rollout.is_aborted else status.target_revision
             selection = RolloutNodes(root.state, rollout).select(snapshot)
             for index, state in enumerate(selection.states):
-                node = rollouts.nodes[selection.node(index)]
+                node = rollouts.nodes[selection.node_id(index)]
                 self._states[node], self._waves[node] = NODE_STATES[state], selection.waves[index]
 
     def check(self) -> None:

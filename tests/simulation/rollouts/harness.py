@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode
-from controller.fleet.facts import Facts, get_authority_table
+from controller.fleet.state_view import StateView, get_authority_table
 from controller.fleet.twin.drift import NodeDrift
 from federation.state.applied import AppliedCommit
 from souverix.v1 import policy_pb2
@@ -70,7 +70,7 @@ class Rollouts:
         assert leader is not None
         return leader
 
-    def declaration(self, facts: Facts, domain: str, node: Node) -> Declaration:
+    def declaration(self, facts: StateView, domain: str, node: Node) -> Declaration:
         """Returns a node's path, tags and override."""
         return Declaration.read(
             facts, get_authority_table(facts).path_of(domain) or (domain,), node.subject

@@ -18,8 +18,8 @@ from controller.fleet.assignment.record import open_steps, read_assignment, writ
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import delivery_key
-from controller.fleet.facts import Facts
 from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
@@ -70,7 +70,7 @@ class Leader:
         self._live.start()
         self._engine = Engine(self._state, self._me, self._live)
         self._listeners.enter_context(
-            self._live.listen(lambda *rows: self.queue(self._engine.note_rows(*rows)))
+            self._live.listen(lambda *rows: self.queue(self._engine.on_rows_changed(*rows)))
         )
         self._desired, self._assignments = DesiredStates(self._state), dict[str, Assignments]()
         #: An ordered set, which keeps the simulation deterministic.
@@ -99,7 +99,7 @@ class Leader:
     def note(self, applied: AppliedCommit) -> None:
         """Queues the work that a commit causes."""
         self._changes.publish(applied)
-        self.queue(self._engine.note(applied))
+        self.queue(self._engine.on_commit(applied))
         nodes = self._rollouts.nodes
         if (
             applied.authority_changed
@@ -135,7 +135,7 @@ class Leader:
         }
         if unreachable != self._unreachable:
             self._unreachable = unreachable
-            self.queue(run for domain in records for run in self._engine.active_in(domain))
+            self.queue(run for domain in records for run in self._engine.active_runs_in(domain))
         if self._engine.roles.update(unreachable.__contains__):
             self.queue([*self._engine.runs(), *self._rollouts.nodes.values()])
 
@@ -161,7 +161,7 @@ class Leader:
 
     def _refresh_rows(self, nodes: list[Node]) -> None:
         """Does the read model's background work. To save CPU time, the rows of other controllers' nodes lag behind."""
-        drives = self._engine.roles.drives
+        drives = self._engine.roles.manages_rollouts
         if self._live.has_stale_rows():
             self.snapshot()
         elif own := [each.subject for each in nodes if each.moves or drives(each.domain)]:
@@ -186,7 +186,7 @@ class Leader:
     # Runs.
 
     def _reconcile_run(self, run: DomainRun) -> None:
-        while self._engine.is_needed(run) and not self._engine.refresh(_ROWS_AT_ONCE):
+        while self._engine.has_work(run) and not self._engine.refresh(_ROWS_AT_ONCE):
             pass
         del self._queue[run]
         self._rollouts.decisions[run.name] += 1
@@ -232,14 +232,14 @@ class Leader:
                     node.subject,
                     followed.record,
                     self._principal,
-                    unconfirmed=self._engine.roles.stands_in(domain),
+                    unconfirmed=self._engine.roles.is_acting_master(domain),
                 )
                 self._rollouts.checks.followed(proposal, domain, node, followed.record)
 
     def _follow(self, assignments: Assignments, node: Node) -> StepProgress:
         is_heard = node.is_online or node.domain != self._replica.controller.domain
         return advance_steps(
-            assignments.facts,
+            assignments.state_view,
             assignments.domain,
             node.subject,
             self._now_ms(),
@@ -247,7 +247,7 @@ class Leader:
             assignments,
         )
 
-    def _own_domain_of(self, facts: Facts, node: Node) -> str:
+    def _own_domain_of(self, facts: StateView, node: Node) -> str:
         node_at = find_node(facts, node.subject)
         domain = node_at.home.domain if node_at else ""
         return domain if self._engine.roles.tracks_steps(domain) else ""

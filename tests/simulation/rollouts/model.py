@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.facts import Facts, exists
+from controller.fleet.state_view import StateView, exists
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
 from souverix.v1 import node_pb2, policy_pb2
 
@@ -46,7 +46,7 @@ class Policy(NamedTuple):
         """The resource name."""
         return f"domains/{self.owner}/{self.subject}"
 
-    def read(self, facts: Facts) -> policy_pb2.PolicySpec | None:
+    def read(self, facts: StateView) -> policy_pb2.PolicySpec | None:
         """Returns the spec that `export` would write, or None if the policy does not exist."""
         is_present = exists(facts, self.owner, self.subject)
         return POLICY.read(facts, self.owner, self.subject) if is_present else None
@@ -77,7 +77,7 @@ class Declaration(NamedTuple):
     override: Spec
 
     @classmethod
-    def read(cls, facts: Facts, path: tuple[str, ...], subject: str) -> Declaration:
+    def read(cls, facts: StateView, path: tuple[str, ...], subject: str) -> Declaration:
         """Reads the declaration of a node in the last domain of `path`."""
         spec = NODE_SPEC.read(facts, path[-1], subject) or node_pb2.NodeSpec()
         return cls(path, spec.tags, spec_of(DESIRED_STATE.read(facts, path[-1], subject)))

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.status import rollout_message
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import read_assignment, step_in_progress
-from controller.fleet.facts import exists, timestamp
 from controller.fleet.revisions.edits import domain_views, write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_resume
 from controller.fleet.rollouts.controls import draft_policy_action
 from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.state_view import exists, timestamp
 from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext

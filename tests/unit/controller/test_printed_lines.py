@@ -14,7 +14,7 @@ import pytest
 
 from controller.app import run_replica
 from controller.config.file import load_config
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import utc_now
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2

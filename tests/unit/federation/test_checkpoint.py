@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from controller.fleet.facts import compute_resource_etag, siblings_by_key
+from controller.fleet.state_view import compute_resource_etag, siblings_by_key
 from federation.errors import CorruptStore
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState

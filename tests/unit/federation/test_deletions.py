@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import souverix.v1
-from controller.fleet.facts import exists as is_there
+from controller.fleet.state_view import exists as is_there
 from federation.events import aspects
 from federation.events.aspects import JOB, LIFECYCLE, ROLE_BINDING
 from federation.events.codec import ASPECTS

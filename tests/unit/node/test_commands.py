@@ -142,7 +142,7 @@ def test_cancel_affects_only_queued_commands(desk: Desk) -> None:
 def test_duplicate_of_a_queued_command_is_ignored(desk: Desk) -> None:
     desk.commands.receive(command("c"))
     desk.commands.receive(command("c"))
-    assert desk.ledger.count_open() == 1
+    assert desk.ledger.count_unfinished() == 1
     assert desk.finished == []
 
 
@@ -158,7 +158,7 @@ def test_too_many_concurrent_commands_are_rejected(desk: Desk) -> None:
 def test_command_without_a_valid_id_is_skipped(desk: Desk) -> None:
     desk.commands.receive(command(""))
     desk.commands.receive(command("x" * (commands_module.MAX_COMMAND_ID_BYTES + 1)))
-    assert desk.ledger.count_open() == 0
+    assert desk.ledger.count_unfinished() == 0
 
 
 async def test_a_version_needs_a_component(desk: Desk) -> None:

@@ -87,11 +87,11 @@ def test_health_is_unknown_without_the_updater_service(tmp_path: Path) -> None:
 
 def test_persistent_target_is_stored_with_a_commands_target(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
-    standing = Target(version="1")
-    known.set_target("gateway", standing)
-    assert known.persistent_target("gateway") == standing
-    known.set_target("gateway", Target(version="2", command="c1", standing=standing))
-    assert known.persistent_target("gateway") == standing
+    persistent = Target(version="1")
+    known.set_target("gateway", persistent)
+    assert known.persistent_target("gateway") == persistent
+    known.set_target("gateway", Target(version="2", command="c1", persistent=persistent))
+    assert known.persistent_target("gateway") == persistent
     known.set_target("gateway", Target(version="2", command="c2"))
     assert known.persistent_target("gateway") is None
 
@@ -182,10 +182,10 @@ async def test_command_fails_if_the_updater_service_is_not_running(
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
     monkeypatch.setattr("souverix.node.work.components.MAX_UPDATER_DOWN_S", 0)
     known = components(tmp_path, gateway=Measurement(version="1"))
-    standing = Target(version="1")
+    persistent = Target(version="1")
     with pytest.raises(UpdateFailed, match="the updater service is not running"):
-        await known.update_to("gateway", Target(version="2", command="c1", standing=standing))
-    assert known.target("gateway") == standing, "it is not tried later either"
+        await known.update_to("gateway", Target(version="2", command="c1", persistent=persistent))
+    assert known.target("gateway") == persistent, "it is not tried later either"
 
 
 @pytest.mark.usefixtures("_updated")

@@ -70,14 +70,14 @@ def test_reconnects_are_spread_over_the_controllers_window() -> None:
     chances = [0.0, 0.5, 1.0]
     plans = [DialPlan(["a", "b"], iter([chance] * 2).__next__) for chance in chances]
     for plan in plans:
-        plan.spread_over(20.0)
+        plan.set_reconnect_spread(20.0)
         plan.record_close("a", 100.0, steady=True, retry_after_s=None)
     assert [round(plan.next().not_before_s) for plan in plans] == [100, 110, 120]
 
 
 def test_spread_applies_between_rounds_only() -> None:
     plan = DialPlan(["a", "b"], most)
-    plan.spread_over(20.0)
+    plan.set_reconnect_spread(20.0)
     plan.has_other_route = True
     fail(plan, 0.0)
     assert plan.next().not_before_s == NEXT_ADDRESS_PAUSE_S
@@ -87,13 +87,13 @@ def test_spread_applies_between_rounds_only() -> None:
 
 def test_node_specific_retry_after_is_not_spread() -> None:
     plan = DialPlan(["a"], lambda: 0.0)
-    plan.spread_over(20.0)
+    plan.set_reconnect_spread(20.0)
     plan.record_close("a", 0.0, steady=True, retry_after_s=3.0)
     assert plan.next().not_before_s == 3.0
 
 
 def test_spread_window_is_capped() -> None:
     plan = DialPlan(["a"], most)
-    plan.spread_over(1e9)
+    plan.set_reconnect_spread(1e9)
     fail(plan, 0.0)
     assert plan.next().not_before_s == INITIAL_BACKOFF_S + MAX_SPREAD_S

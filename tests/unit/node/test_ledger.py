@@ -37,7 +37,7 @@ def test_commands_are_queued_in_arrival_order(ledger: Ledger) -> None:
     second = ledger.next_pending()
     assert second is not None
     assert second.command_id == "a"
-    assert ledger.count_open() == 1
+    assert ledger.count_unfinished() == 1
 
 
 def test_command_is_started_only_once(ledger: Ledger) -> None:

@@ -57,11 +57,11 @@ class FeedDistributor:
         self._host = host
         self._exchange = host.links.feeds
         self._feeds = feeds
-        self._offers = pack_service
-        self._presence = ecosystem_tracker
+        self._pack_service = pack_service
+        self._ecosystem_tracker = ecosystem_tracker
         #: Changes the announced stamp on restart, so that children resend their requests, which are not persisted.
         self._salt = os.urandom(8)
-        self._notices = 0
+        self._parent_notice_count = 0
         self._parent_fetcher: FeedFetcher | None = None
         if (parent_config := host.config.parent) is not None:
             find_parent_packs = partial(
@@ -76,7 +76,7 @@ class FeedDistributor:
     @property
     def needed_ecosystems(self) -> set[str]:
         """The ecosystems known to be in use at this controller or its descendants."""
-        return self._presence.known.union(*self._offers.child_requests.values())
+        return self._ecosystem_tracker.known.union(*self._pack_service.child_requests.values())
 
     async def run(self) -> None:
         """Fetches feed updates from the parent and the other replicas until cancelled."""
@@ -117,7 +117,7 @@ class FeedDistributor:
             complete_feeds = {
                 name for name, state in self._feeds.states.items() if state.HasField("archive")
             }
-            if await self._presence.refresh() - complete_feeds:
+            if await self._ecosystem_tracker.refresh() - complete_feeds:
                 await self._update_from_parent()
 
     async def wanted(self) -> WantedFeeds:
@@ -127,7 +127,7 @@ class FeedDistributor:
 
     def record_child_request(self, child: str, wanted: WantedFeeds) -> None:
         """Records the feed request from a child's newest bundle."""
-        self._offers.record_child_request(child, wanted)
+        self._pack_service.record_child_request(child, wanted)
 
     async def packs_for(
         self, child: str, domain: str, sboms: Collection[DeclaredSbom], *, full: bool
@@ -147,8 +147,8 @@ class FeedDistributor:
         if not self._exchange.in_use.is_set():
             return []
         await self._load_child_requests()
-        requested = self._offers.child_requests.setdefault(child, {})
-        for ecosystem in await self._presence.find_in_subtree(
+        requested = self._pack_service.child_requests.setdefault(child, {})
+        for ecosystem in await self._ecosystem_tracker.find_in_subtree(
             domain, sboms, ECOSYSTEMS.keys() - requested
         ):
             requested[ecosystem] = FeedState(ecosystem=ecosystem)
@@ -158,7 +158,7 @@ class FeedDistributor:
             FeedState(ecosystem=name) if full else requested[name] for name in sorted(requested)
         ]
         try:
-            return await self._offers.build_packs(child_states)
+            return await self._pack_service.build_packs(child_states)
         except PayloadError as error:
             advice = "export with --without-payload all to omit them"
             raise PayloadUnavailable(
@@ -172,7 +172,7 @@ class FeedDistributor:
         except InvalidFeedFile as error:
             await run_disk_io(self._host.payloads.store.delete, digest)
             raise PayloadCorrupt(str(error)) from error
-        await self._offers.mark_used(digest)
+        await self._pack_service.mark_used(digest)
 
     def _announce(self) -> None:
         """Recomputes the hash of the local feed states and announces it to peers."""
@@ -188,8 +188,8 @@ class FeedDistributor:
         ledger = BundleLedger(self._host.config.controller.data_dir / BUNDLES_DIRECTORY)
         with suppress(OSError):  # The next export reports the error.
             for child, wanted in (await asyncio.to_thread(ledger.wanted_feeds)).items():
-                if child not in self._offers.child_requests:
-                    self._offers.record_child_request(child, wanted)
+                if child not in self._pack_service.child_requests:
+                    self._pack_service.record_child_request(child, wanted)
 
     def _build_request(self, ecosystems: Iterable[str]) -> Request:
         """Builds a feed update request that contains the local state of each ecosystem's feed."""
@@ -201,7 +201,7 @@ class FeedDistributor:
         return request
 
     async def _build_parent_request(self) -> Request:
-        await self._presence.refresh()
+        await self._ecosystem_tracker.refresh()
         return self._build_request(self.needed_ecosystems | self._feeds.states.keys())
 
     async def _update_from_parent(self) -> None:
@@ -210,8 +210,8 @@ class FeedDistributor:
         if self._parent_fetcher is None or not exchange.parent_stamp or not request.wanted.feeds:
             return
         session = self._host.links.parent
-        if self._notices != exchange.parent_notices:
-            self._notices = exchange.parent_notices
+        if self._parent_notice_count != exchange.parent_notices:
+            self._parent_notice_count = exchange.parent_notices
             self._parent_fetcher.skip_backoff()
         elif session is None or not session.live.is_set():
             return  # With scheduled sync, do not connect outside the schedule.
@@ -246,12 +246,12 @@ class FeedDistributor:
             for key in fetchers.keys() - changed_stamps.keys():
                 del fetchers[key]
                 self._feeds.set_problem(key[0], "")
-            for key, stamp in changed_stamps.items():
+            for key, timestamp in changed_stamps.items():
                 if key not in fetchers:
                     fetchers[key] = FeedFetcher(
                         self._create_replica_peer(*key), self._feeds, self._host.payloads
                     )
-                await fetchers[key].update(stamp, self._build_request(ECOSYSTEMS))
+                await fetchers[key].update(timestamp, self._build_request(ECOSYSTEMS))
             await asyncio.sleep(INTERVAL_S)
 
     def _create_replica_peer(self, name: str, address: str) -> FeedPeer:

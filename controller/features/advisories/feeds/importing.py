@@ -89,7 +89,7 @@ class _Importer:
         next_numbers = (
             state.imports.get(transaction.origin, 0) + 1 for state in transaction.states.values()
         )
-        self._number = max([now_ms, *next_numbers])
+        self._import_number = max([now_ms, *next_numbers])
         #: The number of records that refer to at least one ecosystem.
         self._with_ecosystem_count = 0
         #: File names of withdrawn advisories that specify no ecosystem and are not in any feed.
@@ -98,7 +98,7 @@ class _Importer:
     def add(self, name: str, content: bytes) -> None:
         """Imports one OSV record and updates the per-ecosystem statistics."""
         try:
-            advisory = self._read(content)
+            advisory = self._parse_advisory(content)
         except InvalidAdvisory as error:
             self.reply.unreadable_count += 1
             if len(self.reply.unreadable) < MAX_REPORTED_RECORDS:
@@ -156,7 +156,7 @@ class _Importer:
             if state.archive.content_ms < tally.content_ms:
                 self.reply.partial_ecosystems.append(ecosystem)
             if state.archive.SerializeToString() != previous_archive:
-                state.imports[self._transaction.origin] = self._number
+                state.imports[self._transaction.origin] = self._import_number
 
     def add_withdrawals(self, path: Path) -> None:
         """Adds withdrawn advisories that specify no ecosystem to the archive's feeds.
@@ -169,7 +169,9 @@ class _Importer:
             if name in self._withdrawals:
                 self._withdrawals.remove(name)
                 with suppress(InvalidAdvisory):  # Zip entries can have duplicate names.
-                    self.reply.skipped_count -= self._put(self._read(content), content, ecosystems)
+                    self.reply.skipped_count -= self._put(
+                        self._parse_advisory(content), content, ecosystems
+                    )
 
     def _archive_ecosystems(self) -> list[str]:
         """Returns the ecosystems that the archive was published for.
@@ -182,7 +184,7 @@ class _Importer:
             if tally.has_exclusive_record or tally.count == self._with_ecosystem_count
         )
 
-    def _read(self, content: bytes) -> Advisory:
+    def _parse_advisory(self, content: bytes) -> Advisory:
         advisory = read_advisory(content)
         if advisory.modified_ms > self._now_ms + MAX_FUTURE_SKEW_MS:
             raise InvalidAdvisory(
@@ -208,9 +210,11 @@ class _Importer:
             feed for feed in feeds if stored_times_ms.get(feed, -1) < advisory.modified_ms
         ]
         for ecosystem in outdated_feeds:
-            packed = PackedAdvisory(origin=transaction.origin, number=self._number, content=content)
+            packed = PackedAdvisory(
+                origin=transaction.origin, number=self._import_number, content=content
+            )
             transaction.put(ecosystem, advisory, packed, ecosystem not in stored_times_ms)
-            transaction.state(ecosystem).imports[transaction.origin] = self._number
+            transaction.state(ecosystem).imports[transaction.origin] = self._import_number
         if outdated_feeds:
             self.reply.changed_count += 1
         elif feeds:

@@ -43,7 +43,7 @@ class FeedPackService(ServicePart):
         self.child_requests: dict[str, dict[str, FeedState]] = {}
         self._feeds = feeds
         self._payloads = host.payloads
-        self._public = host.payload_rights.public
+        self._public_digests = host.payload_rights.public
         #: Pack sizes in bytes, keyed by digest, least recently used first.
         self._sizes: OrderedDict[str, int] = OrderedDict()
         #: Pack digests, keyed by serialized pack header.
@@ -92,7 +92,7 @@ class FeedPackService(ServicePart):
         sizes.move_to_end(digest)
         while len(sizes) > (MAX_PACKS if sum(sizes.values()) <= MAX_PACK_BYTES else MIN_PACKS):
             oldest, _ = sizes.popitem(last=False)
-            self._public.discard(oldest)
+            self._public_digests.discard(oldest)
             self._digests = {
                 key: cached for key, cached in self._digests.items() if cached != oldest
             }
@@ -111,7 +111,7 @@ class FeedPackService(ServicePart):
                     raise PayloadUnavailable(f"{store.path.name}: {error}") from error
                 digest = await self._payloads.cache_file(file)
         self._digests[key] = digest
-        self._public.add(digest)
+        self._public_digests.add(digest)
         await self.mark_used(digest)
         return digest
 

@@ -17,8 +17,8 @@ from controller.fleet.desired.effective import (
     merge_policies,
     policies_on_path,
 )
-from controller.fleet.facts import exists
 from controller.fleet.revisions.history import histories_in, read_policy_history
+from controller.fleet.state_view import exists
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.state.state import FederationState
 from souverix.versions import is_downgrade

@@ -73,7 +73,7 @@ class VulnerabilityItems:
         matches: LiveMatches,
         load_findings: FindingsLoader,
     ) -> None:
-        self._replica, self._feeds, self._matches, self._find = (
+        self._replica, self._feeds, self._matches, self._load_findings = (
             replica,
             feeds,
             matches,
@@ -86,7 +86,7 @@ class VulnerabilityItems:
         #: commits that could have affected the suggestions.
         self._selection_revision: Hashable = None
         self._suggestion_revision: Hashable = None
-        self._commits = 0
+        self._commit_count = 0
         self._signal = _WITHOUT_FEED._replace(items=None)
 
     def signals(self) -> Iterator[VulnerabilitySignal]:
@@ -114,7 +114,7 @@ class VulnerabilityItems:
                 await self._queue.wait()
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        self._commits += bool(applied.keys_for(*_SUGGESTION_ASPECTS))
+        self._commit_count += bool(applied.keys_for(*_SUGGESTION_ASPECTS))
 
     async def _refresh(self) -> None:
         """Recomputes the attention items and their fix suggestions if any input has changed."""
@@ -125,10 +125,10 @@ class VulnerabilityItems:
                 return
             self._selection = await asyncio.to_thread(VulnerabilitySelection, scan, self._selection)
             self._selection_revision = revision
-        if (inputs := (revision, self._commits)) == self._suggestion_revision:
+        if (inputs := (revision, self._commit_count)) == self._suggestion_revision:
             return
         home, columns = self._replica.config.controller.domain, self._replica.nodes.columns
-        fix_finder = FixFinder(state, home, self._find, columns.ids.id_at, wall_clock_ms())
+        fix_finder = FixFinder(state, home, self._load_findings, columns.ids.id_at, wall_clock_ms())
         items = [_build_overflow_item(*entry) for entry in self._selection.overflow.items()]
         for affected in self._selection.affected:
             can_suggest_fix = affected.component and affected.is_known

@@ -56,7 +56,11 @@ class FixFinder:
         node_id_at_row: Callable[[int], str],
         now_ms: int,
     ) -> None:
-        self._state, self._find, self._id_of = state, load_findings, node_id_at_row
+        self._state, self._load_findings, self._node_id_at_row = (
+            state,
+            load_findings,
+            node_id_at_row,
+        )
         self._platform = functools.cache(self._read_platform)
         self._supply_policy = AdmissionPolicy(state, now_ms)
         self._commands = FixCommands(state, self._supply_policy, home)
@@ -104,7 +108,7 @@ class FixFinder:
                     text += f" based on incomplete data ({format_list(findings.gaps, MAX_NAMES_PER_ITEM)})"
                 sample = affected.rows[:: math.ceil(len(affected.rows) / SAMPLE_SIZE)].tolist()
                 command = self._commands.command_for(
-                    Fix(domain, component, version), map(self._id_of, sample)
+                    Fix(domain, component, version), map(self._node_id_at_row, sample)
                 )
                 other_ids = [
                     id_ for id_, other in findings.affected.items() if needs_attention(other)
@@ -164,14 +168,14 @@ class FixFinder:
         )
 
     def _read_platform(self, domain: str, row: int) -> tuple[str, str]:
-        platform = read_node_platform(self._state, domain, f"nodes/{self._id_of(row)}")
+        platform = read_node_platform(self._state, domain, f"nodes/{self._node_id_at_row(row)}")
         return platform.architecture, platform.hardware_model
 
     async def _get_findings(self, release: ReviewedRelease) -> ReleaseFindings:
         shared_key = release._replace(domain="")
         findings = self._findings_cache.get(shared_key) or self._findings_cache.get(release)
         if findings is None:
-            findings = await self._find(release)
+            findings = await self._load_findings(release)
             self._findings_cache[release if findings.depends_on_domain else shared_key] = findings
             self.has_missing_sboms |= findings.has_pending_sbom
         return findings

@@ -36,7 +36,7 @@ from controller.features.supply.sboms.exposure import (
     Ranks,
 )
 from controller.features.supply.sboms.index import LiveSboms
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.fields import check_id
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica

@@ -12,7 +12,7 @@ from controller.features.advisories.matching.scan import VulnerabilityFinding, V
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.exposure import RANK
-from controller.fleet.facts import optional_timestamp
+from controller.fleet.state_view import optional_timestamp
 from souverix.v1 import supply_chain_pb2, vulnerability_pb2
 
 #: These limits on repeated fields keep a page of 100 vulnerabilities well below one megabyte.

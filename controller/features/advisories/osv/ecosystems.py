@@ -22,14 +22,14 @@ class Ecosystem(NamedTuple):
     #: Empty for language ecosystems.
     distribution: str = ""
     #: Whether advisories refer to source packages rather than installed binary packages.
-    names_sources: bool = False
+    uses_source_packages: bool = False
 
 
 #: The supported ecosystems, keyed by OSV name.
 ECOSYSTEMS: Final = {
     "AlmaLinux": Ecosystem("rpm", "almalinux"),
-    "Alpine": Ecosystem("apk", "alpine", names_sources=True),
-    "Debian": Ecosystem("deb", "debian", names_sources=True),
+    "Alpine": Ecosystem("apk", "alpine", uses_source_packages=True),
+    "Debian": Ecosystem("deb", "debian", uses_source_packages=True),
     "Go": Ecosystem("golang"),
     "Hex": Ecosystem("hex"),
     "Maven": Ecosystem("maven"),
@@ -38,7 +38,7 @@ ECOSYSTEMS: Final = {
     "PyPI": Ecosystem("pypi"),
     "Red Hat": Ecosystem("rpm", "redhat"),
     "RubyGems": Ecosystem("gem"),
-    "Ubuntu": Ecosystem("deb", "ubuntu", names_sources=True),
+    "Ubuntu": Ecosystem("deb", "ubuntu", uses_source_packages=True),
     "crates.io": Ecosystem("cargo"),
     "npm": Ecosystem("npm"),
 }
@@ -89,7 +89,7 @@ def package_key(component: SbomComponent) -> PackageKey | None:
     if not (ecosystem := package_ecosystem(package)):
         return None
     name = package.name
-    if ECOSYSTEMS[ecosystem].names_sources:
+    if ECOSYSTEMS[ecosystem].uses_source_packages:
         name = component.source or name
     elif package.namespace and package.type not in DISTRIBUTION_TYPES:
         name = f"{package.namespace}{':' if package.type == 'maven' else '/'}{name}"

@@ -110,7 +110,7 @@ def find_metadata_gap(component: SbomComponent) -> UnknownReason | None:
     """Returns why a component's metadata is insufficient to rule out vulnerabilities, or None if it is sufficient."""
     if not (ecosystem := package_ecosystem(component.package)):
         return UnknownReason.NO_ECOSYSTEM
-    if ECOSYSTEMS[ecosystem].names_sources and not component.source:
+    if ECOSYSTEMS[ecosystem].uses_source_packages and not component.source:
         return UnknownReason.NO_SOURCE
     if ECOSYSTEMS[ecosystem].distribution and not component.distro_release:
         return UnknownReason.NO_RELEASE
@@ -121,7 +121,7 @@ def find_metadata_gap(component: SbomComponent) -> UnknownReason | None:
 def _key_and_version(component: SbomComponent) -> tuple[PackageKey | None, str]:
     """Returns the package key and version to compare with advisories, using the source package where required."""
     key = package_key(component)
-    use_source_version = key and component.source and ECOSYSTEMS[key.ecosystem].names_sources
+    use_source_version = key and component.source and ECOSYSTEMS[key.ecosystem].uses_source_packages
     return key, component.source_version if use_source_version else component.version
 
 

@@ -14,7 +14,7 @@ from controller.features.advisories.vex.documents import read_document
 from controller.features.advisories.vex.live import DOCUMENT, EXEMPTION, LiveSuppressions
 from controller.features.supply.sboms.purls import missing_namespace, read_purl
 from controller.fleet.drift_waivers import MAX_WAIVER_DAYS
-from controller.fleet.facts import Facts
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import MAX_VALUE_BYTES, MAX_WORD_BYTES, check_text
 from controller.replica.replica import Replica
 from controller.rpc.host import Host
@@ -138,7 +138,9 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
                 "spec.purl", "must be a complete package URL, such as pkg:deb/debian/libssl3"
             )
 
-    def fill_computed_fields(self, resource: vex_pb2.Exemption, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(
+        self, resource: vex_pb2.Exemption, state_view: StateView, subject: str
+    ) -> None:
         """Sets the `expired` field."""
         resource.expired = resource.spec.expire_time.ToMilliseconds() <= wall_clock_ms()
 

@@ -12,8 +12,8 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.commands.messages import delivery_record
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     get_authority_table,
     optional_ms,
@@ -72,8 +72,8 @@ class _FailedDeliveries:
 class CommandFailureTracker(Tracker):
     """Aggregates deliveries ("{domain}/commands/{id}/{node}") by command ("{domain}/commands/{id}")."""
 
-    def __init__(self, facts: Facts) -> None:
-        super().__init__(facts)
+    def __init__(self, state_view: StateView) -> None:
+        super().__init__(state_view)
         self._failures: dict[str, _FailedDeliveries] = {}
 
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
@@ -82,8 +82,8 @@ class CommandFailureTracker(Tracker):
 
     def all_sources(self) -> Iterator[str]:
         """Yields all command deliveries."""
-        for domain in list(get_authority_table(self.facts).records):
-            for subject in committed_state(self.facts).subjects_of(domain, "commands"):
+        for domain in list(get_authority_table(self.state_view).records):
+            for subject in committed_state(self.state_view).subjects_of(domain, "commands"):
                 if subject.count("/") == 2:
                     yield f"{domain}/{subject}"
 
@@ -123,7 +123,7 @@ class CommandFailureTracker(Tracker):
 
     def _record_delivery(self, command: str, source: str) -> None:
         domain, _, subject = source.partition("/")
-        write = delivery_record(self.facts, Key(domain, subject, DELIVERY))
+        write = delivery_record(self.state_view, Key(domain, subject, DELIVERY))
         if write is None:
             return
         node, delivery = source.removeprefix(f"{command}/"), write.body()

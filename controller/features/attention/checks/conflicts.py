@@ -8,15 +8,15 @@ from typing import Final
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker, domain_check
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.pending_audit import SUPERSEDED_WRITE
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     effective_ms,
     exists,
     get_authority_table,
     get_conflict_ledger,
 )
-from controller.fleet.pending_audit import SUPERSEDED_WRITE
 from federation.events.aspects import (
     AUTHORITY,
     CONFLICT,
@@ -59,17 +59,17 @@ CONFLICT_SEVERITIES: Final = {
 }
 
 
-def check_conflict(facts: Facts, key: Key) -> CheckResult:
+def check_conflict(state_view: StateView, key: Key) -> CheckResult:
     """Checks a key for an open conflict.
 
     Conflicts that have not been recorded yet are skipped, because users cannot look them up.
     """
-    conflicts = get_conflict_ledger(facts)
+    conflicts = get_conflict_ledger(state_view)
     conflict_id = conflicts.open_keys.get(key)
     recorded = conflicts.recorded.get(conflict_id) if conflict_id is not None else None
     if conflict_id is None or recorded is None:
         return CheckResult()
-    writes = facts.siblings(key)
+    writes = state_view.siblings(key)
     kind, severity = CONFLICT_OPEN, CONFLICT_SEVERITIES.get(key.aspect, Severity.LOW)
     next_step = f"souverixctl describe conflict {conflict_id}"
     if key.aspect == EXISTENCE:
@@ -79,7 +79,9 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
         )
         deletion_clause = f"deleted by {deleted_by} and " if deleted_by else ""
         outcome = (
-            "it still exists" if exists(facts, key.domain, key.subject) else "it is now deleted"
+            "it still exists"
+            if exists(state_view, key.domain, key.subject)
+            else "it is now deleted"
         )
         message = f"{key.subject} was concurrently {deletion_clause}modified or created; {outcome}"
     elif key.aspect == AUTHORITY:
@@ -87,7 +89,7 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
         claimants = " and ".join(
             sorted({write.body_as(AUTHORITY).master_of_record for write in writes})
         )
-        winner = facts.winner(key)
+        winner = state_view.winner(key)
         master_of_record = winner.body_as(AUTHORITY).master_of_record if winner is not None else ""
         message = (
             f"{claimants} were each declared master-of-record; {master_of_record} takes precedence"
@@ -122,13 +124,13 @@ def _format_writers(writes: Iterable[Write]) -> str:
 class ConflictTracker(Tracker):
     """Tracks open conflicts. A source is a key's domain, subject and aspect, separated by NUL characters."""
 
-    def __init__(self, facts: Facts) -> None:
-        super().__init__(facts)
+    def __init__(self, state_view: StateView) -> None:
+        super().__init__(state_view)
         self._open_keys: set[Key] = set()
 
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the encoded keys whose conflict status a commit may have changed."""
-        conflicts = get_conflict_ledger(self.facts)
+        conflicts = get_conflict_ledger(self.state_view)
         for key in applied.keys_for(CONFLICT):
             recorded = conflicts.recorded.get(key.subject.partition("/")[2])
             if recorded is not None:
@@ -140,17 +142,17 @@ class ConflictTracker(Tracker):
 
     def all_sources(self) -> Iterable[str]:
         """Returns the encoded keys of all open conflicts."""
-        return map("\0".join, list(get_conflict_ledger(self.facts).open_keys))
+        return map("\0".join, list(get_conflict_ledger(self.state_view).open_keys))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Checks the key encoded in `source` for an open conflict."""
         domain, subject, aspect = source.split("\0")
         key = Key(domain, subject, aspect_by_name(aspect))
-        if key in get_conflict_ledger(self.facts).open_keys:
+        if key in get_conflict_ledger(self.state_view).open_keys:
             self._open_keys.add(key)
         else:
             self._open_keys.discard(key)
-        return check_conflict(self.facts, key)
+        return check_conflict(self.state_view, key)
 
 
 #: Maximum number of former masters-of-record whose late writes are tracked. The audit log records all late writes.
@@ -190,8 +192,8 @@ def check_late_write(context: CheckContext, domain: str, write: Write) -> CheckR
 class LateWriteTracker(Tracker):
     """Tracks the latest late-write audit entry per former master-of-record. A source is "{domain}/{controller}"."""
 
-    def __init__(self, facts: Facts) -> None:
-        super().__init__(facts)
+    def __init__(self, state_view: StateView) -> None:
+        super().__init__(state_view)
         self._entries: dict[str, AuditItem] = {}
 
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
@@ -200,7 +202,7 @@ class LateWriteTracker(Tracker):
 
     def all_sources(self) -> Iterable[str]:
         """Records the late writes in the retained audit entries, and returns their "{domain}/{controller}" keys."""
-        return self._record_entries(list(committed_state(self.facts).audits))
+        return self._record_entries(list(committed_state(self.state_view).audits))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Checks whether a former master-of-record recently wrote after its authority term had ended."""
@@ -235,12 +237,12 @@ AUTHORITY_TRANSFER_PENDING = AttentionKind(
 @domain_check()
 def check_transfer(context: CheckContext, domain: str) -> CheckResult:
     """Checks whether a domain's planned authority transfer has been pending for too long."""
-    record = get_authority_table(context.facts).records.get(domain)
+    record = get_authority_table(context.state_view).records.get(domain)
     key = Key(domain, f"domains/{domain}", AUTHORITY)
-    write = context.facts.winner(key)
+    write = context.state_view.winner(key)
     if record is None or write is None or not record.next_master:
         return CheckResult()
-    since_ms = effective_ms(context.facts, key, write)
+    since_ms = effective_ms(context.state_view, key, write)
     due_ms = since_ms + int(context.limits.transfer_pending_after_s * 1000)
     if context.now_ms < due_ms:
         return CheckResult(requeue_at_ms=due_ms)

@@ -17,7 +17,7 @@ from controller.features.attention.node_check import (
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.schedule import is_scheduled_connection
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import effective_ms
+from controller.fleet.state_view import effective_ms
 from federation.events.aspects import LINK_STATE
 from souverix.formatting import format_exact_duration
 from souverix.v1 import attention_pb2

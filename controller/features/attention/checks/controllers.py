@@ -10,13 +10,13 @@ from controller.fleet import recovery
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, OVERDUE_INTERVALS
-from controller.fleet.facts import committed_state, get_authority_table
 from controller.fleet.log_rollback import (
     MAX_REPEATS_PER_RESTORE,
     format_dropped_count,
     format_dropped_event,
     rollback_record_key,
 )
+from controller.fleet.state_view import committed_state, get_authority_table
 from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
@@ -46,7 +46,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     Uses the link state recorded by whichever endpoint is closer to this controller. The resulting attention item
     belongs to that endpoint's domain.
     """
-    facts, authority = context.facts, get_authority_table(context.facts)
+    state_view, authority = context.state_view, get_authority_table(context.state_view)
     chain = controller_chain(authority, domain)
     record = authority.records.get(domain)
     if len(chain) < 2 or chain[-1][0] != domain or record is None:
@@ -54,10 +54,10 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     (parent_domain, parent), (_, controller) = chain[-2:]
     is_upstream = authority.is_within(context.own_domain, domain)
     hop = Hop(controller, parent, domain) if is_upstream else Hop(parent, controller, domain)
-    since_ms = recorded_down_since_ms(facts, hop)
+    since_ms = recorded_down_since_ms(state_view, hop)
     if since_ms is None:
         return CheckResult()
-    link = recorded_link(facts, hop)
+    link = recorded_link(state_view, hop)
     due_ms = since_ms + _grace_period_ms(record, link)
     if context.now_ms < due_ms:
         return CheckResult(requeue_at_ms=None if math.isinf(due_ms) else int(due_ms))
@@ -65,7 +65,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     evidence = f" ({link.evidence} when detected)" if link.evidence else ""
     nodes = 0
     if not is_upstream:
-        subjects = committed_state(facts).table.subjects
+        subjects = committed_state(state_view).table.subjects
         nodes = sum(
             len(subjects.get((subdomain, "nodes"), ()))
             for subdomain in authority.subtree_of(domain)
@@ -116,9 +116,9 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     A single rollback has low severity, because lost events and conflicts are reported separately. The item expires
     after a fixed time.
     """
-    record = get_authority_table(context.facts).records.get(domain)
+    record = get_authority_table(context.state_view).records.get(domain)
     controller = record.controller if record is not None else ""
-    write = context.facts.winner(rollback_record_key(domain, controller))
+    write = context.state_view.winner(rollback_record_key(domain, controller))
     if write is None:
         return CheckResult()
     rollback = write.body()
@@ -155,8 +155,8 @@ RECOVERY_MODE = AttentionKind(
 @domain_check(aspects.LOG_ROLLED_BACK)
 def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
     """Checks whether this controller or a downstream controller is in recovery mode."""
-    authority_table = get_authority_table(context.facts)
-    since_ms = recovery.recovering_since_ms(context.facts, domain)
+    authority_table = get_authority_table(context.state_view)
+    since_ms = recovery.recovering_since_ms(context.state_view, domain)
     if since_ms is None or not authority_table.is_within(domain, context.own_domain):
         return CheckResult()
     record = authority_table.records[domain]
@@ -193,7 +193,7 @@ MAX_LISTED_DROPS = 3
 @subject_check("drops")
 def check_dropped_events(context: CheckContext, domain: str, subject: str) -> CheckResult:
     """Checks a controller's record of dropped events. The item ends when they are recovered, or after 30 days."""
-    write = context.facts.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
+    write = context.state_view.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
     if write is None or not (dropped := write.body()).events:
         return CheckResult()
     since_ms = hlc_to_ms(write.stamp)

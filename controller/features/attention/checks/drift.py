@@ -19,8 +19,8 @@ from controller.features.attention.node_check import (
 )
 from controller.fleet.attention.rules import Severity
 from controller.fleet.drift_onset import find_drift_onset, limit_violations, step_times_ms
-from controller.fleet.facts import optional_ms, summarize_names
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES
+from controller.fleet.state_view import optional_ms, summarize_names
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import WEIGHTS
 from controller.fleet.twin.measurements import NodeChange

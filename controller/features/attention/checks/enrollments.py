@@ -52,7 +52,7 @@ _NEW_KEY_EXPLANATIONS = {
 @subject_check("enrollments")
 def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckResult:
     """Checks whether an enrollment is awaiting approval. The item ends when the enrollment expires."""
-    record = ENROLLMENT.read(context.facts, domain, subject)
+    record = ENROLLMENT.read(context.state_view, domain, subject)
     if record is not None and record.HasField("tpm"):
         return _check_tpm(record, domain, subject, context.now_ms)
     if record is None or stage_at(record, context.now_ms) is not EnrollmentStage.PENDING:

@@ -17,8 +17,8 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import optional_ms
 from controller.fleet.lifecycle.stages import LifecycleStage
+from controller.fleet.state_view import optional_ms
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import DROPPED_REPORTS_WINDOW_S
 from controller.readmodel.column_types import NEVER

@@ -12,8 +12,8 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import optional_ms
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage
+from controller.fleet.state_view import optional_ms
 from souverix.formatting import format_exact_duration
 from souverix.v1 import attention_pb2
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import (
-    Facts,
+from controller.fleet.state_view import (
+    StateView,
     committed_state,
     exists,
-    find_node_home,
+    find_node_placement,
     get_authority_table,
     is_retired,
 )
@@ -42,71 +42,73 @@ class NameCollisionTracker(Tracker):
         """Yields "{domain}/{subject}" for each ID collision that a commit may have changed."""
         for key in applied.keys_for(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
-            for domain in domains_with_collision(committed_state(self.facts), subject):
+            for domain in domains_with_collision(committed_state(self.state_view), subject):
                 yield f"{domain}/{subject}"
 
     def all_sources(self) -> Iterator[str]:
         """Yields "{domain}/{subject}" for every recorded ID collision."""
-        for domain in list(get_authority_table(self.facts).records):
-            for subject in committed_state(self.facts).subjects_of(domain, COLLECTION):
+        for domain in list(get_authority_table(self.state_view).records):
+            for subject in committed_state(self.state_view).subjects_of(domain, COLLECTION):
                 yield f"{domain}/{subject.partition('/')[2]}"
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Checks the ID collision identified by `source`."""
         domain, _, subject = source.partition("/")
-        return check_collision(self.facts, context.own_domain, domain, subject)
+        return check_collision(self.state_view, context.own_domain, domain, subject)
 
 
-def check_collision(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
+def check_collision(
+    state_view: StateView, own_domain: str, domain: str, subject: str
+) -> CheckResult:
     """Checks whether `domain` has recorded an ID collision for `subject` ("domains/{id}" or "nodes/{id}")."""
-    collision: facts_pb2.NameCollision | None = collision_key(domain, subject).read(facts)
-    if collision is None or is_retired(facts, domain):
+    collision: facts_pb2.NameCollision | None = collision_key(domain, subject).read(state_view)
+    if collision is None or is_retired(state_view, domain):
         return CheckResult()
     if subject.startswith("nodes/"):
-        condition = _node_collision_condition(facts, domain, subject, collision)
+        condition = _node_collision_condition(state_view, domain, subject, collision)
     else:
-        condition = _domain_collision_condition(facts, own_domain, domain, subject, collision)
+        condition = _domain_collision_condition(state_view, own_domain, domain, subject, collision)
     return CheckResult((condition,) if condition is not None else ())
 
 
 def _node_collision_condition(
-    facts: Facts, domain: str, subject: str, collision: facts_pb2.NameCollision
+    state_view: StateView, domain: str, subject: str, collision: facts_pb2.NameCollision
 ) -> Condition | None:
     """Builds the condition for a duplicate node ID. It follows the node across moves until the node is deleted."""
-    home = find_node_home(facts, subject, lived_in=domain)
-    if home is None or not exists(facts, home.domain, subject):
+    placement = find_node_placement(state_view, subject, lived_in=domain)
+    if placement is None or not exists(state_view, placement.domain, subject):
         return None
     node = subject.partition("/")[2]
-    table = committed_state(facts).authority
-    controller = next(iter(table.controllers_on_path(home.domain)), "its controller")
+    table = committed_state(state_view).authority
+    controller = next(iter(table.controllers_on_path(placement.domain)), "its controller")
     return Condition(
         NAME_COLLISION,
-        home.domain,
+        placement.domain,
         subject,
         Severity.HIGH,
         collision.time.ToMilliseconds(),
         f"node ID {node} is already used by another node, so this node is not visible to controllers "
         f"upstream of both nodes; enroll this machine under a new ID, then delete {node} on "
         f"{controller}",
-        f"souverixctl describe domain {home.domain}",
+        f"souverixctl describe domain {placement.domain}",
         nodes=1,
     )
 
 
 def _domain_collision_condition(
-    facts: Facts,
+    state_view: StateView,
     own_domain: str,
     link_domain: str,
     subject: str,
     collision: facts_pb2.NameCollision,
 ) -> Condition | None:
     """Builds the condition for a duplicate domain or controller ID, or returns None if it no longer applies."""
-    state, domain = committed_state(facts), subject.partition("/")[2]
+    state, domain = committed_state(state_view), subject.partition("/")[2]
     table = state.authority
     if collision.declined_parent or not is_declined(state, link_domain, domain):
         return None
     is_downstream = table.is_within(own_domain, link_domain)
-    exists_in_subtree = table.is_within(domain, link_domain) and exists(facts, domain, subject)
+    exists_in_subtree = table.is_within(domain, link_domain) and exists(state_view, domain, subject)
     controller = next(iter(table.controllers_on_path(link_domain)), link_domain)
     remedy = "create a domain with a new ID, move the nodes there, and delete this domain"
     if exists_in_subtree and not is_downstream and not collision.controller:

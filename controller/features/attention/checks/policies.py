@@ -17,19 +17,19 @@ from controller.fleet.desired.effective import (
     policies_at_revisions,
 )
 from controller.fleet.domain_rules import path_to
-from controller.fleet.facts import (
-    Facts,
-    committed_state,
-    get_authority_table,
-    is_retired,
-    summarize_names,
-)
 from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
     histories_in,
     histories_on_path,
     read_policy_history,
+)
+from controller.fleet.state_view import (
+    StateView,
+    committed_state,
+    get_authority_table,
+    is_retired,
+    summarize_names,
 )
 from federation.events.aspects import DOMAIN_SPEC
 from federation.state.applied import AppliedCommit
@@ -73,16 +73,18 @@ class PolicyTracker(Tracker):
         if applied.authority_changed:
             return self.all_sources()
         changed = {key.domain for key in applied.keys_for(*REVISION_ASPECTS, DOMAIN_SPEC)}
-        tree = get_authority_table(self.facts)
-        related = ((*path_to(self.facts, domain), *tree.subtree_of(domain)) for domain in changed)
+        tree = get_authority_table(self.state_view)
+        related = (
+            (*path_to(self.state_view, domain), *tree.subtree_of(domain)) for domain in changed
+        )
         return self._policies_in(set[str]().union(*related))
 
     def all_sources(self) -> Iterable[str]:
         """Returns all policies as "{domain}/{policy}"."""
-        return self._policies_in(get_authority_table(self.facts).records)
+        return self._policies_in(get_authority_table(self.state_view).records)
 
     def _policies_in(self, domains: Iterable[str]) -> list[str]:
-        subjects_of = committed_state(self.facts).subjects_of
+        subjects_of = committed_state(self.state_view).subjects_of
         return [
             f"{domain}/{subject.partition('/')[2]}"
             for domain in domains
@@ -91,18 +93,18 @@ class PolicyTracker(Tracker):
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Checks a policy for an aborted rollout, reverted secrets and obsolete version overrides."""
-        facts, (owner, _, policy) = self.facts, source.partition("/")
-        if is_retired(facts, owner):
+        state_view, (owner, _, policy) = self.state_view, source.partition("/")
+        if is_retired(state_view, owner):
             return CheckResult()
         # A disconnected zone knows about its own abort before the policy's domain does.
-        is_inherited = owner in path_to(facts, context.own_domain)
+        is_inherited = owner in path_to(state_view, context.own_domain)
         history = read_policy_history(
-            facts, owner, policy, context.own_domain if is_inherited else owner
+            state_view, owner, policy, context.own_domain if is_inherited else owner
         )
         conditions = (
             *_check_degraded(history),
             *_check_restored_secrets(history),
-            *_check_zone_patch(facts, history),
+            *_check_zone_patch(state_view, history),
         )
         return CheckResult(conditions)
 
@@ -135,7 +137,7 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
         )
 
 
-def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Condition]:
+def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator[Condition]:
     """Reports a policy whose version overrides are obsolete because the inherited stable revisions have caught up."""
     spec, current = history.spec, history.current
     if (
@@ -149,19 +151,19 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
     versions = get_declared_versions(spec)
     if not versions or len(versions) != len(list_declared_fields(spec)):
         return
-    ancestors = path_to(facts, history.owner)[:-1]
+    ancestors = path_to(state_view, history.owner)[:-1]
     # Skip revisions that were already stable when the patch was written, because it overrides them deliberately.
     stable_since_ms = {
         inherited.name: max(inherited.stable.time_ms, inherited.stable.stable_ms or 0)
         for domain in ancestors
-        for inherited in histories_in(facts, domain, history.owner)
+        for inherited in histories_in(state_view, domain, history.owner)
         if inherited.stable and inherited.stable.id not in current.record.inherited_revisions
     }
     if not stable_since_ms:
         return
     other_policies = policies_at_revisions(
         (other, other.stable)
-        for other in histories_on_path(facts, history.owner)
+        for other in histories_on_path(state_view, history.owner)
         if other.name != history.name
     )
     since_ms = current.time_ms

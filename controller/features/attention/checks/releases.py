@@ -11,8 +11,13 @@ from controller.features.attention.node_check import (
 )
 from controller.features.attention.state_check import CheckContext, Tracker, subject_check
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import committed_state, get_authority_table, is_retired, optional_ms
 from controller.fleet.lifecycle.stages import LifecycleStage
+from controller.fleet.state_view import (
+    committed_state,
+    get_authority_table,
+    is_retired,
+    optional_ms,
+)
 from controller.fleet.supply.missing_content import (
     describe_missing,
     missing_content,
@@ -78,7 +83,7 @@ class HeldBackArtifactTracker(Tracker):
         changed_domains = {
             key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))
         }
-        table = get_authority_table(self.facts)
+        table = get_authority_table(self.state_view)
         return self._domains_with_artifacts(
             {
                 subdomain
@@ -89,17 +94,17 @@ class HeldBackArtifactTracker(Tracker):
 
     def all_sources(self) -> Iterable[str]:
         """Returns all domains that have artifacts."""
-        return self._domains_with_artifacts(get_authority_table(self.facts).records)
+        return self._domains_with_artifacts(get_authority_table(self.state_view).records)
 
     def _domains_with_artifacts(self, domains: Iterable[str]) -> list[str]:
-        state = committed_state(self.facts)
+        state = committed_state(self.state_view)
         return [domain for domain in domains if any(state.subjects_of(domain, "artifacts"))]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Reports the artifacts in domain `source` whose version conflicts with another release."""
-        if is_retired(self.facts, source):
+        if is_retired(self.state_view, source):
             return CheckResult()
-        index = ReleaseIndex(self.facts)
+        index = ReleaseIndex(self.state_view)
         conditions = (
             Condition(
                 ARTIFACT_HELD_BACK,
@@ -129,7 +134,7 @@ ARTIFACT_CONTENT_MISSING = AttentionKind(
 @subject_check("artifacts")
 def check_artifact_content(context: CheckContext, domain: str, subject: str) -> CheckResult:
     """Reports uploaded content that a controller has lost, until it is uploaded again or the artifact is deleted."""
-    missing = missing_content(context.facts, domain, subject)
+    missing = missing_content(context.state_view, domain, subject)
     if not missing:
         return CheckResult()
     condition = Condition(

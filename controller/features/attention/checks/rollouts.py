@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import committed_state, exists, is_retired
 from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
+from controller.fleet.state_view import committed_state, exists, is_retired
 from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
 
@@ -37,7 +37,7 @@ class BlockedRolloutTracker(Tracker):
 
     def all_sources(self) -> list[str]:
         """Returns the names of all policies and jobs that have a rollout."""
-        state = committed_state(self.facts)
+        state = committed_state(self.state_view)
         return [
             run.name
             for domain in state.authority.records
@@ -48,10 +48,10 @@ class BlockedRolloutTracker(Tracker):
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Checks whether the rollout of the policy or job `source` is blocked."""
         _, domain, subject = source.split("/", 2)
-        facts, run = context.facts, DomainRun(domain, domain, subject)
-        record = run.key_in(domain).read(facts)
-        is_deleted = is_retired(facts, domain) or (
-            run.is_job and not exists(facts, domain, subject)
+        state_view, run = context.state_view, DomainRun(domain, domain, subject)
+        record = run.key_in(domain).read(state_view)
+        is_deleted = is_retired(state_view, domain) or (
+            run.is_job and not exists(state_view, domain, subject)
         )
         if record is None or not record.is_stalled or is_deleted:
             return CheckResult()

@@ -20,8 +20,8 @@ from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.record import format_findings, integrity_at, recorded_integrity
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.desired.effective import get_declared_versions
-from controller.fleet.facts import Facts, effective_ms, subject_domains
 from controller.fleet.lifecycle.stages import LifecycleStage
+from controller.fleet.state_view import StateView, effective_ms, subject_domains
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.installed import list_installed_components, verify_component
@@ -197,8 +197,8 @@ ATTESTATION_MISSING = AttentionKind(
 )
 
 
-def _should_report_attestation(facts: Facts, domain: str) -> bool:
-    policy = resolve_attestation_policy(facts, domain)
+def _should_report_attestation(state_view: StateView, domain: str) -> bool:
+    policy = resolve_attestation_policy(state_view, domain)
     return policy.has_expectations and policy.on_failure >= attestation_pb2.FAILURE_ACTION_ATTENTION
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from controller.fleet.facts import find_node_home
+from controller.fleet.state_view import find_node_placement
 from federation.sync.phases import SyncPhase
 from souverix.v1 import attention_pb2
 
@@ -173,11 +173,11 @@ def probe_backlogs(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition for each connected node with a large report backlog."""
     replica, now_s = context.replica, time.monotonic()
     for node, reports, in_sync_s in replica.connectivity.backlogs(context.limits.node_backlog):
-        home = find_node_home(replica.state, f"nodes/{node}")
-        if home is not None:
+        placement = find_node_placement(replica.state, f"nodes/{node}")
+        if placement is not None:
             age_ms = int((now_s - in_sync_s) * 1000) if in_sync_s is not None else 0
             in_sync_ms = (context.now_ms - age_ms) // 1000 * 1000
-            signal = BacklogSignal(node, home.domain, reports, in_sync_ms)
+            signal = BacklogSignal(node, placement.domain, reports, in_sync_ms)
             yield backlog_condition(signal, context.limits)
 
 

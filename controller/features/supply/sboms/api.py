@@ -26,7 +26,7 @@ from controller.features.supply.sboms.purls import (
 from controller.features.supply.sboms.query import parse_package_query
 from controller.features.supply.sboms.sbom import Sbom, SbomClaim, SbomReference
 from controller.features.supply.sboms.store import PackageMatches
-from controller.fleet.facts import optional_timestamp, timestamp
+from controller.fleet.state_view import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt
 from controller.replica.node_rules import current_freshness, require_node

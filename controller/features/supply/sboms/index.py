@@ -40,8 +40,8 @@ from controller.features.supply.sboms.sbom import (
     verify_and_parse,
 )
 from controller.features.supply.sboms.store import IndexedSbom, SbomStore
-from controller.fleet.facts import find_node_home, subject_domains
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
+from controller.fleet.state_view import find_node_placement, subject_domains
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.ids import GROWTH_FRACTION
@@ -223,12 +223,12 @@ class LiveSboms:
             for domain in subject_domains(state, subject)
         ):
             return "", None
-        facts = StateScan(state)
-        home = find_node_home(facts, subject)
-        winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
+        state_view = StateScan(state)
+        placement = find_node_placement(state_view, subject)
+        winner = state_view.winner(Key(placement.domain, subject, INVENTORY)) if placement else None
         return (
-            (home.domain, find_sbom_claim(winner.body()))
-            if home and winner is not None
+            (placement.domain, find_sbom_claim(winner.body()))
+            if placement and winner is not None
             else ("", None)
         )
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from controller.features.supply.sboms.store import IndexedSbom
-from controller.fleet.facts import Facts, exists, find_node_home, timestamp
+from controller.fleet.state_view import StateView, exists, find_node_placement, timestamp
 from controller.fleet.twin.component_views import (
     reported_version,
 )
@@ -76,18 +76,18 @@ class LineageRecorder(Reconciler[str]):
         return None
 
     def _find_unrecorded(
-        self, facts: Facts, subject: str, observed: Sequence[SbomObservation]
+        self, state_view: StateView, subject: str, observed: Sequence[SbomObservation]
     ) -> tuple[str, list[SbomObservation]]:
         """Returns the node's domain, and the SBOMs that this controller still has to add to the node's history."""
-        home = find_node_home(facts, subject)
+        placement = find_node_placement(state_view, subject)
         if (
-            home is None
-            or not self.has_authority(home.domain)
-            or not exists(facts, home.domain, subject)
+            placement is None
+            or not self.has_authority(placement.domain)
+            or not exists(state_view, placement.domain, subject)
         ):
             return "", []
-        lineage = NODE_SBOM.read(facts, home.domain, subject) or facts_pb2.NodeSbom()
-        return home.domain, [sbom for sbom in observed if not _is_newest(lineage, sbom)]
+        lineage = NODE_SBOM.read(state_view, placement.domain, subject) or facts_pb2.NodeSbom()
+        return placement.domain, [sbom for sbom in observed if not _is_newest(lineage, sbom)]
 
     def _write(self, proposal: Proposal, subject: str, observed: Sequence[SbomObservation]) -> None:
         domain, unrecorded = self._find_unrecorded(proposal, subject, observed)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import resource_name
+from controller.fleet.state_view import resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import CORRUPT_DIGEST, InstalledComponent
 from controller.fleet.supply.releases import find_release_by_digest

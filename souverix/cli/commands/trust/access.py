@@ -120,7 +120,7 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
             f"/{option_values['role']}-{hashlib.sha256(content).hexdigest()[:GENERATED_ID_DIGITS]}"
         )
     binding = access_pb2.RoleBinding(
-        name=options.full_name(BINDINGS.names, name, BINDINGS.listed_by)
+        name=options.full_name(BINDINGS.names, name, BINDINGS.list_command)
     )
     apply_options(binding.spec, option_values)
     reply = send(session, BINDINGS.build_create_request(binding), option_values)

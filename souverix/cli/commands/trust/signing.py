@@ -236,7 +236,7 @@ def publish_pins(session: Session, file: Path, domain: str, **option_values: Any
     souverixctl pki pins publish pins-2.json --domain global
     """
     document, (_, pins) = _parse_file(file, lambda data: (data, read_succession(data)))
-    name = options.full_name(POLICIES.names, domain, POLICIES.listed_by)
+    name = options.full_name(POLICIES.names, domain, POLICIES.list_command)
 
     def add_succession() -> Any:
         _, policy = POLICIES.fetch(session, name)

@@ -88,7 +88,7 @@ class ConfigFiles:
         work_dir: Path,
         secret_directory: SecretDirectory | None = None,
     ) -> None:
-        self._settings, self._work, self._file = settings, work_dir, work_dir / "journal.json"
+        self._settings, self._work_dir, self._file = settings, work_dir, work_dir / "journal.json"
         self._secret_directory = secret_directory
         self._directory = Directory(
             Path(settings.config_directory), secret_directory.rendered if secret_directory else None
@@ -191,7 +191,7 @@ class ConfigFiles:
         if result.exit_code:
             code = result.exit_code if result.exit_code < 0 else EXIT_REJECTED
             return CallResult(code, f"configuration validation failed: {result.reason}")
-        if not desired.version and not update.was_unwell:
+        if not desired.version and not update.was_unhealthy:
             is_unchanged = generation.sources == self._journal.current.sources
             is_unchanged = is_unchanged and not self._directory.find_changed(
                 self._expected_files(generation)
@@ -236,7 +236,7 @@ class ConfigFiles:
             raise ValueError(
                 "the component has templates but no config_directory; set it in the node's configuration file"
             )
-        for other in filter(None, (release, self._work.parents[1], self._settings.program)):
+        for other in filter(None, (release, self._work_dir.parents[1], self._settings.program)):
             if overlaps(directory, other):
                 raise ValueError(
                     f"config_directory overlaps with {other}; choose another directory"
@@ -276,8 +276,8 @@ class ConfigFiles:
 
         If there is no validation command, only checks that the files can be written with the requested owners.
         """
-        scratch = self._secret_directory.scratch if self._secret_directory else self._work
-        candidate_directory, script = scratch / "candidate", self._work / "validate"
+        scratch = self._secret_directory.scratch if self._secret_directory else self._work_dir
+        candidate_directory, script = scratch / "candidate", self._work_dir / "validate"
         shutil.rmtree(candidate_directory, ignore_errors=True)
         try:
             if sources.manifest.validate:
@@ -331,7 +331,7 @@ class ConfigFiles:
             self._journal = journal
 
     def _store(self, journal: _Journal) -> None:
-        for temporary_file in list_temporary_files(self._work):
+        for temporary_file in list_temporary_files(self._work_dir):
             temporary_file.unlink()
         table = _map_generations(asdict(journal), self._encrypt_generation)
         write_durably(self._file, json.dumps(table).encode(), private=True)

@@ -36,7 +36,7 @@ class SecretDirectory:
     """A tmpfs directory under `parent`, backed by the encrypted file `copy`. Raises OSError or SecretUnreadable."""
 
     def __init__(self, parent: Path, copy: Path, node_secrets: NodeSecrets) -> None:
-        self._parent, self._copy, self.secrets = parent, copy, node_secrets
+        self._parent, self._encrypted_file, self.secrets = parent, copy, node_secrets
         # The name is random, so that a file can be found only by users who can read its symlink.
         self._name = secrets.token_hex(16)
         self._saved: dict[str, File] | None = None
@@ -47,7 +47,7 @@ class SecretDirectory:
         self.rendered = self.path / "config"
         #: Contains temporary files that are not saved to disk. Its existence marks the restore as complete.
         self.scratch = parent / f"{self._name}.scratch"
-        self._restarts = parent / f"{self._name}.restarts"
+        self._restart_counter_file = parent / f"{self._name}.restarts"
 
     def open(self) -> None:
         """Creates the directory and restores its files from the encrypted copy, unless that was already done."""
@@ -85,8 +85,8 @@ class SecretDirectory:
                     {path: secret_file.content for path, secret_file in files.items()}
                 ),
             }
-            self._copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_durably(self._copy, json.dumps(encrypted_copy).encode(), private=True)
+            self._encrypted_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_durably(self._encrypted_file, json.dumps(encrypted_copy).encode(), private=True)
             self._saved = files
 
     def move_to_tmpfs(self, directory: Directory, path: str, *, needs_restart: bool) -> None:
@@ -104,16 +104,18 @@ class SecretDirectory:
     @property
     def restarts_left(self) -> int:
         """The remaining restart attempts, or 0 if no restart is due. Persists across restarts of this process."""
-        return self._restarts.stat().st_size if self._restarts.exists() else 0
+        return (
+            self._restart_counter_file.stat().st_size if self._restart_counter_file.exists() else 0
+        )
 
     def request_restart(self, tries: int = MAX_RESTARTS) -> None:
         """Records that the component must be restarted, with at most `tries` attempts. Zero clears the request."""
-        write_durably(self._restarts, bytes(tries), private=True)
+        write_durably(self._restart_counter_file, bytes(tries), private=True)
 
     def _load_saved_files(self) -> dict[str, File]:
         files: dict[str, File] = {}
         try:
-            encrypted_copy = json.loads(self._copy.read_bytes())
+            encrypted_copy = json.loads(self._encrypted_file.read_bytes())
             files = {path: File(**metadata) for path, metadata in encrypted_copy["files"].items()}
             contents = self.secrets.decrypt_local(encrypted_copy["contents"])
             files = {path: replace(file, content=contents[path]) for path, file in files.items()}
@@ -122,7 +124,7 @@ class SecretDirectory:
         except SecretNotDelivered:
             raise
         except (SecretUnreadable, ValueError, KeyError, TypeError, AttributeError) as error:
-            EventLog().error("secrets_lost", cause=f"{self._copy}: {error}")
+            EventLog().error("secrets_lost", cause=f"{self._encrypted_file}: {error}")
             # Restore an empty config.json so that the next configuration inherits its owner and mode. Omit the other
             # files, because an application that starts with an empty file might not require a password.
             return {path: file for path, file in files.items() if path == "config.json"}

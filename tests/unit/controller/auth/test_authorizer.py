@@ -15,7 +15,7 @@ from controller.auth.methods import METHODS, AccessRule
 from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.auth.scope import ScopeRule, updated_resource
 from controller.errors.exceptions import AccessDenied
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2

@@ -8,7 +8,7 @@ import pytest
 
 from controller.fleet.commands import deliverer
 from controller.fleet.commands.decommission_steps import build_step_command
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC
 from federation.writes.proposal import Proposal

@@ -11,7 +11,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.commands.issuing import MAX_ACTION_BYTES
 from controller.fleet.commands.messages import UNCONFIRMED_REASON
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import (
     COMMAND,
     DELIVERY,

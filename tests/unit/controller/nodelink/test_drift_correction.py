@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revisions.edits import write_policy
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal

@@ -8,8 +8,8 @@ from typing import Any
 
 from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.desired.effective import effective_state
-from controller.fleet.facts import timestamp
 from controller.fleet.revisions.edits import write_policy
+from controller.fleet.state_view import timestamp
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.trust_score import fill_trust
 from controller.fleet.twin.component_views import fill_target_versions, target_versions
@@ -60,7 +60,7 @@ def tree() -> MemoryController:
 
 
 class RandomFleet:
-    """Facts drawn from a seed, one commit at a time."""
+    """Records drawn from a seed, one commit at a time."""
 
     def __init__(self, seed: int, nodes: int, domains: tuple[str, ...] = DOMAINS) -> None:
         self.chance = Random(seed)

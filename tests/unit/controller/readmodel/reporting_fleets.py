@@ -8,8 +8,8 @@ from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import LifecycleStage
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,

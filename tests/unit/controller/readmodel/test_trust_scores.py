@@ -10,8 +10,8 @@ import pytest
 
 from controller.features.nodes.reads import build_full_node
 from controller.fleet.enrollment import hardware
-from controller.fleet.facts import timestamp
 from controller.fleet.revocation.targets import revocation_subject
+from controller.fleet.state_view import timestamp
 from controller.fleet.supply.hardware import check_hardware, preserve_first_hardware
 from controller.fleet.trust_score import TrustConcern, build_trust_message
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot

@@ -14,7 +14,7 @@ import pytest
 from controller.app import FEATURES
 from controller.auth.authorizer import is_always_visible
 from controller.features.peers.site import describe_site
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.autonomy import is_autonomy_restricted

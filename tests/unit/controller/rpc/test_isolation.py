@@ -17,7 +17,7 @@ from controller.auth.methods import METHODS
 from controller.auth.roles import Role
 from controller.features.attention.feed import AttentionFeed
 from controller.features.nodes.history import LISTED_ASPECTS
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE

@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from controller.config.sections import ParentSection
-from controller.fleet.facts import exists
+from controller.fleet.state_view import exists
 from controller.fleet.twin.domain import nodes_in
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore

@@ -27,7 +27,7 @@ PLAIN = Target(version="2.0", payload=DIGEST)
 
 
 def _record(target: Target, measured: Measurement) -> ComponentRecord:
-    update = Update(target=replace(target, standing=target), previous=target)
+    update = Update(target=replace(target, persistent=target), previous=target)
     return ComponentRecord(measured=measured, update=update, history=(update,))
 
 
@@ -57,7 +57,7 @@ def test_history_omits_signatures_and_retains_only_recent_payloads() -> None:
     for name in "123345":
         target = Target(version=name, payload=f"sha256:{name * 64}", release=RELEASE)
         state = UpdateState.ROLLED_BACK if name == "5" else UpdateState.SUCCEEDED
-        update = Update(target=replace(target, standing=target), previous=target, state=state)
+        update = Update(target=replace(target, persistent=target), previous=target, state=state)
         history = add_to_history(history, update)
     assert [DIGEST in each.target.payloads for each in history] == [0, 1, 1, 0, 0, 0]
     encoded = encode_record(ComponentRecord(history=history))

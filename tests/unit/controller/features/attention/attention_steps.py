@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2

@@ -14,7 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
 from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.fleet.attention.rules import Severity
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import utc_now

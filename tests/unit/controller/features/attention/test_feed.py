@@ -29,7 +29,7 @@ from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.links import NODE_SYNC_DEBT
 from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.signals import Signals
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.pki.signing import Ed25519Signer
 from federation.errors import InvalidWrite, NotFound
 from federation.events.aspects import (

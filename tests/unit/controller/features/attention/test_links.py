@@ -31,7 +31,7 @@ from controller.features.attention.probes.streams import (
 )
 from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import AUTHORITY, PEER_LINK
 from federation.events.chain import compute_key_id

@@ -42,9 +42,9 @@ from controller.features.attention.screening import NodeScreener
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.edits import write_policy
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.history import Histories
 from controller.fleet.twin.node import find_node

@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.features.attention.conditions import CheckResult
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import DELIVERY
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, START_MS, root_controller

@@ -23,7 +23,7 @@ from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import delivery_key
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import AUDIT, INVENTORY
 from federation.events.identifiers import Key
 from federation.state import applied

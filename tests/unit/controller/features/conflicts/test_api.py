@@ -10,7 +10,7 @@ import pytest
 from google.protobuf import json_format
 
 from controller.errors.exceptions import ServiceError
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
 from federation.events import aspects
 from federation.events.aspects import DESIRED_STATE, PLACEMENT

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.rpc.history import HistoryReader
 from federation.events.aspects import LINK_STATE
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2

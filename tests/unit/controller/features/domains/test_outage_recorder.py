@@ -11,7 +11,7 @@ import pytest
 
 from controller.eventlog.port import Leadership
 from controller.features.domains.outage_recorder import MIN_OUTAGE_MS, OutageRecorder, outage_key
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import cancel_and_wait
 from federation.events.aspects import LINK_STATE

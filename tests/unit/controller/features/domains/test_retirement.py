@@ -16,7 +16,7 @@ import pytest
 from google.protobuf import message_factory
 
 from controller.errors.exceptions import AccessDenied
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.replica.children import id_conflict_reason
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.peers import get_bundle_peer

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from controller.config.sections import AccessSection
 from controller.fleet.enrollment import hardware
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import TPM_BINDING
 from federation.events.identifiers import Key

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.writes.domains import full_autonomy

@@ -13,8 +13,8 @@ from controller.features.moves import switch
 from controller.features.moves.progress import build_move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.facts import exists, find_node_home
 from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import exists, find_node_placement
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, TRUST_CHAIN
@@ -66,7 +66,7 @@ async def test_move_preserves_acknowledged_writes_and_history(tree: Tree) -> Non
     assert successor.state.authority.path_of("a") is None
     assert all(exists(successor.state, "zone-b", f"policies/{each}") for each in acknowledged)
     for place in (root, tree["b"], successor):
-        home = find_node_home(place.state, "nodes/n1")
+        home = find_node_placement(place.state, "nodes/n1")
         assert home is not None
         assert (home.domain, home.disputed) == ("zone-b", False)
     await until(lambda: successor.replica.is_leader, "the successor's leader")

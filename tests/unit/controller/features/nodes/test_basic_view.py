@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.features.nodes.basic_view import fill_basic_view, reduce_to_basic_view
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.readmodel.live_columns import LiveColumns
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect

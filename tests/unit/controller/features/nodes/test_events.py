@@ -12,7 +12,7 @@ from controller.auth.caller import Caller
 from controller.features.commands.targets import find_matching_nodes
 from controller.features.nodes import events as fleet_events
 from controller.features.nodes.reads import build_full_node
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
 from controller.rpc import history

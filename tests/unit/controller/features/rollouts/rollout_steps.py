@@ -10,7 +10,7 @@ from typing import Any
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import Step, read_assignment
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import (

@@ -12,9 +12,9 @@ import pytest
 from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.control import RolloutControl
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.facts import timestamp
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_promotion
+from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key

@@ -12,7 +12,7 @@ import pytest
 
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import COMMAND, DELIVERY, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal

@@ -10,7 +10,7 @@ import pytest
 
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.prefetch import MAX_DOWNLOADS, ReleasePrefetcher
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.nodelink.session_states import SessionState
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, rollout_pb2, supply_chain_pb2
 from tests.components import app
@@ -87,7 +87,7 @@ async def test_nodes_prefetch_in_small_batches_except_during_a_freeze_or_after_a
     await add_nodes(controller, "n1", "n2")
     await restrict(controller, constraints=CLOSED)
     around = Surroundings(controller, "n1", "n2")
-    with controller.replica.changes.listen(around.ahead.note):
+    with controller.replica.changes.listen(around.ahead.on_commit):
         await start(controller)
         await until_shown(controller, RUNNING)
         await controller.replica.nodes.catch_up()
@@ -135,7 +135,7 @@ async def test_a_paused_rollout_is_not_evaluated_until_it_is_resumed(
 ) -> None:
     await add_nodes(controller, "n1", "n2")
     around = Surroundings(controller, "n2")
-    with controller.replica.changes.listen(around.ahead.note):
+    with controller.replica.changes.listen(around.ahead.on_commit):
         await start(controller, max_unavailable=1)
         await until_shown(controller, RUNNING)
         await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)

@@ -15,11 +15,11 @@ from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.assignment.record import read_assignment
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.facts import timestamp
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.controls import draft_user_stop
 from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import timestamp
 from controller.sync.links import Links
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key

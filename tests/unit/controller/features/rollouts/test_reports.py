@@ -13,8 +13,8 @@ import pytest
 
 from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.fleet.facts import timestamp
 from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formatting import enum_field_name
 from souverix.v1 import attention_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2

@@ -13,7 +13,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.supply.certificates import describe_chain
 from controller.fleet.supply.trust import BASE_REQUIREMENTS, SupplyTrust, read_signer
 from controller.fleet.supply.verification import SummaryKey, Verification

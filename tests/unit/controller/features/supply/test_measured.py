@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE
 from souverix.client.software import build_software_rows
 from souverix.trust.documents import sha256_digest

@@ -16,11 +16,11 @@ from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_step
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.configuration_drift import configuration_hash
-from controller.fleet.facts import timestamp
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action
+from controller.fleet.state_view import timestamp
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from federation.events.aspects import (
@@ -33,7 +33,7 @@ from federation.events.aspects import (
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
-from souverix.internal.v1.assignment_pb2 import Standing, Standings
+from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT, root_controller
 
@@ -222,8 +222,10 @@ class Site:
         step = find_step(self.node.record, name_of(policy))
         return StepPhase(step.state) if step else None
 
-    def standing(self, policy: str = "base") -> Standing:
-        return Standings.FromString(self.node.serialize_policy_statuses()).policies[name_of(policy)]
+    def policy_status(self, policy: str = "base") -> NodePolicyStatus:
+        return NodePolicyStatuses.FromString(self.node.serialize_policy_statuses()).policies[
+            name_of(policy)
+        ]
 
 
 V1, V2, V3 = ({"sip": spec(version)} for version in ("1.0", "2.0", "3.0"))

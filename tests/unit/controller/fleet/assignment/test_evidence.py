@@ -7,8 +7,8 @@ import pytest
 from controller.fleet.assignment.evidence import REACTION_MS, observe
 from controller.fleet.assignment.report import LatestReport
 from controller.fleet.assignment.states import StepObservation, StepPhase
-from controller.fleet.facts import timestamp
 from controller.fleet.rollouts.strategy import StepLimits
+from controller.fleet.state_view import timestamp
 from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import node_pb2
 

@@ -7,7 +7,7 @@ import pytest
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.rules import choose_revision
 from controller.fleet.assignment.stepping import StartResult
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, NODE_ASSIGNMENT, SUPPLY_POLICY
 from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
@@ -27,7 +27,7 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
 
 def test_revision_choice_depends_on_pin_wave_and_rollout_state() -> None:
     site = running()
-    stable, second = site.standing().pinned, site.edit(V2)
+    stable, second = site.policy_status().pinned, site.edit(V2)
 
     def chosen(pinned: str, is_wave_open: bool = False, needs_repair: bool = False) -> str:
         own = site.history().find(pinned)
@@ -81,7 +81,10 @@ def test_overridden_node_needs_no_slot_and_reports_the_source() -> None:
     site = running()
     site.edit(V1, "trial", priority=1, strategy=None)
     site.edit(V2)
-    assert (site.standing().changes, site.standing().overridden_by) == (False, name_of("trial"))
+    assert (site.policy_status().changes, site.policy_status().overridden_by) == (
+        False,
+        name_of("trial"),
+    )
     assert site.step(has_free_slot=False) is StartResult.PINNED
 
 
@@ -107,9 +110,9 @@ def test_a_failed_spec_is_tried_again_only_after_a_retry() -> None:
     site.report(V1, fell_back=True)
     site.edit(V2, priority=1)
     assert site.step() is StartResult.PINNED
-    assert site.standing().has_failed
+    assert site.policy_status().has_failed
     site.control("RETRY")
-    assert site.standing().changes
+    assert site.policy_status().changes
     assert site.step() is StartResult.TOOK_SLOT
     assert site.sent().terms.attempt not in ("", first_attempt)
 
@@ -158,7 +161,7 @@ def test_a_new_strategy_does_not_use_an_undelivered_override_as_its_canary() -> 
     site = running()
     site.edit(V2, strategy=None)
     site.edit(V2)
-    assert site.standing().changes
+    assert site.policy_status().changes
     site.override(sip=spec("1.5"))
     assert site.step() is StartResult.PINNED
 
@@ -176,7 +179,7 @@ def test_an_unverified_version_blocks_the_step() -> None:
     site.edit(V2)
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     site.write(SUPPLY_POLICY, enforced, "domains/a")
-    assert "sip 2.0 has none" in site.standing().blocker
+    assert "sip 2.0 has none" in site.policy_status().blocker
     assert site.step() is StartResult.NOTHING
 
 
@@ -184,7 +187,7 @@ def test_step_does_not_reactivate_another_policys_purge() -> None:
     site = running({"sip": node_pb2.ComponentSpec(target_version="1.0", updater="systemd")})
     site.edit({"sip": node_pb2.ComponentSpec(updater="purged")}, "old", priority=-1, strategy=None)
     site.edit(None)
-    assert "delete the data of sip" in site.standing().blocker
+    assert "delete the data of sip" in site.policy_status().blocker
     assert site.step() is StartResult.NOTHING
 
 

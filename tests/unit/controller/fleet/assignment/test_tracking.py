@@ -9,8 +9,8 @@ from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_job_step
 from controller.fleet.assignment.tracking import HEARTBEAT_RECHECK_MS, needs_tracking
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
-from controller.fleet.facts import timestamp
 from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, DELIVERY, LINK_STATE, NODE_ASSIGNMENT
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import command_pb2, connectivity_pb2
@@ -150,7 +150,7 @@ def test_already_failed_component_is_not_blamed_on_the_revision() -> None:
     site.edit(V2)
     site.step()
     site.report(V2, DOWN)
-    assert site.state() is StepPhase.EXCUSED
+    assert site.state() is StepPhase.FAILURE_IGNORED
 
 
 @pytest.mark.parametrize("goes_down", [False, True])
@@ -165,7 +165,7 @@ def test_bad_value_from_another_policy_excuses_a_rollback_but_not_an_outage(
         site.report({"sip": spec("2.0", port=1)}, DOWN)
     else:
         site.report(V1, fell_back=True)
-    assert site.state("site") is (StepPhase.STUCK if goes_down else StepPhase.EXCUSED)
+    assert site.state("site") is (StepPhase.STUCK if goes_down else StepPhase.FAILURE_IGNORED)
 
 
 def test_node_that_disconnects_while_soaking_is_silent_until_it_reconnects() -> None:
@@ -228,9 +228,9 @@ def test_excused_failure_blocks_promotion_without_a_canary_until_the_node_recove
     site.step()
     site.report(V2, DOWN)
     site.follow()
-    assert site.standing().has_failed
+    assert site.policy_status().has_failed
     site.report(V2)
-    assert (site.state(), site.standing().has_failed) == (StepPhase.INCONCLUSIVE, False)
+    assert (site.state(), site.policy_status().has_failed) == (StepPhase.INCONCLUSIVE, False)
 
 
 def test_an_override_ends_the_step_of_a_node_that_connects_at_intervals() -> None:

@@ -16,7 +16,7 @@ from controller.fleet.desired.change_rules import (
     find_allowed_period,
 )
 from controller.fleet.desired.effective import effective_state
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.events.codec import ASPECTS
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller

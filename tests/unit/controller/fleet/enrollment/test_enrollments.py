@@ -18,7 +18,7 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
 from controller.fleet.enrollment.stages import TRANSITIONS, EnrollmentStage, EnrollmentStep
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from federation.errors import WrongState
 from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, JOIN_TOKEN, PLACEMENT
 from federation.events.identifiers import Aspect

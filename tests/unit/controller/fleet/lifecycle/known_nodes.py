@@ -23,7 +23,7 @@ def known(
     stamps: tuple[int, int, int] = (1, 2, 3),
     **recorded: Any,
 ) -> LifecycleEvidence:
-    """Facts by stage, mode and health; `stamps` are those of stage, link and report."""
+    """Records by stage, mode and health; `stamps` are those of stage, link and report."""
     link = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
     report, report_stamp = node_pb2.ActualState(), 0
     if health is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.facts import timestamp
+from controller.fleet.state_view import timestamp
 from controller.fleet.twin.drift_delays import explain_delays
 from federation.events.aspects import DOMAIN_SPEC, NODE_ASSIGNMENT
 from souverix.formatting import enum_field_name

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.facts import find_node_home, timestamp
+from controller.fleet.state_view import find_node_placement, timestamp
 from controller.fleet.twin.connectivity import explain_unknown, reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node, node_etag
@@ -164,7 +164,7 @@ def test_moved_node_is_not_visible_in_its_former_zone() -> None:
             zone.receive(root.name, run)
 
     assert find_node(zone.state, NODE) is None
-    home = find_node_home(zone.state, NODE)
+    home = find_node_placement(zone.state, NODE)
     assert home is not None
     assert (home.domain, home.epoch) == ("edge-a2", 2)
 

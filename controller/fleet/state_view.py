@@ -35,7 +35,7 @@ ETAG_DIGITS = 20
 EXISTENCE_CACHE_SIZE = 20_000
 
 
-class Facts(Protocol):
+class StateView(Protocol):
     """Read access to the replicated state. Implemented by `FederationState`, `Proposal` and `StateScan`."""
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
@@ -68,7 +68,7 @@ class Bodies(Protocol):
     def __contains__(self, aspect: object, /) -> bool: ...
 
 
-class Home(NamedTuple):
+class NodePlacement(NamedTuple):
     """The domain that a node currently belongs to, according to its placement records."""
 
     domain: str
@@ -77,28 +77,28 @@ class Home(NamedTuple):
     disputed: bool = False
 
 
-def committed_state(facts: Facts) -> FederationState:
-    """Returns the committed state on which `facts` is based."""
-    return facts if isinstance(facts, FederationState) else facts.state  # type: ignore[attr-defined]
+def committed_state(state_view: StateView) -> FederationState:
+    """Returns the committed state on which `state_view` is based."""
+    return state_view if isinstance(state_view, FederationState) else state_view.state  # type: ignore[attr-defined]
 
 
-def get_authority_table(facts: Facts) -> AuthorityTable:
+def get_authority_table(state_view: StateView) -> AuthorityTable:
     """Returns the authority table. For a point-in-time view, returns the table as of that time."""
-    if isinstance(facts, FederationState):
-        return facts.authority
-    table: AuthorityTable = getattr(facts, "authority", committed_state(facts).authority)
+    if isinstance(state_view, FederationState):
+        return state_view.authority
+    table: AuthorityTable = getattr(state_view, "authority", committed_state(state_view).authority)
     return table
 
 
-def get_conflict_ledger(facts: Facts) -> ConflictLedger:
+def get_conflict_ledger(state_view: StateView) -> ConflictLedger:
     """Returns the conflict ledger. For a point-in-time view, returns the ledger as of that time."""
-    ledger: ConflictLedger = getattr(facts, "conflicts", committed_state(facts).conflicts)
+    ledger: ConflictLedger = getattr(state_view, "conflicts", committed_state(state_view).conflicts)
     return ledger
 
 
-def subject_domains(facts: Facts, subject: str) -> list[str]:
+def subject_domains(state_view: StateView, subject: str) -> list[str]:
     """Returns the domains that have events for a subject, excluding the domains of any other node with the same ID."""
-    state = committed_state(facts)
+    state = committed_state(state_view)
     domains = state.domains_of_subject.get(subject, ())
     if len(domains) < 2 or not subject.startswith("nodes/"):
         return list(domains)
@@ -106,26 +106,26 @@ def subject_domains(facts: Facts, subject: str) -> list[str]:
     return list(chains[0].domains if chains else domains)
 
 
-def find_node_home(
-    facts: Facts, subject: str, within: str = "", *, lived_in: str = ""
-) -> Home | None:
+def find_node_placement(
+    state_view: StateView, subject: str, within: str = "", *, lived_in: str = ""
+) -> NodePlacement | None:
     """Returns a node's home domain, or None if it is unknown (see `federation.writes.node_chains`).
 
     If several nodes share an ID, the node that owns the ID is selected by default.
 
     Args:
-        facts: The replicated state.
+        state_view: The replicated state.
         subject: The node's subject, "nodes/{id}".
         within: If set, prefer a node in this domain's subtree, even if it has no committed event there yet.
         lived_in: If set, select a node that belongs or once belonged to this domain.
     """
-    state = committed_state(facts)
+    state = committed_state(state_view)
     domains = state.domains_of_subject.get(subject, ())
     if within and within not in domains:
         domains = (*domains, within)
-    for chain in find_placement_chains(state, facts, subject, domains, within):
+    for chain in find_placement_chains(state, state_view, subject, domains, within):
         if not lived_in or lived_in in chain.domains:
-            return Home(chain.home, chain.epoch, chain.claims > 1) if chain.home else None
+            return NodePlacement(chain.home, chain.epoch, chain.claims > 1) if chain.home else None
     return None
 
 
@@ -142,17 +142,19 @@ def resource_name(domain: str, subject: str) -> str:
     return f"domains/{domain}/{subject}"
 
 
-def exists(facts: Facts, domain: str, subject: str) -> bool:
+def exists(state_view: StateView, domain: str, subject: str) -> bool:
     """Returns whether a subject exists in a domain. Always false if the domain is retired."""
-    winner = facts.winner(as_key((domain, subject, EXISTENCE)))
-    return winner is not None and _decode_existence(winner.raw) and not is_retired(facts, domain)
+    winner = state_view.winner(as_key((domain, subject, EXISTENCE)))
+    return (
+        winner is not None and _decode_existence(winner.raw) and not is_retired(state_view, domain)
+    )
 
 
-def is_retired(facts: Facts, domain: str) -> bool:
+def is_retired(state_view: StateView, domain: str) -> bool:
     """Returns whether a domain is retired, or was retired at the time of a point-in-time view."""
     return (
-        domain in committed_state(facts).authority.retired
-        and domain not in get_authority_table(facts).records
+        domain in committed_state(state_view).authority.retired
+        and domain not in get_authority_table(state_view).records
     )
 
 
@@ -163,23 +165,23 @@ def _decode_existence(raw: bytes) -> bool:
 
 
 def siblings_by_key(
-    facts: Facts, domain: str, subject: str, aspects: Iterable[Aspect]
+    state_view: StateView, domain: str, subject: str, aspects: Iterable[Aspect]
 ) -> list[tuple[Key, Siblings]]:
     """Returns the key and concurrent values of each of a subject's `aspects`. Unwritten aspects have no values."""
     keys = [as_key((domain, subject, aspect)) for aspect in aspects]
     # Whole nodes are read very often, so fetch all aspects with a single lookup where possible.
     in_memory = None
-    if isinstance(facts, StateScan):
-        in_memory = facts.aspects(domain, subject)
-    elif isinstance(facts, FederationState):
-        in_memory = facts.table.get_if_hot(domain, subject)
+    if isinstance(state_view, StateScan):
+        in_memory = state_view.aspects(domain, subject)
+    elif isinstance(state_view, FederationState):
+        in_memory = state_view.table.get_if_hot(domain, subject)
     if in_memory is not None:
         return [(key, in_memory.get(key.aspect, ())) for key in keys]
-    siblings = facts.siblings
+    siblings = state_view.siblings
     return [(key, siblings(key)) for key in keys]
 
 
-def compute_resource_etag(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> str:
+def compute_resource_etag(state_view: StateView, values: Sequence[tuple[Key, Siblings]]) -> str:
     """Computes an etag from each aspect's concurrent values and its winning value."""
     (domain, subject, _), _ = values[0]
     parts = []
@@ -192,7 +194,7 @@ def compute_resource_etag(facts: Facts, values: Sequence[tuple[Key, Siblings]]) 
         parts.append(aspect)
         if siblings:
             parts.extend(sorted(map(_event_id, siblings)))
-            parts.append(_event_id(pick_winner(key, siblings, committed_state(facts).rank)))
+            parts.append(_event_id(pick_winner(key, siblings, committed_state(state_view).rank)))
     text = f"{domain}/{subject}:{';'.join(parts)}"
     return hashlib.sha256(text.encode()).hexdigest()[:ETAG_DIGITS]
 
@@ -201,9 +203,11 @@ def _event_id(write: Write) -> str:
     return f"{write.origin.controller}/{write.origin.incarnation}/{write.sequence}"
 
 
-def find_conflicted_aspects(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> list[str]:
+def find_conflicted_aspects(
+    state_view: StateView, values: Sequence[tuple[Key, Siblings]]
+) -> list[str]:
     """Returns the aspects that have conflicting values."""
-    rank = committed_state(facts).rank
+    rank = committed_state(state_view).rank
     return [
         key.aspect
         for key, siblings in values
@@ -211,16 +215,16 @@ def find_conflicted_aspects(facts: Facts, values: Sequence[tuple[Key, Siblings]]
     ]
 
 
-def is_unconfirmed(facts: Facts, domain: str, write: Write) -> bool:
+def is_unconfirmed(state_view: StateView, domain: str, write: Write) -> bool:
     """Returns whether a write was made on behalf of the master-of-record and still awaits its confirmation."""
-    return write.unconfirmed and not committed_state(facts).confirmations.is_confirmed(
+    return write.unconfirmed and not committed_state(state_view).confirmations.is_confirmed(
         domain, write
     )
 
 
-def select_winners(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> Winners:
+def select_winners(state_view: StateView, values: Sequence[tuple[Key, Siblings]]) -> Winners:
     """Returns the winning write of every aspect that has a value."""
-    rank = committed_state(facts).rank
+    rank = committed_state(state_view).rank
     winners: dict[Aspect, Any] = {
         key.aspect: siblings[0] if len(siblings) == 1 else pick_winner(key, siblings, rank)
         for key, siblings in values
@@ -229,44 +233,44 @@ def select_winners(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> Winn
     return winners
 
 
-def effective_time(facts: Facts, key: Key, write: Write) -> Timestamp:
+def effective_time(state_view: StateView, key: Key, write: Write) -> Timestamp:
     """Returns the effective time of a write: its timestamp, capped as in `federation/state/timestamp_caps.py`."""
-    return timestamp(effective_ms(facts, key, write))
+    return timestamp(effective_ms(state_view, key, write))
 
 
-def effective_ms(facts: Facts, key: Key, write: Write) -> int:
+def effective_ms(state_view: StateView, key: Key, write: Write) -> int:
     """Returns the effective time of a write, in milliseconds since the epoch."""
-    return hlc_to_ms(committed_state(facts).effective_stamp(key, write))
+    return hlc_to_ms(committed_state(state_view).effective_stamp(key, write))
 
 
-def field_or_effective_ms(facts: Facts, key: Key, write: Write, field: str) -> int:
+def field_or_effective_ms(state_view: StateView, key: Key, write: Write, field: str) -> int:
     """Returns the timestamp in `field` of a write's body, in milliseconds since the epoch.
 
     If the field is unset, returns the effective time of `write`, which is stored under `key`.
     """
     field_ms = optional_ms(write.body(), field)
-    return effective_ms(facts, key, write) if field_ms is None else field_ms
+    return effective_ms(state_view, key, write) if field_ms is None else field_ms
 
 
-def arrived_ms(facts: Facts, key: Key, write: Write) -> int | None:
+def arrived_ms(state_view: StateView, key: Key, write: Write) -> int | None:
     """Returns when a write was committed locally, in milliseconds since the epoch, or None if it is uncommitted."""
-    stream_state = committed_state(facts).streams.get(
+    stream_state = committed_state(state_view).streams.get(
         own_stream(key.domain, write.origin, key.aspect)
     )
     return stream_state.index.commit_time_ms(write.sequence) if stream_state is not None else None
 
 
-def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int:
+def updated_ms(state_view: StateView, domain: str, subject: str, winners: Winners) -> int:
     """Returns the latest effective time among a subject's winning writes, in milliseconds since the epoch.
 
     `winners` must not be empty.
     """
     aspect, latest = max(winners.items(), key=lambda item: item[1].stamp)
-    latest_ms = effective_ms(facts, Key(domain, subject, aspect), latest)
+    latest_ms = effective_ms(state_view, Key(domain, subject, aspect), latest)
     if latest_ms == hlc_to_ms(latest.stamp):
         return latest_ms
     return max(
-        effective_ms(facts, Key(domain, subject, written_aspect), write)
+        effective_ms(state_view, Key(domain, subject, written_aspect), write)
         for written_aspect, write in winners.items()
     )
 

@@ -9,8 +9,8 @@ import pytest
 from controller.features.attention.checks.names import check_collision
 from controller.features.rollouts.rollout import read_rollout
 from controller.features.rollouts.run import read_tree_view
-from controller.fleet.facts import Home, find_node_home
 from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import NodePlacement, find_node_placement
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -272,7 +272,7 @@ def test_earlier_timestamp_or_higher_epoch_cannot_take_over_a_node(
     place(b)
     sync(b, root)
     sync(a, root)
-    assert find_node_home(root.state, NODE) == Home("b", 1)
+    assert find_node_placement(root.state, NODE) == NodePlacement("b", 1)
     root.submit(lambda p: record_collisions(p, NODE))
     assert domains_with_collision(root.state, NODE) == ("a",)
     assert not pending_collisions(root.state, NODE)
@@ -290,7 +290,7 @@ def test_loser_does_not_get_the_id_while_the_owner_is_not_visible(
     move(b, "b", "staging")
     sync(a, root)
     sync(b, root)
-    assert find_node_home(root.state, NODE) is None
+    assert find_node_placement(root.state, NODE) is None
 
 
 def test_upstream_controller_follows_the_nearest_common_ancestors_decision(
@@ -303,11 +303,11 @@ def test_upstream_controller_follows_the_nearest_common_ancestors_decision(
         sync(zone, b)
     for run in (*own_runs(second), *own_runs(first)):
         root.receive(b.name, run)
-    assert find_node_home(root.state, NODE) == Home("z2", 1)
+    assert find_node_placement(root.state, NODE) == NodePlacement("z2", 1)
     assert not pending_collisions(root.state, NODE)
     b.submit(lambda p: record_collisions(p, NODE))
     sync(b, root)
-    assert find_node_home(root.state, NODE) == Home("z1", 1)
+    assert find_node_placement(root.state, NODE) == NodePlacement("z1", 1)
 
 
 def test_reordered_moves_are_not_a_collision(
@@ -323,4 +323,4 @@ def test_reordered_moves_are_not_a_collision(
     move(root, "inner", "a")
     assert not pending_collisions(root.state, NODE)
     sync(b, root)
-    assert find_node_home(root.state, NODE) == Home("a", 3)
+    assert find_node_placement(root.state, NODE) == NodePlacement("a", 3)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.desired.effective import effective_state
-from controller.fleet.facts import exists
+from controller.fleet.state_view import exists
 from federation.events.aspects import (
     ATTESTATION_TRIGGER,
     COMMAND,
