@@ -228,10 +228,10 @@ def test_config_directory_cannot_overlap_updater_or_component_directories(
 def test_template_code_is_not_loaded_without_templates(tmp_path: Path) -> None:
     program = f"""
 import pathlib, sys, souverix.node.updates.__main__
-from tests.unit.node.updates.soaking_node import Node, State
+from tests.unit.node.updates.soaking_node import Node, UpdateState
 node = Node(pathlib.Path({str(tmp_path)!r}))
 node.want(node.release("2"))
-node.reach(State.SOAKING)
+node.reach(UpdateState.SOAKING)
 print(*sys.modules)
 """
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True)
