@@ -38,22 +38,22 @@ KEY_POLL_S = 0.2
 _NO_TLS = "not verified because TLS is disabled"
 
 
-def domain_encryptor(session: Session, domain: str, holder: str | None) -> Encrypt:
+def domain_encryptor(session: Session, domain: str, key_holder: str | None) -> Encrypt:
     """Returns a function that encrypts values for a domain. The key is fetched on first use.
 
-    If the domain has no controller of its own, `key_holder` names the ancestor domain whose controller holds the key.
+    If the domain has no controller of its own, `key_holder` field_path the ancestor domain whose controller holds the key.
     """
 
     @cache
     def get_key() -> tuple[X25519PublicKey, str]:
         published_key = _wait_for_domain_key(session, domain)
-        verification = _verify_domain_key(session, published_key, domain, holder)
+        verification = _verify_domain_key(session, published_key, domain, key_holder)
         session.output.note(f"encrypting secrets with key {published_key.name}, {verification}")
         return X25519PublicKey.from_public_bytes(published_key.key.public_key), published_key.name
 
-    def encrypt(text: str, names: tuple[str, ...]) -> str:
+    def encrypt(text: str, field_path: tuple[str, ...]) -> str:
         public_key, name = get_key()
-        return encrypt_secret(text, public_key, names, name)
+        return encrypt_secret(text, public_key, field_path, name)
 
     return encrypt
 
@@ -107,7 +107,7 @@ def node_encryptor(session: Session, name: str) -> Encrypt:
     def get_key() -> PublicKey:
         return _fetch_node_key(session, name)
 
-    return lambda text, names: encrypt_secret(text, get_key(), names)
+    return lambda text, field_path: encrypt_secret(text, get_key(), field_path)
 
 
 def _fetch_node_key(session: Session, name: str) -> PublicKey:

@@ -40,7 +40,7 @@ def options(
     *,
     limit: int = 1000,
     watch: bool = False,
-    of_nodes: bool = False,
+    has_node_filter: bool = False,
     formats: Collection[Format] = LIST_FORMATS,
 ) -> Decorator:
     """Returns the options for a list command, as used by `send_list`.
@@ -51,7 +51,7 @@ def options(
         request_type: The command's List request type, if any.
         limit: The default value of --limit.
         watch: Whether to offer -w even if no Watch RPC matches the request.
-        of_nodes: Whether the command already gets -l from its node filter options.
+        has_node_filter: Whether the command already gets -l from its node filter options.
         formats: Which of `-o name` and `-o csv` the command supports.
     """
     descriptor = request_type.DESCRIPTOR if request_type else None
@@ -60,7 +60,7 @@ def options(
     if descriptor and _has_labels(descriptor):
         # For requests with a filter, `options.filter_option` provides -l.
         decorators += [] if "filter" in fields else [selector_option()]
-    elif not of_nodes:
+    elif not has_node_filter:
         labeled_kinds = "nodes, domains, policies, jobs, relationships, artifacts and role bindings"
         reason = "these resources have no labels"
         decorators.append(

@@ -1,4 +1,4 @@
-"""Shared options and arguments. Their names match request fields, so that `fill` can copy their values."""
+"""Shared options and arguments. Their names match request fields, so that `apply_options` can copy their values."""
 
 from __future__ import annotations
 
@@ -255,11 +255,11 @@ _KINDS = {
 }
 
 
-def parse_resource_ids(pattern: str, text: str, shown_by: str = "") -> list[str]:
+def parse_resource_ids(pattern: str, text: str, list_command: str = "") -> list[str]:
     """Returns the IDs in a resource name. Raises BadInput if the name does not match `pattern`.
 
     For the pattern `domains/*/policies/*`, both `domains/d1/policies/p1` and the short form `d1/p1` are accepted.
-    `shown_by` is the list command to suggest in errors, and defaults to `get` with the collection name.
+    `list_command` is the list command to suggest in errors, and defaults to `get` with the collection name.
     """
     segments, pattern_segments = text.split("/"), pattern.split("/")
     is_short_name = len(segments) == pattern_segments.count("*")
@@ -281,14 +281,14 @@ def parse_resource_ids(pattern: str, text: str, shown_by: str = "") -> list[str]
         raise BadInput(
             f"{text!r} is {f'the name of {other_kind}' if other_kind else f'not a valid name for {collection}'}",
             f"use {'DOMAIN/ID' if len(pattern_segments) > 2 else 'the ID'}, as shown by "
-            f"`{shown_by or f'get {collection}'}`",
+            f"`{list_command or f'get {collection}'}`",
         )
     return ids
 
 
-def full_name(pattern: str, text: str, shown_by: str = "") -> str:
+def full_name(pattern: str, text: str, list_command: str = "") -> str:
     """Expands a short name such as `d1/p1` to `domains/d1/policies/p1`. See `parse_resource_ids`. Raises BadInput."""
-    ids = iter(parse_resource_ids(pattern, text, shown_by))
+    ids = iter(parse_resource_ids(pattern, text, list_command))
     return "/".join(next(ids) if part == "*" else part for part in pattern.split("/"))
 
 
@@ -298,19 +298,19 @@ def short_name(name: str) -> str:
 
 
 def name_argument(
-    pattern: str, metavar: str, shown_by: str = "", *, required: bool = True
+    pattern: str, metavar: str, list_command: str = "", *, required: bool = True
 ) -> Decorator:
     """Returns the `name` argument, which commands receive as a full resource name.
 
     Args:
         pattern: The resource name pattern, such as `domains/*/policies/*`.
         metavar: The placeholder shown in the usage line.
-        shown_by: The list command to suggest if the name is invalid.
+        list_command: The list command to suggest if the name is invalid.
         required: If false, the argument may be omitted and defaults to an empty string.
     """
 
     def expand(context: click.Context, argument: click.Parameter, text: str | None) -> str:
-        return "" if text is None else full_name(pattern, text, shown_by)
+        return "" if text is None else full_name(pattern, text, list_command)
 
     return click.argument(
         "name",

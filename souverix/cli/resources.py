@@ -255,10 +255,15 @@ class Resource:
         confirm(session, count, option_values)
 
     def present_write(
-        self, session: Session, reply: Any, name: str, done: str, option_values: Mapping[str, Any]
+        self,
+        session: Session,
+        reply: Any,
+        name: str,
+        outcome: str,
+        option_values: Mapping[str, Any],
     ) -> None:
         """Prints the result of a write to the resource `name`. `outcome` is a past-tense verb, such as "created"."""
-        present_write(session, reply, f"{self.noun} {options.short_name(name)} {done}")
+        present_write(session, reply, f"{self.noun} {options.short_name(name)} {outcome}")
         for _, value in reply.ListFields():
             if isinstance(value, self.message) and (warning := self.warning(value, option_values)):
                 session.output.warn(warning)
@@ -445,27 +450,27 @@ class Resource:
         )
 
     def add_delete(
-        self, about: str, method: str = "Delete", more: Sequence[Decorator] = ()
+        self, extra_help: str, method: str = "Delete", extra_options: Sequence[Decorator] = ()
     ) -> None:
-        """Adds `delete KIND NAME`. `about` is added to its help, and `more` to its options."""
-        self.add_action(verbs.delete, method, about, more=more)
+        """Adds `delete KIND NAME`. `extra_help` is added to its help, and `extra_options` to its options."""
+        self.add_action(verbs.delete, method, extra_help, extra_options=extra_options)
 
     def add_action(
         self,
         group: Verbs,
         method: str,
-        about: str,
+        extra_help: str,
         reason: Decorator = options.reason_option,
-        more: Sequence[Decorator] = (),
+        extra_options: Sequence[Decorator] = (),
     ) -> None:
         """Adds a command that calls an RPC on one resource, identified by name and optional etag.
 
         Args:
             group: The command group to add the command to.
             method: The RPC's verb, such as "Approve".
-            about: Additional help text.
+            extra_help: Additional help text.
             reason: The --reason option to use if the request has a reason field.
-            more: Additional options.
+            extra_options: Additional options.
         """
 
         def run(session: Session, name: str, **option_values: Any) -> None:
@@ -487,11 +492,11 @@ class Resource:
         self.add_command(
             group,
             run,
-            f"{method} {self.with_article}. {about}",
+            f"{method} {self.with_article}. {extra_help}",
             f"{self.example} --reason 'ticket 4711'" if has_reason else self.example,
             self.argument,
             *([reason] if has_reason else []),
-            *more,
+            *extra_options,
             *self.confirmation_options(method),
             options.change_options,
             name="" if group in verbs.ALL else method.lower(),

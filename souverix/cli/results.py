@@ -197,7 +197,7 @@ def present_details(session: Session, reply: Message, subject: Message) -> None:
     present(session, reply, show)
 
 
-def present_write(session: Session, reply: Message, done: str, etag: str | None = None) -> None:
+def present_write(session: Session, reply: Message, summary: str, etag: str | None = None) -> None:
     """Prints the outcome of a write.
 
     Args:
@@ -215,7 +215,11 @@ def present_write(session: Session, reply: Message, done: str, etag: str | None 
         if not receipt.domain and not receipt.repeated_request:
             session.output.line("the request is valid; nothing was written (--dry-run)")
             return
-        parts = [done, *(f"etag {value}" for value in etags if value), f"by {receipt.controller}"]
+        parts = [
+            summary,
+            *(f"etag {value}" for value in etags if value),
+            f"by {receipt.controller}",
+        ]
         if receipt.durable_at:
             parts.append(f"durable at {', '.join(receipt.durable_at)}")
         session.output.line(*parts)

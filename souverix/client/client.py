@@ -207,7 +207,7 @@ class AsyncClient:
         merged: Any = None
         count = size = 0
 
-        def fit(request: Any, handshake_s: float) -> None:
+        def adapt_request(request: Any, handshake_s: float) -> None:
             nonlocal size
             size = min(size or int(FIRST_PAGE_SIZE_S / max(handshake_s, 0.001)) + 1, MAX_PAGE_SIZE)
             request.page_size = min(size, limit - count) if limit else size
@@ -217,7 +217,7 @@ class AsyncClient:
             (page,) = [
                 reply
                 async for reply in self._call_with_retries(
-                    page_request, None, is_unary=True, fit=fit
+                    page_request, None, is_unary=True, adapt_request=adapt_request
                 )
             ]
             elapsed_s = max(time.monotonic() - start_s, 0.001)
@@ -253,7 +253,7 @@ class AsyncClient:
         limit_s: float | None,
         *,
         is_unary: bool = False,
-        fit: Callable[[Any, float], None] = lambda request, handshake_s: None,
+        adapt_request: Callable[[Any, float], None] = lambda request, handshake_s: None,
     ) -> AsyncGenerator[Any, None]:
         """Sends a request or request stream with retries and failover, and yields the replies. Raises ApiError.
 
@@ -283,7 +283,7 @@ class AsyncClient:
                         self._note(
                             f"{failed_route[0]}: {failed_route[1]}; trying {connection.route}"
                         )
-                    fit(request, connection.handshake_s)
+                    adapt_request(request, connection.handshake_s)
                     attempt = self._call_once(
                         connection, first_request, request, metadata, deadline_s, is_unary
                     )

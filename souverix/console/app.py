@@ -411,15 +411,15 @@ class Console:
 @jinja2.pass_context
 def _format_age(context: jinja2.runtime.Context, time: Timestamp) -> str:
     """Formats a timestamp's age, relative to the point in time that the page displays."""
-    past = context.get("past")
-    return display.format_age(time, past.ToDatetime(UTC) if past else None)
+    as_of_time = context.get("as_of_time")
+    return display.format_age(time, as_of_time.ToDatetime(UTC) if as_of_time else None)
 
 
 @jinja2.pass_context
 def _format_due(context: jinja2.runtime.Context, time: Timestamp) -> str:
     """Formats the time remaining until a timestamp, relative to the point in time that the page displays."""
-    past = context.get("past")
-    return display.format_due(time, past.ToDatetime(UTC) if past else None)
+    as_of_time = context.get("as_of_time")
+    return display.format_due(time, as_of_time.ToDatetime(UTC) if as_of_time else None)
 
 
 def relative_url(request: Request) -> str:

@@ -17,9 +17,9 @@ _LINK = re.compile(r'(<a (?!class="now")[^>]*?href=")([/?][^"]*)')
 _SEARCH_FORM = re.compile(r'<form(?! class="look-back")(?![^>]*method="post")[^>]*>')
 
 
-def apply_point_in_time(html: str, at: str) -> str:
+def apply_point_in_time(html: str, as_of: str) -> str:
     """Adds the selected time to a page's links and search forms, and disables its action buttons."""
-    query = urlencode({"at": at})
+    query = urlencode({"at": as_of})
 
     def add_time(match: re.Match[str]) -> str:
         return f"{match[0]}{'&amp;' if '?' in match[2] else '?'}{query}"
@@ -27,7 +27,7 @@ def apply_point_in_time(html: str, at: str) -> str:
     html = _ACTION.sub(r"<button disabled>\1</button>", html)
     html = _LINK.sub(add_time, html)
     return _SEARCH_FORM.sub(
-        lambda match: f'{match[0]}<input type="hidden" name="at" value="{escape(at)}">', html
+        lambda match: f'{match[0]}<input type="hidden" name="at" value="{escape(as_of)}">', html
     )
 
 

@@ -97,7 +97,7 @@ def build_node_list_request(
 @projections.domain_option
 @projections.node_options()
 @projections.window_options()
-@listing.options(of_nodes=True)
+@listing.options(has_node_filter=True)
 @options.limit_option
 def get_compliance(
     session: Session, target: str, domain: str | None, limit: int, **selection: Any

@@ -237,5 +237,5 @@ def _sort_by_dependency(declarations: Mapping[str, Declaration]) -> list[Declara
         declaration for declaration in declarations.values() if declaration.kind is not DOMAINS
     ]
     return [declarations[name] for name in domains] + sorted(
-        non_domains, key=lambda d: kinds.index(d.kind)
+        non_domains, key=lambda declaration: kinds.index(declaration.kind)
     )

@@ -127,7 +127,7 @@ def format_cause(item: attention_pb2.AttentionItem) -> str:
     )
 
 
-def next_step_link(item: attention_pb2.AttentionItem, back: str) -> NextStepLink:
+def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextStepLink:
     """Returns the link to an attention item's suggested next step.
 
     `return_url` is the page to return to after an action. If `return_url` is empty, the link leads to a read-only page
@@ -136,8 +136,10 @@ def next_step_link(item: attention_pb2.AttentionItem, back: str) -> NextStepLink
     kind, domain_url = enum_label(item, "kind"), f"/domains/{item.domain}/"
     if kind == "vulnerability":
         match shlex.split(item.next_step)[1:]:
-            case ["create" | "set" as verb, "policy", name, *options] if back:
-                return NextStepLink("Roll out the fix", _policy_form_url(verb, name, options, back))
+            case ["create" | "set" as verb, "policy", name, *options] if return_url:
+                return NextStepLink(
+                    "Roll out the fix", _policy_form_url(verb, name, options, return_url)
+                )
             case ["set", "desired-state", node, *_] | ["command", "apply-desired", node]:
                 return NextStepLink(_NODE.text, f"/nodes/{quote(node)}")
             case ["rollout", "status", name]:
@@ -159,7 +161,9 @@ def next_step_link(item: attention_pb2.AttentionItem, back: str) -> NextStepLink
         query = urlencode({"filter": f"domain = {item.domain} AND ({node_filter})"})
         return NextStepLink(text, f"{domain_url}nodes?{query}")
     step = (_GROUP_STEPS.get(kind) if item.examples else None) or NEXT_STEPS.get(kind, _CONTROLLERS)
-    if is_about_nodes and (step is _CONTROLLERS or (step.url.startswith("/do/") and not back)):
+    if is_about_nodes and (
+        step is _CONTROLLERS or (step.url.startswith("/do/") and not return_url)
+    ):
         step = _NODE
     if (
         "jobs" in item.resource.split("/")[-2:-1]
@@ -167,11 +171,11 @@ def next_step_link(item: attention_pb2.AttentionItem, back: str) -> NextStepLink
         and not item.examples
     ):
         step = step._replace(url="jobs/{id}")
-    url = step.url.format(id=quote(short_name(item.resource)), back=quote(back))
+    url = step.url.format(id=quote(short_name(item.resource)), back=quote(return_url))
     return NextStepLink(step.text, url if url.startswith("/") else domain_url + url)
 
 
-def _policy_form_url(verb: str, name: str, options: list[str], back: str) -> str:
+def _policy_form_url(verb: str, name: str, options: list[str], return_url: str) -> str:
     """Returns the URL of the form that is equivalent to a `create policy` or `set policy` command."""
     domain, _, policy = name.partition("/")
     action, form = "create-policy", {"domain": domain, "id": policy}
@@ -180,7 +184,7 @@ def _policy_form_url(verb: str, name: str, options: list[str], back: str) -> str
     for option, value in zip(options[::2], options[1::2], strict=False):
         field = option.removeprefix("--")
         form[field] = f"{form[field]}\n{value}" if field in form else value
-    return f"/do/{action}?{urlencode(form | {'back': back})}"
+    return f"/do/{action}?{urlencode(form | {'back': return_url})}"
 
 
 def _node_filter(item: attention_pb2.AttentionItem) -> str:
@@ -210,13 +214,13 @@ async def list_items(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
     """Lists the open or dismissed attention items in a domain's subtree, most urgent first."""
-    domain, past = path["domain"], parse_time(query.get("at", ""))
+    domain, as_of_time = path["domain"], parse_time(query.get("at", ""))
     state = query.get("state", "")
     request = attention_pb2.ListAttentionItemsRequest(
         domain=domain,
         include_subtree=True,
         states=DISMISSED_STATES if state else (),
-        as_of_time=past,
+        as_of_time=as_of_time,
     )
     listing = await fetch_page(client, request, query, COLUMNS)
     denials = await get_denial_reasons(
@@ -228,6 +232,6 @@ async def list_items(
         "state": state,
         "denials": denials,
         "format_cause": format_cause,
-        "past": past,
+        "as_of_time": as_of_time,
     }
     return PageView("attention", "Needs attention", values, domain)

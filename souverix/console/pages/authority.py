@@ -97,16 +97,16 @@ async def _load_cancel_preview(client: AsyncClient, outcome: FormOutcome) -> Map
 
 
 async def _build_transfer_notice(client: AsyncClient, outcome: FormOutcome) -> str:
-    record, target_controller = outcome.reply.domain.authority.record, outcome.request.to_controller
+    record, recipient = outcome.reply.domain.authority.record, outcome.request.to_controller
     if record.next_master:
         _, is_complete = await poll_until(
             client,
             domain_pb2.GetDomainRequest(name=f"domains/{record.domain}"),
-            lambda reply: reply.domain.authority.record.master_of_record == target_controller,
+            lambda reply: reply.domain.authority.record.master_of_record == recipient,
         )
         if not is_complete:
-            return f"The transfer to {target_controller} is pending until {record.master_of_record} releases {record.domain}."
-    return f"Transfer complete: {target_controller} is the master-of-record for {record.domain}."
+            return f"The transfer to {recipient} is pending until {record.master_of_record} releases {record.domain}."
+    return f"Transfer complete: {recipient} is the master-of-record for {record.domain}."
 
 
 async def _build_cancel_notice(client: AsyncClient, outcome: FormOutcome) -> str:

@@ -92,8 +92,8 @@ async def list_conflicts(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
     """Lists the open or resolved conflicts in a domain's subtree, newest first, or only the conflict given by `id`."""
-    domain, past = path["domain"], parse_time(query.get("at", ""))
-    state, conflict_id = query.get("state", ""), "" if past else query.get("id", "")
+    domain, as_of_time = path["domain"], parse_time(query.get("at", ""))
+    state, conflict_id = query.get("state", ""), "" if as_of_time else query.get("id", "")
     comparisons = {}
     if conflict_id:
         conflict_reply = await client.call(
@@ -106,10 +106,10 @@ async def list_conflicts(
             conflict_pb2.CONFLICT_STATE_RESOLVED if state else conflict_pb2.CONFLICT_STATE_OPEN
         )
         request = conflict_pb2.ListConflictsRequest(
-            domain=domain, include_subtree=True, states=[state_filter], as_of_time=past
+            domain=domain, include_subtree=True, states=[state_filter], as_of_time=as_of_time
         )
         listing = await fetch_page(client, request, query, COLUMNS)
-        for conflict in () if past else listing.rows[:MAX_COMPARED]:
+        for conflict in () if as_of_time else listing.rows[:MAX_COMPARED]:
             reply = await client.call(conflict_pb2.GetConflictRequest(name=conflict.name))
             comparisons[conflict.name] = reply.comparison
     denials = await get_denial_reasons(
@@ -126,7 +126,7 @@ async def list_conflicts(
         "denials": denials,
         "compare": compare,
         "comparisons": comparisons,
-        "past": past,
+        "as_of_time": as_of_time,
     }
     return PageView("conflicts", "Conflicts", values, domain)
 

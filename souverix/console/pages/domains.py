@@ -40,23 +40,25 @@ async def show_domain(
 ) -> PageView:
     """Shows the overview of a domain's subtree. Defaults to the user's home domain."""
     site = await get_site(client)
-    name, past = path.get("domain", site.home_domain), parse_time(query.get("at", ""))
+    name, as_of_time = path.get("domain", site.home_domain), parse_time(query.get("at", ""))
     if not name:
         return PageView("empty", "No domain", {})
     request = domain_pb2.ListDomainsRequest(
-        domain=name, view=domain_pb2.DOMAIN_VIEW_SUMMARY, as_of_time=past, page_size=1
+        domain=name, view=domain_pb2.DOMAIN_VIEW_SUMMARY, as_of_time=as_of_time, page_size=1
     )
     reply, subdomains, attention, rollouts, add_node_denial = await asyncio.gather(
         client.call(request),
         heat_map.list_domains(client, name, query),
-        _list_top_attention_items(client, name, past),
-        fetch_rollouts(client, name, MAX_ROLLOUTS_SHOWN) if past is None else asyncio.sleep(0),
+        _list_top_attention_items(client, name, as_of_time),
+        fetch_rollouts(client, name, MAX_ROLLOUTS_SHOWN)
+        if as_of_time is None
+        else asyncio.sleep(0),
         get_denial_reason(client, "EnrollmentService/CreateJoinToken", name),
     )
     if not reply.domains:
-        return PageView("empty", name, {"past": past})
+        return PageView("empty", name, {"as_of_time": as_of_time})
     domain, lag = reply.domains[0], None
-    if domain.controller_mode and past is None:
+    if domain.controller_mode and as_of_time is None:
         lag = await load_lag(client, name, query.get("window", "day"))
     if subdomains.total is None and not query.get("below"):
         subdomains = replace(subdomains, total=domain.summary.subtree_domain_count + 1)
@@ -69,7 +71,7 @@ async def show_domain(
         "subdomains": subdomains,
         "heat_map": heat_map,
         "describe_anomalies": describe_anomalies,
-        "past": past,
+        "as_of_time": as_of_time,
         "attention": attention,
         "rollouts": rollouts,
         "may_add": not add_node_denial,
@@ -118,14 +120,14 @@ def describe_anomalies(domain: domain_pb2.Domain) -> list[str]:
 
 
 async def _list_top_attention_items(
-    client: AsyncClient, name: str, past: Timestamp | None
+    client: AsyncClient, name: str, as_of_time: Timestamp | None
 ) -> attention_pb2.ListAttentionItemsResponse:
     request = attention_pb2.ListAttentionItemsRequest(
         domain=name,
         include_subtree=True,
         states=[attention_pb2.ATTENTION_STATE_OPEN],
         page_size=MAX_ITEMS_SHOWN,
-        as_of_time=past,
+        as_of_time=as_of_time,
     )
     return await client.call(request)
 
@@ -139,9 +141,9 @@ async def show_children(client: AsyncClient, name: str, at: str, reason: str) ->
         at: The requested point in time, in ISO 8601 format.
         reason: The controller's error message, which the page displays.
     """
-    name, past = name or (await get_site(client)).home_domain, parse_time(at)
-    reply = await client.call(domain_pb2.ListDomainsRequest(domain=name, as_of_time=past))
+    name, as_of_time = name or (await get_site(client)).home_domain, parse_time(at)
+    reply = await client.call(domain_pb2.ListDomainsRequest(domain=name, as_of_time=as_of_time))
     domain, *subdomains = reply.domains
     children = [subdomain for subdomain in subdomains if subdomain.parent == domain.id]
-    values = {"domain": domain, "subdomains": children, "reason": reason, "past": past}
+    values = {"domain": domain, "subdomains": children, "reason": reason, "as_of_time": as_of_time}
     return PageView("past-too-large", domain.id, values, domain.id)

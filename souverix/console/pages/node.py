@@ -81,7 +81,7 @@ async def show_node(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
     """Shows a node's current state, or its state at the time given by `at`."""
-    name, past = f"nodes/{path['node']}", parse_time(query.get("at", ""))
+    name, as_of_time = f"nodes/{path['node']}", parse_time(query.get("at", ""))
     (
         (node, live_details),
         change_events,
@@ -89,11 +89,11 @@ async def show_node(
         link_events,
         local_events,
     ) = await asyncio.gather(
-        _load_node(client, name, past),
-        _list_events(client, name, DECLARED_ASPECTS, past),
-        _list_events(client, name, (aspect_names.LIFECYCLE,), past),
-        _list_events(client, name, (aspect_names.LINK_STATE,), past, MAX_MODE_CHANGES),
-        _list_events(client, name, (aspect_names.LOCAL_EVENT,), past),
+        _load_node(client, name, as_of_time),
+        _list_events(client, name, DECLARED_ASPECTS, as_of_time),
+        _list_events(client, name, (aspect_names.LIFECYCLE,), as_of_time),
+        _list_events(client, name, (aspect_names.LINK_STATE,), as_of_time, MAX_MODE_CHANGES),
+        _list_events(client, name, (aspect_names.LOCAL_EVENT,), as_of_time),
     )
     authors = (
         event.principal for event in change_events if event.aspect == aspect_names.DESIRED_STATE
@@ -113,19 +113,19 @@ async def show_node(
         "local_events": [
             _parse_document(event, observation_pb2.LocalEvent()) for event in local_events
         ],
-        **_build_timelines(node, link_events, lifecycle_events, query.get("span", ""), past),
+        **_build_timelines(node, link_events, lifecycle_events, query.get("span", ""), as_of_time),
         "quote_filter_value": quote_filter_value,
         "counted": format_count,
-        "past": past,
+        "as_of_time": as_of_time,
     }
     return PageView("node", node.id, values, node.domain)
 
 
 async def _load_node(
-    client: AsyncClient, name: str, past: Timestamp | None
+    client: AsyncClient, name: str, as_of_time: Timestamp | None
 ) -> tuple[node_pb2.Node, LiveNodeDetails | None]:
-    reply = await client.call(node_pb2.GetNodeRequest(name=name, as_of_time=past))
-    if past:
+    reply = await client.call(node_pb2.GetNodeRequest(name=name, as_of_time=as_of_time))
+    if as_of_time:
         return reply.node, None
     node = reply.node
     # One check is enough, because the role that allows lifecycle transitions also allows commands.
@@ -178,12 +178,12 @@ async def _list_events(
     client: AsyncClient,
     name: str,
     aspects: Iterable[str],
-    past: Timestamp | None,
+    as_of_time: Timestamp | None,
     limit: int = MAX_EVENTS,
 ) -> list[history_pb2.NodeEvent]:
     """Fetches a node's latest events for the given aspects (categories of state), up to `as_of_time` if set."""
     request = node_pb2.ListNodeEventsRequest(
-        name=name, aspects=aspects, end_time=past, page_size=limit
+        name=name, aspects=aspects, end_time=as_of_time, page_size=limit
     )
     return list((await client.call(request)).events)
 
@@ -228,7 +228,7 @@ def _build_timelines(
     link_events: Iterable[history_pb2.NodeEvent],
     lifecycle_events: Iterable[history_pb2.NodeEvent],
     span: str,
-    past: Timestamp | None,
+    as_of_time: Timestamp | None,
 ) -> dict[str, Any]:
     """Builds the connectivity and lifecycle timelines. Both show "unknown" while the node's controller is
     unreachable.
@@ -249,7 +249,7 @@ def _build_timelines(
 
     modes = list_changes(link_events, connectivity_pb2.LinkState, "mode")
     phases = list_changes(lifecycle_events, lifecycle_pb2.LifecycleState, "phase")
-    now_s = past.seconds if past else time.time()
+    now_s = as_of_time.seconds if as_of_time else time.time()
     axis = TimeAxis.for_span(span, modes[-1][0] if modes else now_s, now_s)
     bars = {"Connectivity": axis.periods(modes), "Lifecycle": axis.periods(phases)}
     return {"axis": axis, "bars": bars, "spans": SPANS}

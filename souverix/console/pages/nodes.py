@@ -60,7 +60,7 @@ async def list_nodes(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
     """Lists the nodes in a domain's subtree that match the `filter` parameter."""
-    name, past = path["domain"], parse_time(query.get("at", ""))
+    name, as_of_time = path["domain"], parse_time(query.get("at", ""))
     node_filter, group_by = query.get("filter", ""), query.get("by", "")
     disabled_reason, add_denial = await asyncio.gather(
         get_denial_reason(client, "NodeService/TransitionNode", name),
@@ -71,7 +71,7 @@ async def list_nodes(
         "filter": node_filter,
         "by": group_by,
         "fields": GROUP_BY_FIELDS,
-        "past": past,
+        "as_of_time": as_of_time,
         "offers": [ActionButton(action, disabled_reason) for action in (*COMMANDS, *TRANSITIONS)],
         "may_add": not add_denial,
         "nodes": None,
@@ -80,7 +80,7 @@ async def list_nodes(
     }
     try:
         values["nodes"] = await fetch_node_page(client, name, node_filter, query)
-        if counts := await count_nodes(client, name, group_by, node_filter, past):
+        if counts := await count_nodes(client, name, group_by, node_filter, as_of_time):
             groups = paginate(counts.groups, query, GROUP_COLUMNS, key="groups")
             values |= {"node_counts": counts, "groups": groups}
     except ApiError as error:
@@ -124,7 +124,7 @@ async def fetch_node_page(
 
 
 async def count_nodes(
-    client: AsyncClient, domain: str, group_by: str, node_filter: str, past: Timestamp | None
+    client: AsyncClient, domain: str, group_by: str, node_filter: str, as_of_time: Timestamp | None
 ) -> node_pb2.CountNodesResponse | None:
     """Counts nodes by the value of a field. Returns None if `group_by` is empty.
 
@@ -133,7 +133,7 @@ async def count_nodes(
         domain: The domain whose subtree is counted.
         group_by: The field to group by.
         node_filter: A filter expression, or empty for all nodes.
-        past: The point in time to query, or None for the current state.
+        as_of_time: The point in time to query, or None for the current state.
     """
     if not group_by:
         return None
@@ -143,7 +143,7 @@ async def count_nodes(
         include_subtree=True,
         filter=node_filter,
         max_groups=MAX_GROUPS,
-        as_of_time=past,
+        as_of_time=as_of_time,
     )
     return await client.call(request)
 

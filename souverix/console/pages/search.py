@@ -49,7 +49,7 @@ async def show_results(
     Raises:
         BadInput: If the search string is too long.
     """
-    text, past = " ".join(query.get("q", "").split()), parse_time(query.get("at", ""))
+    text, as_of_time = " ".join(query.get("q", "").split()), parse_time(query.get("at", ""))
     if len(text) > MAX_CHARACTERS:
         raise BadInput(
             f"the search text is too long (limit {MAX_CHARACTERS} characters)",
@@ -61,13 +61,13 @@ async def show_results(
     roots = (await get_site(client)).visible_domains
     for root in roots:
         nodes[root] = await _search_nodes(client, root, text, query)
-        if nodes[root][0].next_page and await _has_node(client, root, text.lower(), past):
+        if nodes[root][0].next_page and await _has_node(client, root, text.lower(), as_of_time):
             exact_node_id = text.lower()
         resources |= {
             resource.name: resource
-            for resource in await _list_searchable_resources(client, root, bool(past))
+            for resource in await _list_searchable_resources(client, root, bool(as_of_time))
         }
-        if not past and (count := await _count_nodes_with_package(client, root, text)):
+        if not as_of_time and (count := await _count_nodes_with_package(client, root, text)):
             packages[root] = count
     matches = [
         _to_match(resource)
@@ -80,9 +80,9 @@ async def show_results(
         "exact_node_id": exact_node_id,
         "matches": paginate(matches, query, COLUMNS, key="matches"),
         "packages": packages,
-        "vulnerable": roots if is_vulnerability_id(text) and not past else (),
+        "vulnerable": roots if is_vulnerability_id(text) and not as_of_time else (),
         "nodes": {root: result for root, result in nodes.items() if result[0].rows},
-        "past": past,
+        "as_of_time": as_of_time,
         # Only top-level listings can be exported.
         **{listing.key: listing for listing, _ in nodes.values()},
     }
@@ -109,14 +109,16 @@ async def _search_nodes(
     return await fetch_node_page(client, root, node_filter, query, f"page-{root}"), node_filter
 
 
-async def _has_node(client: AsyncClient, root: str, node: str, past: Timestamp | None) -> bool:
+async def _has_node(
+    client: AsyncClient, root: str, node: str, as_of_time: Timestamp | None
+) -> bool:
     """Returns whether a node with exactly this ID exists. It might not be on the first page of results."""
     request = node_pb2.ListNodesRequest(
         domain=root,
         include_subtree=True,
         filter=f"id = {quote_filter_value(node)}",
         page_size=1,
-        as_of_time=past,
+        as_of_time=as_of_time,
     )
     return any(match.id == node for match in (await client.call(request)).nodes)
 

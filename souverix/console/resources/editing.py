@@ -36,7 +36,7 @@ SECRET = "(secret)"  # noqa: S105 - A placeholder, not a secret.
 
 #: Marks a list item that cannot be represented on one line, such as a label with a newline. Lists are replaced as a
 #: whole, so saving such a list would alter the item.
-NOT_EDITABLE_MARKER = "(not editable here)"
+UNEDITABLE = "(not editable here)"
 
 #: Options that update individual keys instead of replacing the whole value.
 _PER_KEY_OPTIONS = ("assignments", *COMPONENT_FIELDS)
@@ -92,8 +92,8 @@ class ResourceEditor:
                 f"Secrets cannot be renamed or copied in the console. Leave each {SECRET} line unchanged, "
                 "or delete it."
             )
-        if any(line.endswith(NOT_EDITABLE_MARKER) for lines in values.values() for line in lines):
-            alert = f"Saving would alter a line marked {NOT_EDITABLE_MARKER}. Replace that line, or use the command line."
+        if any(line.endswith(UNEDITABLE) for lines in values.values() for line in lines):
+            alert = f"Saving would alter a line marked {UNEDITABLE}. Replace that line, or use the command line."
         if alert:
             values = {}
         if values:
@@ -101,12 +101,12 @@ class ResourceEditor:
             values["reason"] = split_lines(form["reason"])
         if form.get("before") and form["etag"] != resource.etag:
             author = getattr(resource, "update_principal", "") or "Another user"
-            concurrent_changes = ", ".join(
+            their_changes = ", ".join(
                 self._labels[name] for name in current if original[name] != current[name]
             )
             alert = (
                 f"{author} changed this {self._kind.noun} while you were "
-                f"editing{concurrent_changes and f': {concurrent_changes}'}. Your changes have not been saved yet. Review the "
+                f"editing{their_changes and f': {their_changes}'}. Your changes have not been saved yet. Review the "
                 "merged values and save again."
             )
         texts = {name: "\n".join(lines) for name, lines in merged.items()}
@@ -226,7 +226,7 @@ def _format_wave_line(wave: RolloutWave) -> str:
     with suppress(BadInput):
         if parse_wave(line) == wave:
             return line
-    return f"{json.dumps(line)} {NOT_EDITABLE_MARKER}"
+    return f"{json.dumps(line)} {UNEDITABLE}"
 
 
 def _format_item(*parts: str) -> str:
@@ -236,9 +236,7 @@ def _format_item(*parts: str) -> str:
     line = "=".join(parts)
     is_exact = line.isprintable() and all(part == part.strip() for part in parts)
     return (
-        line
-        if is_exact and "=" not in "".join(parts[:-1])
-        else f"{json.dumps(line)} {NOT_EDITABLE_MARKER}"
+        line if is_exact and "=" not in "".join(parts[:-1]) else f"{json.dumps(line)} {UNEDITABLE}"
     )
 
 

@@ -93,7 +93,7 @@ CLAIM_COLUMNS = {
 @projections.domain_option
 @projections.node_options()
 @projections.window_options()
-@listing.options(of_nodes=True)
+@listing.options(has_node_filter=True)
 def get_authority(
     session: Session, target: str, domain: str | None, node_filter: str | None, **as_of: Any
 ) -> None:

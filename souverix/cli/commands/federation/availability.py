@@ -71,7 +71,7 @@ class AvailabilityTotals:
     "path",
     type=options.FILE,
 )
-@listing.options(of_nodes=True)
+@listing.options(has_node_filter=True)
 def get_availability(
     session: Session,
     domain: str | None,

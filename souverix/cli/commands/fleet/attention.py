@@ -91,7 +91,7 @@ add_wait(ATTENTION_ITEMS, "delete")
 @projections.node_options()
 @projections.window_options()
 # The default limit fits on one screen.
-@listing.options(attention_pb2.ListAttentionItemsRequest, limit=20, of_nodes=True)
+@listing.options(attention_pb2.ListAttentionItemsRequest, limit=20, has_node_filter=True)
 def get_attention(session: Session, name: str, **option_values: Any) -> None:
     """List attention items by descending score, or show one.
 

@@ -523,7 +523,7 @@ def describe_command(session: Session, name: str) -> None:
     \b
     souverixctl describe command 6f3c…
     """
-    _present_command(session, name, in_full=True)
+    _present_command(session, name, detailed=True)
 
 
 def _watch_command(session: Session, name: str) -> None:
@@ -539,7 +539,7 @@ def _fetch_command(session: Session, name: str) -> command_pb2.Command:
 
 
 def _present_command(
-    session: Session, name: str, *, in_full: bool = False, only_failed: bool = False
+    session: Session, name: str, *, detailed: bool = False, only_failed: bool = False
 ) -> command_pb2.Command:
     """Prints a command and its deliveries, and returns the command. `only_failed` applies only to table output."""
     command = _fetch_command(session, name)
@@ -549,7 +549,7 @@ def _present_command(
     deliveries = session.connection.fetch_all(request, 0)
     if not session.output.is_table:
         session.output.document({"command": as_document(command), **as_document(deliveries)})
-    elif in_full:
+    elif detailed:
         for message in (command, deliveries):
             present_details(session, message, message)
     else:

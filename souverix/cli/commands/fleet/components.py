@@ -89,7 +89,7 @@ PACKAGE_CHANGE_COLUMNS = {"PACKAGE": "purl", "BEFORE": "versions_before", "AFTER
 @projections.window_options(
     no_history_hint="use `souverixctl get sboms NODE` to see a node's earlier SBOMs"
 )
-@listing.options(artifact_pb2.FindAffectedNodesRequest, of_nodes=True)
+@listing.options(artifact_pb2.FindAffectedNodesRequest, has_node_filter=True)
 def get_affected_nodes(session: Session, **option_values: Any) -> None:
     """List nodes that have a package or vulnerability, either on the host or in a running release.
 
@@ -220,7 +220,7 @@ def get_sboms(session: Session, name: str, **option_values: Any) -> None:
 @options.scope_options
 @projections.node_options()
 @projections.window_options()
-@listing.options(artifact_pb2.ListUnverifiedNodesRequest, of_nodes=True)
+@listing.options(artifact_pb2.ListUnverifiedNodesRequest, has_node_filter=True)
 def list_unverified(session: Session, **option_values: Any) -> None:
     """List nodes that have an unverified or unmeasured component.
 

@@ -95,7 +95,7 @@ DOMAIN_NOT_FOUND_CODES = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
 @options.subtree_option
 @projections.node_options()
 @projections.window_options()
-@listing.options(watch=True, of_nodes=True)
+@listing.options(watch=True, has_node_filter=True)
 @options.limit_option
 def get_drift(
     session: Session,

@@ -126,7 +126,7 @@ def query_vertex(vertex: str, query: Callable[[str], Any]) -> Any:
 @projections.domain_option
 @projections.node_options()
 @projections.window_options()
-@listing.options(watch=True, of_nodes=True)
+@listing.options(watch=True, has_node_filter=True)
 @options.limit_option
 def get_graph(
     session: Session,

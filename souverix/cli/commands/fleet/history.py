@@ -74,7 +74,8 @@ def format_event_content(event: history_pb2.NodeEvent) -> str:
     """Formats an event's content on a single line."""
     if event.aspect == aspect_names.LOCAL_EVENT:
         local_event = _parse_local_event(event)
-        return f"{enum_field_name(local_event, 'severity')} {local_event.program}: {local_event.type} {local_event.text}".strip()
+        severity = enum_field_name(local_event, "severity")
+        return f"{severity} {local_event.program}: {local_event.type} {local_event.text}".strip()
     parts = []
     for name, value in MessageToDict(event.document).items():
         if isinstance(value, (dict, list)):
@@ -281,7 +282,7 @@ TIMELINE_COLUMNS: Columns = {
     default="24h",
 )
 @option("--until TIME", "Show only events received before this time.", "end_time", type=time_ago)
-@listing.options(node_pb2.ListEventsRequest, limit=100, of_nodes=True, formats=[Format.CSV])
+@listing.options(node_pb2.ListEventsRequest, limit=100, has_node_filter=True, formats=[Format.CSV])
 def get_events(session: Session, name: str, **option_values: Any) -> None:
     """List node events, such as updates, drift, and phase and connectivity changes, newest first.
 

@@ -77,7 +77,7 @@ COLUMNS: Columns = {
 @projections.domain_option
 @projections.node_options()
 @projections.window_options()
-@listing.options(watch=True, of_nodes=True)
+@listing.options(watch=True, has_node_filter=True)
 @options.limit_option
 def get_overview(
     session: Session, target: str, domain: str | None, watch: bool, limit: int, **selection: Any

@@ -125,7 +125,9 @@ ARTIFACTS.add_describe()
 ARTIFACTS.add_set("--irreversible-reason 'it migrates the database'")
 ARTIFACTS.add_delete(
     "Nodes that run the artifact are not affected. Its version cannot be reused for different content.",
-    more=[option("--force", "Delete the artifact even if its version is declared or running.")],
+    extra_options=[
+        option("--force", "Delete the artifact even if its version is declared or running.")
+    ],
 )
 add_edit(ARTIFACTS)
 add_label(ARTIFACTS)

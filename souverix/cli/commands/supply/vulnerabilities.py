@@ -85,7 +85,7 @@ FINDING_COLUMNS: Columns = {
 )
 @suppressed_option
 @projections.node_options()
-@listing.options(vulnerability_pb2.ListVulnerabilitiesRequest, limit=100, of_nodes=True)
+@listing.options(vulnerability_pb2.ListVulnerabilitiesRequest, limit=100, has_node_filter=True)
 def get_vulnerabilities(
     session: Session, node: str | None, artifact: str | None, **option_values: Any
 ) -> None:

@@ -30,7 +30,7 @@ async def show_graph(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
     """Shows the graph of a domain's subtree, and the impact if the selected vertex fails."""
-    name, past, selected_vertex = (
+    name, as_of_time, selected_vertex = (
         path["domain"],
         parse_time(query.get("at", "")),
         query.get("chosen", ""),
@@ -42,17 +42,20 @@ async def show_graph(
                 domain=name,
                 include_subtree=True,
                 view=domain_pb2.DOMAIN_VIEW_SUMMARY,
-                as_of_time=past,
+                as_of_time=as_of_time,
             )
         ),
         client.call(
             graph_pb2.GetGroupedGraphRequest(
-                domain=name, include_subtree=True, failing_vertex=selected_vertex, as_of_time=past
+                domain=name,
+                include_subtree=True,
+                failing_vertex=selected_vertex,
+                as_of_time=as_of_time,
             )
         ),
     )
     if not list_reply.domains:
-        return PageView("empty", name, {"past": past})
+        return PageView("empty", name, {"as_of_time": as_of_time})
     fleet = FleetGraph(list_reply.domains, graph)
     expanded = (default_expanded_domains(fleet) | _parse_ids(query, "open")) - _parse_ids(
         query, "folded"
@@ -79,7 +82,7 @@ async def show_graph(
         *(f"domains/{domain}" for domain in unhealthy_syncs),
     ]
     values = {
-        "past": past,
+        "as_of_time": as_of_time,
         "site": site,
         "fleet": fleet,
         "graph": graph,
