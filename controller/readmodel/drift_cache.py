@@ -81,7 +81,7 @@ class DriftComparison(NamedTuple):
 
     target_versions: ComponentVersions = ()
     #: The result of `AssignedNode.serialize_policy_statuses`.
-    standings: bytes = b""
+    policy_statuses: bytes = b""
     #: True if the version guard is withholding a component.
     is_guarded: bool = False
     #: The effective constraints, serialized.

@@ -173,7 +173,7 @@ class NodeSummary(NamedTuple):
             per_component=True,
         ),
     ] = ()
-    standings: bytes = b""
+    policy_statuses: bytes = b""
     is_guarded: bool = False
     constraints: bytes = b""
     governing_policy: Annotated[

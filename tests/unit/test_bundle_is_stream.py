@@ -154,9 +154,11 @@ def taken_in(data: bytes, observer: Observer) -> bool:
     """Takes a file in, unless something before it is missing."""
     reader = BundleReader(io.BytesIO(data), AnyKey())
     follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
-    standings = [follower.classify(run) for content in reader.contents() for run in content.runs]
-    assert set(standings) <= {RunStatus.NEW, RunStatus.APPLIED, RunStatus.GAP}
-    if RunStatus.GAP in standings:
+    policy_statuses = [
+        follower.classify(run) for content in reader.contents() for run in content.runs
+    ]
+    assert set(policy_statuses) <= {RunStatus.NEW, RunStatus.APPLIED, RunStatus.GAP}
+    if RunStatus.GAP in policy_statuses:
         return False
     for content in reader.contents():
         for run in content.runs:

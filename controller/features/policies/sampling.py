@@ -50,7 +50,7 @@ class CandidateNodes:
         )
         # A node can still pin a revision that has been pruned from the history.
         selected |= self._where(
-            "standings",
+            "policy_statuses",
             lambda policy_statuses: parse_policy_status(policy_statuses, history.name) is not None,
         )
         has_no_named_policy = self._where("declared", lambda declared: not declared[0])

@@ -147,7 +147,7 @@ class Engine:
         if change is NodeChange.MEASUREMENTS and not any(self._active_runs.values()):
             return []
         columns, runs = self._read_model.columns, []
-        codes = (columns.column(name, rows).tolist() for name in ("domain", "standings"))
+        codes = (columns.column(name, rows).tolist() for name in ("domain", "policy_statuses"))
         for domain_code, policy_statuses_code in sorted(set(zip(*codes, strict=True))):
             domain = columns.values["domain"].values[domain_code]
             runs += [
@@ -161,7 +161,7 @@ class Engine:
                 and self.roles.manages_rollouts(domain)
             ):
                 outdated_policies = policies_behind(
-                    columns.values["standings"].values[policy_statuses_code]
+                    columns.values["policy_statuses"].values[policy_statuses_code]
                 )
                 runs += [DomainRun(domain, *policy) for policy in outdated_policies]
         return runs

@@ -366,7 +366,7 @@ class RolloutNodes:
                 snapshot.column("create_ms", rows) <= job.create_ms
             )
         else:
-            inputs = snapshot.column("standings", rows)
+            inputs = snapshot.column("policy_statuses", rows)
         steps = snapshot.column("steps", rows)
         group_keys = inputs.astype(np.int64) << 32 | steps.astype(np.int64) << 1 | is_open
         keys, first_indexes, indexes = np.unique(group_keys, return_index=True, return_inverse=True)
@@ -381,7 +381,7 @@ class RolloutNodes:
                     is_open=bool(is_open[node_index]),
                 )
             policy_status = parse_policy_status(
-                values["standings"].values[inputs[node_index]], rollout.run.name
+                values["policy_statuses"].values[inputs[node_index]], rollout.run.name
             )
             # The policy status is based on the last report, which an update in progress is about to invalidate.
             may_change = (

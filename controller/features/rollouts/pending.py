@@ -36,8 +36,8 @@ def pending_rollouts(
         rows: The rows of the nodes to evaluate. The result has the same order.
         now_ms: The time at which filters are evaluated, in milliseconds since the epoch.
     """
-    codes, indexes = np.unique(columns.column("standings", rows), return_inverse=True)
-    policy_statuses = columns.values["standings"].values
+    codes, indexes = np.unique(columns.column("policy_statuses", rows), return_inverse=True)
+    policy_statuses = columns.values["policy_statuses"].values
     counts: Column = np.array(
         [len(policies_behind(policy_statuses[code])) for code in codes], np.int32
     )[indexes]

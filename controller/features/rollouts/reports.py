@@ -228,8 +228,8 @@ class _DomainReport(NamedTuple):
             selection.snapshot.columns,
             selection.classes[selection.class_indexes[index]],
         )
-        policy_statuses = columns.values["standings"].values[
-            columns.column("standings")[selection.rows[index]]
+        policy_statuses = columns.values["policy_statuses"].values[
+            columns.column("policy_statuses")[selection.rows[index]]
         ]
         policy_status = parse_policy_status(policy_statuses, run.name) or NodePolicyStatus()
         match state:

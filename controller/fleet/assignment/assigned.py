@@ -440,7 +440,7 @@ class AssignedNode:
         """
         if not self.assignments.staged:
             return b""
-        standings, failed = NodePolicyStatuses(), self.failed_components()
+        policy_statuses, failed = NodePolicyStatuses(), self.failed_components()
         assigned = _MergeResult(self.effective, self.rendered.guarded)
         for policy, history in self.assignments.staged.items():
             revisions = (
@@ -449,8 +449,10 @@ class AssignedNode:
                 id_or_empty(history.stable),
             )
             if any(self.is_selected_by(policy, revision) for revision in revisions):
-                standings.policies[policy].CopyFrom(self._policy_status(policy, assigned, failed))
-        return standings.SerializeToString(deterministic=True)
+                policy_statuses.policies[policy].CopyFrom(
+                    self._policy_status(policy, assigned, failed)
+                )
+        return policy_statuses.SerializeToString(deterministic=True)
 
     def _policy_status(
         self, policy: str, assigned: _MergeResult, failed_names: Iterable[str]
