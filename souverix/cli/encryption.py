@@ -41,7 +41,7 @@ _NO_TLS = "not verified because TLS is disabled"
 def domain_encryptor(session: Session, domain: str, key_holder: str | None) -> Encrypt:
     """Returns a function that encrypts values for a domain. The key is fetched on first use.
 
-    If the domain has no controller of its own, `key_holder` field_path the ancestor domain whose controller holds the key.
+    If the domain has no controller of its own, `key_holder` is the ancestor domain whose controller holds the key.
     """
 
     @cache

@@ -17,7 +17,7 @@ async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[st
         return {"preview": None}
     name = getattr(outcome.request, "name", "") or outcome.reply.policy.name
     domain_reply = await client.call(domain_pb2.GetDomainRequest(name=name.rsplit("/", 2)[0]))
-    # The user confirms this number, so it must be stable. A partial preview examines a varying sample of nodes, so use
+    # The user confirms this number, so it must be stable. A partial preview reports a varying changed count, so use
     # the total node count in that case.
     is_partial = preview.examined_node_count < preview.node_count
     outcome.node_count = preview.node_count if is_partial else preview.changed_node_count

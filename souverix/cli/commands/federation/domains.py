@@ -246,7 +246,7 @@ add_label(DOMAINS)
 
 
 def _check_wait_conditions(client: Client, name: str, conditions: Sequence[str]) -> str:
-    """Checks the `wait` conditions for a domain, and returns the first unmet condition or an empty string.
+    """Checks the `wait` conditions for a domain, and returns the reason to keep waiting or an empty string.
 
     Conditions on `summary` fields also require up-to-date data from all subdomains.
     """
