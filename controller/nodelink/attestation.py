@@ -11,6 +11,7 @@ import random
 import secrets
 import time
 from collections import deque
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -148,10 +149,7 @@ class AttestationScheduler:
                     submissions += self._collect_expired()
                 await self._commit_results(journal, submissions)
                 if rejections := self._rejections.drain():
-                    await commit(
-                        journal,
-                        lambda proposal, batch=rejections: draft_rejections(proposal, batch),
-                    )  # type: ignore[misc]
+                    await commit(journal, partial(draft_rejections, rejections=rejections))
                 # Yield explicitly, because the wait below may return without suspending.
                 await asyncio.sleep(0)
                 await self._wait(next_sweep_s)

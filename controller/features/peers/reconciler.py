@@ -67,7 +67,7 @@ class FederationReconciler(Reconciler[str]):
         self._pending_audit = PendingAudit(self.state)
         replica.store.register_fold("untold", self._pending_audit)
         self._next_observed_s = 0.0
-        #: The value of `DroppedEvents.changes` when all dropped events were last fully recorded.
+        #: The value of `DroppedEvents.change_count` when all dropped events were last fully recorded.
         self._drops_reported = 0
         self._listening = contextlib.ExitStack()
         self._listening.enter_context(replica.changes.listen(self._pending_audit.record_commit))

@@ -500,7 +500,7 @@ class _HistoryInputs:
         self._verified_offset = -1
 
     def are_unchanged_in(self, state_view: StateView) -> bool:
-        """Returns whether the inputs are unchanged in `state_view`. The committed state is compared only once per commit."""
+        """Returns whether the inputs are unchanged in `state_view`. Committed state is compared once per commit."""
         state = committed_state(state_view)
         if not isinstance(state_view, FederationState | StateScan):
             return self._match(state_view)

@@ -36,7 +36,7 @@ def find_primary_component(
 
 
 def to_component_versions(versions: Mapping[str, str], primary_name: str) -> ComponentVersions:
-    """Converts a version mapping to sorted pairs, repeating the primary component's version under `PRIMARY_COMPONENT`."""
+    """Converts a version mapping to sorted pairs, repeating the primary version under `PRIMARY_COMPONENT`."""
     pairs = sorted(item for item in versions.items() if item[0] != PRIMARY_COMPONENT)
     return (
         ((PRIMARY_COMPONENT, versions[primary_name]), *pairs)

@@ -55,7 +55,7 @@ _LOST_GENERATION = {"id": "lost"}
 class _Generation:
     #: A random ID. Empty for the initial state, before any template was rendered.
     id: str = ""
-    #: `Sources.digest`.
+    #: `TemplateSources.digest`.
     sources: str = ""
     files: dict[str, File] = field(default_factory=dict)
     label_names: tuple[str, ...] = ()
