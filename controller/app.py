@@ -137,7 +137,7 @@ async def run_replica(
 ) -> AsyncIterator[Replica]:
     """Runs a replica with all features for the duration of the block.
 
-    If the replica fails, the block is cancelled and the replica's error is raised.
+    If the replica fails, the context manager cancels the block and raises the replica's error.
     """
     block_task = asyncio.current_task()
 

@@ -283,7 +283,7 @@ class AuthorityTable:
         record = self.records.get(domain)
         if record is None:
             raise AuthorityError(
-                f"no authority record for domain {domain}: either the domain does not exist, or this "
+                f"domain {domain} not found (no authority record): either it does not exist, or this "
                 "controller has not synced with its parent yet",
                 domain=domain,
             )

@@ -406,7 +406,7 @@ class DomainMethods(ServicePart):
     ) -> domain_pb2.TransferAuthorityResponse:
         """Starts, cancels or forces a transfer of authority over a domain.
 
-        A target controller that is not visible to the caller is rejected as unknown (see `unknown_target_error`).
+        Raises `NotFound` if the target controller is unknown or not visible to the caller.
         """
         domain = check_id(request.domain, "domain")
         target = check_id(request.to_controller, "to_controller")

@@ -36,8 +36,8 @@ class ReplicaMethods(ServicePart):
         """Returns the replicas with their liveness, and the remaining fault tolerance."""
         response = await self._availability.observe()
         missing_content = self._content.lagging_replicas()
-        for replica in response.replicas:
-            replica.missing_content = missing_content.get(replica.id, "")
+        for entry in response.replicas:
+            entry.missing_content = missing_content.get(entry.id, "")
         return response
 
     async def delete_replica(

@@ -108,9 +108,9 @@ class AvailabilityMonitor:
         status = ListReplicasResponse(replicas=(await self._directory.read()).values())
         live = await self._directory.live_replicas()
         leader = (await self._replica.log.current_leader() or "").partition("@")[0]
-        for replica in status.replicas:
-            replica.liveness = LIVENESS_UP if replica.id in live else LIVENESS_DOWN
-            replica.is_leader = replica.id == leader
+        for entry in status.replicas:
+            entry.liveness = LIVENESS_UP if entry.id in live else LIVENESS_DOWN
+            entry.is_leader = entry.id == leader
         spare_replicas = sum(replica.id in live for replica in status.replicas) - 1
         spare_voters = 0 if etcd is None else await self._read_members(etcd, status.replicas)
         if spare_voters is not None:
@@ -128,15 +128,15 @@ class AvailabilityMonitor:
                 return spare_external_voters((await etcd.members()).values(), self._endpoints)
             return None
         members, healthy = await etcd.members(), 0
-        for replica in replicas:
-            if (member := members.get(replica.member_address)) is None:
-                replica.member_state = replica_pb2.MEMBER_STATE_ABSENT
+        for entry in replicas:
+            if (member := members.get(entry.member_address)) is None:
+                entry.member_state = replica_pb2.MEMBER_STATE_ABSENT
             elif member.isLearner:
-                replica.member_state = replica_pb2.MEMBER_STATE_LEARNER
+                entry.member_state = replica_pb2.MEMBER_STATE_LEARNER
             else:
-                replica.member_state = replica_pb2.MEMBER_STATE_VOTER
+                entry.member_state = replica_pb2.MEMBER_STATE_VOTER
                 # A replica renews its lease through its own member, which proves that both work.
-                healthy += replica.liveness == LIVENESS_UP
+                healthy += entry.liveness == LIVENESS_UP
         return _count_spare_voters(
             healthy, sum(not etcd_member.isLearner for etcd_member in members.values())
         )

@@ -42,7 +42,10 @@ class AgeStream:
         self._idle.acquire()
 
     def update(self, chunk: bytes) -> bytes:
-        """Processes a chunk and returns the available output. An empty chunk signals EOF. pyrage errors propagate."""
+        """Processes a chunk and returns the available output. An empty chunk signals EOF.
+
+        Re-raises any error from pyrage.
+        """
         if not self._has_ended:
             self._chunks.put(chunk)
             self._idle.acquire()

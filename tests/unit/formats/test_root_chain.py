@@ -60,7 +60,7 @@ def test_only_the_latest_root_can_sign_a_successor() -> None:
         InvalidRootFile, match=r"not the latest root in the chain \(" + raw(SECOND).hex()
     ):
         extend_chain(once.successions, GENESIS, FIRST, THIRD)
-    with pytest.raises(InvalidRootFile, match="missing a valid signature"):
+    with pytest.raises(InvalidRootFile, match="did not sign"):
         extend_chain([], GENESIS, SECOND, THIRD)
     with pytest.raises(InvalidRootFile, match="ROOT_RETURNS"):
         extend_chain(once.successions, GENESIS, SECOND, FIRST)

@@ -123,7 +123,7 @@ def another_controller(tree: CertificateTree) -> Credentials:
 @pytest.mark.parametrize(
     ("signer", "problem"),
     [
-        (relay, "is of relay:"),
+        (relay, "came from relay:"),
         (relay_with_the_controllers_chain, "not signed by"),
         (sibling, "not from the controller of global > region-a > edge-zone-a1"),
         (namesake_below_a_sibling, "edge-zone-a2 > edge-zone-a1, not from"),

@@ -65,8 +65,11 @@ def test_configuration_specifies_a_directory_or_individual_files(tmp_path: Path)
     assert parse_settings(tls=str(tmp_path)).tls == TrustFiles.in_directory(tmp_path)
     named = {"certificate": "c.pem", "key": "k.pem", "roots": "r.pem"}
     assert parse_settings(tls=named).tls == TrustFiles(Path("c.pem"), Path("k.pem"), Path("r.pem"))
-    for wrong in ({"key": "k.pem"}, {**named, "more": "x"}):
-        with pytest.raises(SettingsInvalid, match=r"^tls\."):
+    for wrong, message in (
+        ({"key": "k.pem"}, r"^tls\."),
+        ({**named, "more": "x"}, r"^unknown setting tls\.more"),
+    ):
+        with pytest.raises(SettingsInvalid, match=message):
             parse_settings(tls=wrong)
 
 

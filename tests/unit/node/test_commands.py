@@ -247,7 +247,10 @@ async def test_only_known_components_can_be_restarted(desk: Desk) -> None:
 
 @pytest.mark.parametrize(
     "fault",
-    [("record", {"side_effect": DiskUnwritable("full")}), ("has_room", {"return_value": False})],
+    [
+        ("record", {"side_effect": DiskUnwritable("full")}),
+        ("has_capacity", {"return_value": False}),
+    ],
 )
 async def test_commands_that_cannot_be_recorded_are_kept_in_order_with_their_cancels(
     desk: Desk, clock: Clock, fault: tuple[str, dict[str, Any]]

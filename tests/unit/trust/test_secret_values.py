@@ -43,7 +43,7 @@ def test_ciphertext_hides_the_password_length() -> None:
 
 def test_value_moved_to_another_field_cannot_be_decrypted() -> None:
     moved: Json = {"banner": secret(PASSWORD, "db", "password")}
-    with pytest.raises(SecretUnreadable, match=r"the secret banner .* for another field"):
+    with pytest.raises(SecretUnreadable, match=r"secret banner .* for another field"):
         decrypt_secrets(moved, KEY)
 
 

@@ -382,7 +382,7 @@ def test_non_signing_keys_are_skipped_and_reported(provider: Provider) -> None:
     for number in range(2, 9):
         with pytest.raises(TokenRejected):
             keys.find_key({"alg": "ES256", "kid": f"k{number}"})
-    assert "1024 bits" in problem({"keys": [weak]})
+    assert "1024-bit" in problem({"keys": [weak]})
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["signing key first", "signing key last"])

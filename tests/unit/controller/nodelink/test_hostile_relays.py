@@ -242,7 +242,7 @@ async def test_relay_cannot_tamper_with_part_of_the_proof(
         return [request]
 
     key, linked = b"k" * 32, list[str]()
-    more: dict[str, Any] = {"encryption_key": lambda: key, "linked": linked.append}
+    more: dict[str, Any] = {"encryption_key": lambda: key, "on_linked": linked.append}
     async with node(served, tmp_path, **more):
         await answers_its_controller(served)
     async with (

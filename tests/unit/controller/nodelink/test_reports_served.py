@@ -175,7 +175,7 @@ async def test_invalid_reports_close_the_link_and_change_nothing(served: Control
     for cause, body in (
         ("is empty or has an unsupported type", {}),
         ("is too large", {"actual_state": huge}),
-        ("names", {"inventory": observation_pb2.Inventory(blobs=[many])}),
+        ("too many chunks", {"inventory": observation_pb2.Inventory(blobs=[many])}),
         ("invalid digest", {"inventory": observation_pb2.Inventory(blobs=[no_digest])}),
     ):
         agent, _ = await linked(served)

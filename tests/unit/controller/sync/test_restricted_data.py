@@ -137,7 +137,7 @@ async def test_counts_of_an_external_job_do_not_leak_a_restricted_inventory(
 async def test_only_callers_in_the_domain_can_download_restricted_data(pair: Tree) -> None:
     replica = pair["zone"].replica
     await keep(pair, BLOBS)
-    with pytest.raises(DataRestricted, match="user:alice belongs to global"):
+    with pytest.raises(DataRestricted, match="user:alice belongs to domain global"):
         check_reader(replica, Caller("user:alice", "", issued_by="global"), BLOBS)
     check_reader(replica, Caller("user:alice", "", issued_by="global"), PAYLOADS)
     check_reader(replica, Caller("user:bob", "", issued_by="zone"), BLOBS)

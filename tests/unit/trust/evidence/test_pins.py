@@ -75,7 +75,7 @@ def test_removed_signers_cannot_sign_an_alternative_history() -> None:
             pins(ALICE.pinned("a"), pinned("twin", ALICE.public_pem, "b")),
             "same key as another signer",
         ),
-        (pins(ALICE.pinned(signs_pins=True), threshold=2), "threshold is 2, but 1"),
+        (pins(ALICE.pinned(signs_pins=True), threshold=2), "threshold is 2, but .* is 1"),
         (pins(ALICE.pinned("app"), require_statements=["app"]), "unknown setting"),
         ("#" * (MAX_PINS_BYTES + 1), "exceed the size limit"),
     ],

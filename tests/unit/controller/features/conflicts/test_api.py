@@ -102,7 +102,7 @@ async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> No
     call = pair.zone.api.restore_conflict_value
     with pytest.raises(InvalidWrite, match="has no value from stranger"):
         await call(restore(conflict, "stranger"), as_caller())
-    with pytest.raises(InvalidWrite, match="has no value 99 of global-control"):
+    with pytest.raises(InvalidWrite, match="has no value 99 from global-control"):
         await call(restore(conflict, pair.top.name, sequence=99), as_caller())
     with pytest.raises(InvalidWrite, match="controller is required"):
         await call(restore(conflict, ""), as_caller())

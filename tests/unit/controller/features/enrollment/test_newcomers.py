@@ -136,8 +136,8 @@ async def test_id_of_a_retired_child_cannot_be_reused(parent: Enrolling) -> None
     retire = domain_pb2.RetireDomainRequest(name="domains/zone-1", reason="closed", force=True)
     await parent.stub.RetireDomain(retire)
     assert not children(parent)
-    for token in (used, spare):
-        with pytest.raises(JoinRejected, match="has since been retired"):
+    for token, message in ((used, "has since been retired"), (spare, "is retired")):
+        with pytest.raises(JoinRejected, match=message):
             await child.join(token)
     _, _, text = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
     assert "is retired" in text

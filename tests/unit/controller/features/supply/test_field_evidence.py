@@ -269,5 +269,5 @@ def test_policy_with_a_weak_key_or_too_many_keys_is_rejected(builder: CryptoSign
     with pytest.raises(ValueError, match="P-256"):
         read_signer(entry)
     entry.public_key_pem = public_pem(builder) * 17
-    with pytest.raises(ValueError, match="more than 16 keys"):
+    with pytest.raises(ValueError, match="at most 16 keys"):
         read_signer(entry)

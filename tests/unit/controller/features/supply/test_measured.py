@@ -150,7 +150,9 @@ async def test_a_release_that_is_declared_later_shows_drift_and_needs_attention(
 
     async def is_raised() -> bool:
         request = attention_pb2.ListAttentionItemsRequest(kinds=kinds)
-        return f"modem: {OTHER} is not" in str(await root.stub.ListAttentionItems(request))
+        return f"modem: the installed digest {OTHER} does not match" in str(
+            await root.stub.ListAttentionItems(request)
+        )
 
     await until(is_raised, "the item")
 
