@@ -419,7 +419,7 @@ async def test_write_that_needs_no_authority_executes_locally(bench: Bench) -> N
 async def test_forwarder_is_trusted_only_within_its_subtree(bench: Bench) -> None:
     with pytest.raises(DomainOutOfScope, match="edge-a1-control cannot forward"):
         await bench.writer.execute(bench.call(via=("edge-a1-control",)))
-    with pytest.raises(DomainOutOfScope, match="nobody forwarded"):
+    with pytest.raises(DomainOutOfScope, match="nobody cannot forward"):
         await bench.writer.execute(bench.call(via=("nobody",)))
     assert await bench.receipt(bench.call(via=("global-control",)))
 
