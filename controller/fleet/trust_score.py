@@ -62,7 +62,7 @@ class TrustConcern(enum.Enum):
     ATTESTATION_FAILED = 0.0, "the node's measurements failed attestation"
     CERTIFICATE_REVOKED = 0.0, "the node's latest certificate is revoked"
     AUTHORITY_REVOKED = 0.0, "a CA in the node's certificate chain is revoked or withdrawn"
-    ISOLATED = 0.0, "the node is quarantined, in emergency decommissioning, or retired"
+    ISOLATED = 0.0, "the node is quarantined, retired, or undergoing emergency decommissioning"
     AGENT_REJECTED = (
         0.25,
         (

@@ -65,7 +65,9 @@ def options(
         reason = "these resources have no labels"
         decorators.append(
             _unsupported_option(
-                "-l --selector SELECTOR", reason, f"-l is supported when listing {labeled_kinds}"
+                "-l --selector SELECTOR",
+                reason,
+                f"-l is only supported when listing {labeled_kinds}",
             )
         )
     if watch or (descriptor and _find_watch_request(descriptor)):

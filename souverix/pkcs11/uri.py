@@ -65,7 +65,9 @@ class KeyUri:
             not (attributes.get("object") or key_id)
             or attributes.get("type", "private") != "private"
         ):
-            raise _invalid_uri_error("must identify a private key by object or id")
+            raise _invalid_uri_error(
+                "must identify a private key by its `object` or `id` attribute"
+            )
         token = tuple((name, attributes[name]) for name in _TOKEN_ATTRIBUTES if name in attributes)
         if not token:  # Otherwise the PIN would be tried on whichever token is plugged in.
             raise _invalid_uri_error("must identify a token")

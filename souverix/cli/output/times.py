@@ -42,7 +42,7 @@ def time_ago(text: str) -> Timestamp:
         except BadInput as error:
             raise BadInput(
                 f"invalid time {text!r}: expected a timestamp or a duration",
-                "use a timestamp such as 2026-02-27T03:45:00Z, or a duration before now such as 2h",
+                "use a timestamp such as 2026-02-27T03:45:00Z, or a relative duration such as 2h",
             ) from error
     return _to_timestamp(time)
 
