@@ -68,20 +68,20 @@ class CertificateReloader:
 
     async def _probe(self, address: str) -> None:
         """Logs whether a listener serves the new certificate, because gRPC can silently keep the old certificate."""
-        expected = fingerprint(self._credentials.current.leaf)
+        expected_fingerprint = fingerprint(self._credentials.current.leaf)
         try:
             async with Dialer(environment={}) as dialer:
                 _, certificate = await dialer.fetch_certificate([address], PROBE_TIMEOUT_S)
-            presented = fingerprint(parse_der(certificate))
+            presented_fingerprint = fingerprint(parse_der(certificate))
         except (Unreachable, TrustError) as error:
             _log.warning("failed to probe the listener certificate", extra={"error": str(error)})
             return
-        if presented == expected:
-            _log.info("certificate renewed", extra={"fingerprint": presented})
+        if presented_fingerprint == expected_fingerprint:
+            _log.info("certificate renewed", extra={"fingerprint": presented_fingerprint})
         else:
             _log.error(
                 "listener is not serving the certificate that is on disk",
-                extra={"fingerprint": presented, "expected": expected},
+                extra={"fingerprint": presented_fingerprint, "expected": expected_fingerprint},
             )
 
     def _warn_of_expiry(self) -> None:

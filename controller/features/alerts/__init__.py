@@ -26,6 +26,6 @@ def install(host: Host) -> None:
             Webhook(replica, host.get(AttentionFeed), section) for section in config.webhooks
         )
     for export in exports:
-        supervised = SupervisedExport(export, replica.telemetry.instrument(RECONCILE_ERRORS))
-        host.run_on_leader(supervised, needs_signing_key=False)
-        host.add_gauges(supervised.gauges)
+        supervised_export = SupervisedExport(export, replica.telemetry.instrument(RECONCILE_ERRORS))
+        host.run_on_leader(supervised_export, needs_signing_key=False)
+        host.add_gauges(supervised_export.gauges)

@@ -138,11 +138,13 @@ class Announcements:
 
     def _drop_undelivered(self, item_id: str) -> bool:
         """Drops an ended item's messages if delivery was never attempted. Returns whether they were dropped."""
-        unsent = [message for message in self.pending_messages if message.item.id == item_id]
+        unsent_messages = [
+            message for message in self.pending_messages if message.item.id == item_id
+        ]
         if (
-            not unsent
-            or unsent[0].type != WebhookEventType.STARTED
-            or unsent[0].id in self._attempted_ids
+            not unsent_messages
+            or unsent_messages[0].type != WebhookEventType.STARTED
+            or unsent_messages[0].id in self._attempted_ids
         ):
             return False
         self.pending_messages = [

@@ -146,7 +146,7 @@ class AuditExport:
     async def _deliver(self, frames: bytes) -> None:
         """Delivers a batch, retrying with backoff until it succeeds."""
         self._waiting_since_s = time.monotonic()
-        failures, logged_error = 0, ""
+        failure_count, logged_error = 0, ""
         try:
             while True:
                 try:
@@ -158,8 +158,8 @@ class AuditExport:
                 if problem != logged_error:
                     logged_error = problem
                     _log.warning("audit receiver unreachable; will retry", extra={"error": problem})
-                await asyncio.sleep(BACKOFF.delay_ms(failures, random.random()) / 1000)  # noqa: S311 jitter
-                failures += 1
+                await asyncio.sleep(BACKOFF.delay_ms(failure_count, random.random()) / 1000)  # noqa: S311 jitter
+                failure_count += 1
         finally:
             self._waiting_since_s = None
         if logged_error:

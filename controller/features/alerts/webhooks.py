@@ -141,9 +141,11 @@ class Webhook:
         record = DurableRecord(self._replica.log, journal, self.name)
         webhook_record = receivers_pb2.WebhookRecord.FromString(await record.load())
         announcements = self._announcements = Announcements(webhook_record, self._settings.delay_s)
-        failures, next_attempt_s, logged_error = 0, 0.0, ""
-        proxy = httpx_options(self._settings.url, os.environ)
-        async with httpx.AsyncClient(verify=self._tls_context, timeout=TIMEOUT_S, **proxy) as http:
+        failure_count, next_attempt_s, logged_error = 0, 0.0, ""
+        proxy_options = httpx_options(self._settings.url, os.environ)
+        async with httpx.AsyncClient(
+            verify=self._tls_context, timeout=TIMEOUT_S, **proxy_options
+        ) as http:
             while True:
                 if self._enqueue_changes():
                     await record.store(announcements.to_record().SerializeToString())
@@ -160,9 +162,9 @@ class Webhook:
                 elif logged_error and not problem:
                     _log.warning("webhook receiver reachable again", extra={"to": self.name})
                 logged_error = problem
-                failures = failures + 1 if problem else 0
+                failure_count = failure_count + 1 if problem else 0
                 if problem:
-                    backoff_ms = BACKOFF.delay_ms(failures - 1, random.random())  # noqa: S311 jitter
+                    backoff_ms = BACKOFF.delay_ms(failure_count - 1, random.random())  # noqa: S311 jitter
                     next_attempt_s = time.monotonic() + backoff_ms / 1000
 
     # Change detection.
@@ -183,8 +185,8 @@ class Webhook:
                 event_type is not WebhookEventType.ENDED
                 and (item := queue.get(item_id)) is not None
             ):
-                scored = self._reader.score(item, now_ms, self._replica.state)
-                message = next(self._reader.to_messages([scored]))
+                scored_item = self._reader.score(item, now_ms, self._replica.state)
+                message = next(self._reader.to_messages([scored_item]))
             if message is not None:
                 messages.append((event_type, message, f"msg_{uuid.uuid4().hex}"))
         announcements.enqueue(messages, now_ms)
@@ -200,8 +202,8 @@ class Webhook:
                 and item.kind.name in self._kinds
                 and is_status_known(item, freshness)
             ):
-                scored = self._reader.score(item, now_ms, self._replica.state)
-                if scored.state is MarkState.OPEN:
+                scored_item = self._reader.score(item, now_ms, self._replica.state)
+                if scored_item.state is MarkState.OPEN:
                     yield item
 
     # Delivery.

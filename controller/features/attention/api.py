@@ -72,25 +72,31 @@ class AttentionService(ServicePart):
         page = parse_page(request)
         item_filter = ItemFilter(self._replica, request)
         # Scores grow with age, so score all pages at the time of the first page to keep the order stable.
-        now_ms, after = _parse_cursor(page)
+        now_ms, last_sort_key = _parse_cursor(page)
         reader, is_historical = self._reader, request.HasField("as_of_time")
         if is_historical:
             now_ms = parse_as_of_time_ms(request)
             reader = await build_historical_reader(self._replica, item_filter.domains(), now_ms)
         else:
             await self._feed.process_pending()
-        selected = reader.select(item_filter, await item_filter.matching_nodes(), now_ms)
-        remaining = [scored for scored in selected if after is None or scored.sort_key > after]
-        page_items = takewhile(PageBudget().try_add, reader.to_messages(remaining[: page.size]))
+        selected_items = reader.select(item_filter, await item_filter.matching_nodes(), now_ms)
+        remaining_items = [
+            scored_item
+            for scored_item in selected_items
+            if last_sort_key is None or scored_item.sort_key > last_sort_key
+        ]
+        page_items = takewhile(
+            PageBudget().try_add, reader.to_messages(remaining_items[: page.size])
+        )
         reply = attention_pb2.ListAttentionItemsResponse(
             items=list(page_items),
-            total_size=len(selected),
+            total_size=len(selected_items),
             complete=is_historical or self._feed.is_complete,
             unknown_kinds=UNKNOWN_KINDS if is_historical else (),
             as_of_time=timestamp(min(now_ms, current_freshness(self._replica).known_ms)),
         )
-        if len(remaining) > len(reply.items):
-            score, last_id = remaining[len(reply.items) - 1].sort_key
+        if len(remaining_items) > len(reply.items):
+            score, last_id = remaining_items[len(reply.items) - 1].sort_key
             reply.next_page_token = page.token(f"{now_ms} {score!r} {last_id}")
         return reply
 
@@ -128,8 +134,8 @@ class AttentionService(ServicePart):
 
         def decide(context: WriteContext) -> None:
             check_etag(request.etag, item_etag(context.proposal, item), request.name)
-            previous, now_ms = mark_key(item).read(context.proposal), context.proposal.wall_ms
-            mark = new_mark(item, previous, request.state, request.reason, snooze_ms, now_ms)
+            previous_mark, now_ms = mark_key(item).read(context.proposal), context.proposal.wall_ms
+            mark = new_mark(item, previous_mark, request.state, request.reason, snooze_ms, now_ms)
             context.write(*mark_key(item), mark)
 
         def fill_reply(
@@ -158,8 +164,8 @@ class AttentionService(ServicePart):
     def _to_message(
         self, item: QueueItem, state_view: StateView | None = None
     ) -> attention_pb2.AttentionItem:
-        scored = self._reader.score(item, wall_clock_ms(), state_view or self._replica.state)
-        return next(self._reader.to_messages([scored], state_view))
+        scored_item = self._reader.score(item, wall_clock_ms(), state_view or self._replica.state)
+        return next(self._reader.to_messages([scored_item], state_view))
 
 
 def _create_live_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
@@ -168,22 +174,24 @@ def _create_live_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
 
 def _parse_forwarded_item(request: attention_pb2.MarkAttentionItemRequest) -> QueueItem:
     """Extracts the item from a forwarded request. Raises `InvalidWrite` if it does not match the request's name."""
-    forwarded = request.seen
-    if forwarded.kind in KINDS and int(forwarded.severity) in set(Severity):
+    forwarded_item = request.seen
+    if forwarded_item.kind in KINDS and int(forwarded_item.severity) in set(Severity):
         cause = Cause(
-            KINDS[forwarded.kind], check_id(forwarded.domain, "seen.domain"), forwarded.resource
+            KINDS[forwarded_item.kind],
+            check_id(forwarded_item.domain, "seen.domain"),
+            forwarded_item.resource,
         )
         if request.name == item_name(item_id(cause)):
             return QueueItem(
                 *cause,
-                Severity(forwarded.severity),
-                forwarded.since.ToMilliseconds(),
-                forwarded.cause,
-                forwarded.next_step,
-                nodes=forwarded.node_count,
+                Severity(forwarded_item.severity),
+                forwarded_item.since.ToMilliseconds(),
+                forwarded_item.cause,
+                forwarded_item.next_step,
+                nodes=forwarded_item.node_count,
                 id=item_id(cause),
-                title=forwarded.title,
-                examples=tuple(forwarded.examples),
+                title=forwarded_item.title,
+                examples=tuple(forwarded_item.examples),
             )
     raise InvalidField(
         "seen",
@@ -253,17 +261,19 @@ class ItemWatch:
             yield event
         token = self._encode_token(revision)
         yield WatchEvent(token)
-        now = asyncio.get_running_loop().time
-        deadline_s, next_bookmark_s = now() + MAX_WATCH_AGE_S, now() + BOOKMARK_INTERVAL_S
-        while now() < deadline_s:
+        clock = asyncio.get_running_loop().time
+        deadline_s, next_bookmark_s = clock() + MAX_WATCH_AGE_S, clock() + BOOKMARK_INTERVAL_S
+        while clock() < deadline_s:
             if queue.revision == revision:
-                await self._feed.wait_for_change(max(0.0, min(next_bookmark_s, deadline_s) - now()))
+                await self._feed.wait_for_change(
+                    max(0.0, min(next_bookmark_s, deadline_s) - clock())
+                )
             revision = queue.revision
             for event in self._change_events(token, await self._filter.matching_nodes()):
                 yield event
             token = self._encode_token(revision)
-            if now() >= next_bookmark_s:
-                next_bookmark_s = now() + BOOKMARK_INTERVAL_S
+            if clock() >= next_bookmark_s:
+                next_bookmark_s = clock() + BOOKMARK_INTERVAL_S
                 yield WatchEvent(token)
             await asyncio.sleep(UPDATE_INTERVAL_S)
         yield WatchEvent(token)
@@ -272,24 +282,25 @@ class ItemWatch:
         self, token: str, nodes: set[str] | None, since_revision: int = -1
     ) -> Iterator[ItemWatchEvent]:
         """Yields removal events, then the items that changed after revision `since_revision`, highest score first."""
-        selected = self._reader.select(self._filter, nodes, wall_clock_ms())
+        selected_items = self._reader.select(self._filter, nodes, wall_clock_ms())
         item_revision = self._feed.queue.item_revision
         previously_sent, self._sent_revisions = (
             self._sent_revisions,
             {
                 entry.item.id: (item_revision(entry.item.id), entry.matching_node_count)
-                for entry in selected
+                for entry in selected_items
             },
         )
         for id_ in sorted(previously_sent.keys() - self._sent_revisions.keys()):
             yield WatchEvent(token, item_name(id_))
-        changed = [
-            scored
-            for scored in selected
-            if self._sent_revisions[scored.item.id][0] > since_revision
-            and previously_sent.get(scored.item.id) != self._sent_revisions[scored.item.id]
+        changed_items = [
+            scored_item
+            for scored_item in selected_items
+            if self._sent_revisions[scored_item.item.id][0] > since_revision
+            and previously_sent.get(scored_item.item.id)
+            != self._sent_revisions[scored_item.item.id]
         ]
-        for message in self._reader.to_messages(changed):
+        for message in self._reader.to_messages(changed_items):
             yield WatchEvent(token, message.name, message)
 
     def _encode_token(self, revision: int) -> str:

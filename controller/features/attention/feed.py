@@ -304,11 +304,15 @@ class AttentionFeed:
         signal = next(self._signals.read(VulnerabilitySignal), None)
         if signal is self._vulnerability_signal:
             return
-        old, new = self._vulnerabilities, defaultdict(list)
+        old_items, new_items = self._vulnerabilities, defaultdict(list)
         for item in (signal.items if signal else None) or ():
-            new[_VULNERABILITY_PREFIX + item.domain].append(item)
-        self._vulnerability_signal, self._vulnerabilities = signal, new
-        self._sources.add_all(source for source in old | new if old.get(source) != new.get(source))
+            new_items[_VULNERABILITY_PREFIX + item.domain].append(item)
+        self._vulnerability_signal, self._vulnerabilities = signal, new_items
+        self._sources.add_all(
+            source
+            for source in old_items | new_items
+            if old_items.get(source) != new_items.get(source)
+        )
 
     def _run_probes(self, now_ms: int, *, slow: bool) -> CheckResult:
         """Runs either the slow or the regular probes, and schedules their next run."""

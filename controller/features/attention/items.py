@@ -82,10 +82,12 @@ class ItemFilter:
             return False
         return self._scope.covers(item.domain)
 
-    def matches_state_and_score(self, scored: ScoredItem) -> bool:
+    def matches_state_and_score(self, scored_item: ScoredItem) -> bool:
         """Returns whether an item matches the state and minimum score filters."""
         min_score = self._min_score
-        return scored.state in self._states and (not min_score or scored.score.value >= min_score)
+        return scored_item.state in self._states and (
+            not min_score or scored_item.score.value >= min_score
+        )
 
 
 class ItemReader:
@@ -111,19 +113,19 @@ class ItemReader:
         `nodes` is the result of `ItemFilter.matching_nodes`.
         """
         freshness = self._freshness()
-        selected = []
+        selected_items = []
         for item in self._queue.items():
             if is_status_known(item, freshness) and item_filter.matches_kind_and_domain(item):
-                scored = self.score(item, now_ms, self._state_view)
+                scored_item = self.score(item, now_ms, self._state_view)
                 if nodes is not None:
-                    scored = scored._replace(
+                    scored_item = scored_item._replace(
                         matching_node_count=self._queue.count_covered_nodes(item, nodes)
                     )
-                if item_filter.matches_state_and_score(scored) and (
-                    nodes is None or scored.matching_node_count
+                if item_filter.matches_state_and_score(scored_item) and (
+                    nodes is None or scored_item.matching_node_count
                 ):
-                    selected.append(scored)
-        return sorted(selected, key=attrgetter("sort_key"))
+                    selected_items.append(scored_item)
+        return sorted(selected_items, key=attrgetter("sort_key"))
 
     def score(self, item: QueueItem, now_ms: int, state_view: StateView) -> ScoredItem:
         """Returns an attention item with its current score, state, and acknowledgement or snooze record."""
@@ -166,9 +168,9 @@ def is_status_known(item: QueueItem, freshness: Freshness) -> bool:
 
 
 def _item_to_message(
-    state_view: StateView, scored: ScoredItem, freshness: Freshness
+    state_view: StateView, scored_item: ScoredItem, freshness: Freshness
 ) -> attention_pb2.AttentionItem:
-    item, score = scored.item, scored.score
+    item, score = scored_item.item, scored_item.score
     message = attention_pb2.AttentionItem(
         name=item_name(item.id),
         id=item.id,
@@ -183,18 +185,18 @@ def _item_to_message(
         since=timestamp(item.since_ms),
         next_step=item.next_step,
         node_count=item.nodes,
-        matching_node_count=scored.matching_node_count,
+        matching_node_count=scored_item.matching_node_count,
         examples=item.examples,
-        state=int(scored.state),  # type: ignore[arg-type]
+        state=int(scored_item.state),  # type: ignore[arg-type]
         etag=item_etag(state_view, item),
         as_of_time=optional_timestamp(freshness.as_of_ms(item.domain)),
         unreachable_since_time=optional_timestamp(freshness.unreachable_since_ms(item.domain)),
     )
-    if scored.mark is not None and applies_to(scored.mark.body(), item):
-        message.mark.CopyFrom(scored.mark.body())
-        message.mark_principal = scored.mark.principal
+    if scored_item.mark is not None and applies_to(scored_item.mark.body(), item):
+        message.mark.CopyFrom(scored_item.mark.body())
+        message.mark_principal = scored_item.mark.principal
         message.mark_time.CopyFrom(
-            effective_time(committed(state_view), mark_key(item), scored.mark)
+            effective_time(committed(state_view), mark_key(item), scored_item.mark)
         )
     return message
 

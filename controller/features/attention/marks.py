@@ -89,7 +89,7 @@ def check_mark(state: int, reason: str, snooze_ms: int) -> None:
 
 def new_mark(
     item: QueueItem,
-    previous: attention_pb2.AttentionMark | None,
+    previous_mark: attention_pb2.AttentionMark | None,
     state: int,
     reason: str,
     snooze_ms: int,
@@ -108,7 +108,9 @@ def new_mark(
     Raises:
         WrongState: If the request reopens an item that has no active mark.
     """
-    if state == MarkState.OPEN and (previous is None or previous.state not in ACTIVE_STATES):
+    if state == MarkState.OPEN and (
+        previous_mark is None or previous_mark.state not in ACTIVE_STATES
+    ):
         raise WrongState(
             f"cannot reopen attention/{item.id}: it is neither acknowledged nor snoozed",
             subject=f"attention/{item.id}",
@@ -127,11 +129,11 @@ def new_mark(
     )
 
 
-def build_withdrawal(previous: attention_pb2.AttentionMark) -> attention_pb2.AttentionMark:
+def build_withdrawal(previous_mark: attention_pb2.AttentionMark) -> attention_pb2.AttentionMark:
     """Builds the record that cancels an ended item's acknowledgement or snooze, so that a recurrence is not hidden."""
     return attention_pb2.AttentionMark(
         state=attention_pb2.ATTENTION_STATE_OPEN,
         reason=CAUSE_ENDED,
-        kind=previous.kind,
-        subject=previous.subject,
+        kind=previous_mark.kind,
+        subject=previous_mark.subject,
     )

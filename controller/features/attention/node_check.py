@@ -40,7 +40,7 @@ IN_SERVICE: Final = frozenset(LifecycleStage) - {
 }
 
 #: Stages in which health and drift are reported. Quarantined nodes already have a more specific item.
-OPERATING: Final = IN_SERVICE - {LifecycleStage.QUARANTINED}
+OPERATING_STAGES: Final = IN_SERVICE - {LifecycleStage.QUARANTINED}
 
 #: A function that returns the transitions of a subject's aspect, oldest first.
 HistoryReader = Callable[[str, Aspect[Any]], Sequence[Write]]
@@ -209,9 +209,9 @@ class NodeBatch:
     def has_lasted(self, nodes: Mask, since_ms: Times, duration_s: float) -> Mask:
         """Returns a mask of the `nodes` for which `duration_s` has elapsed, and schedules a recheck for the others."""
         end_ms = since_ms + int(duration_s * 1000)
-        waiting = nodes & (end_ms > self.now_ms)
-        self._requeue_at(self._rows[waiting], end_ms[waiting])
-        return nodes & ~waiting
+        is_waiting = nodes & (end_ms > self.now_ms)
+        self._requeue_at(self._rows[is_waiting], end_ms[is_waiting])
+        return nodes & ~is_waiting
 
 
 class GroupMembers(NamedTuple):
@@ -230,7 +230,7 @@ class GroupMembers(NamedTuple):
 
 
 CheckNode = Callable[[CheckedNode], Iterable[Condition]]
-Candidates = Callable[[NodeBatch], Mask]
+CandidateFilter = Callable[[NodeBatch], Mask]
 FindMembers = Callable[[NodeBatch], Iterable[GroupMembers]]
 
 
@@ -238,7 +238,7 @@ class NodeCheck(NamedTuple):
     """See `node_check`."""
 
     stages: frozenset[LifecycleStage]
-    candidates: Candidates
+    candidates: CandidateFilter
     members: FindMembers | None
     ignores: NodeChange
     evaluate: CheckNode
@@ -255,7 +255,7 @@ MEASUREMENTS_AND_POLICIES: Final = NodeChange.MEASUREMENTS | NodeChange.POLICIES
 
 def node_check(
     *,
-    candidates: Candidates,
+    candidates: CandidateFilter,
     stages: Collection[LifecycleStage] = tuple(LifecycleStage),
     members: FindMembers | None = None,
     ignores: NodeChange = NodeChange.NOTHING,

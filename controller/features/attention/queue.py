@@ -79,12 +79,14 @@ class _Bucket:
         self._heap: list[tuple[int, str]] | None = None
 
     def put(self, subject: str, member: _Member) -> None:
-        previous = self.members.get(subject)
-        if previous is not None:
-            self._severity_counts[previous.severity] -= 1
+        previous_member = self.members.get(subject)
+        if previous_member is not None:
+            self._severity_counts[previous_member.severity] -= 1
         self.members[subject] = member
         self._severity_counts[member.severity] += 1
-        if self._heap is not None and (previous is None or previous.since_ms != member.since_ms):
+        if self._heap is not None and (
+            previous_member is None or previous_member.since_ms != member.since_ms
+        ):
             heapq.heappush(self._heap, (member.since_ms, subject))
 
     def drop(self, subject: str) -> None:
@@ -152,11 +154,11 @@ class AttentionQueue:
 
     def put(self, source: str, conditions: Sequence[Condition]) -> None:
         """Replaces the conditions of a source."""
-        previous = self._causes_by_source.get(source, ())
-        if not conditions and not previous:
+        previous_causes = self._causes_by_source.get(source, ())
+        if not conditions and not previous_causes:
             return
         causes = tuple(condition.cause for condition in conditions)
-        for cause in previous:
+        for cause in previous_causes:
             if cause not in causes:
                 self._drop(cause)
         for condition in conditions:
@@ -193,9 +195,9 @@ class AttentionQueue:
             since_ms: When the problem started, in milliseconds since the epoch.
             relay: The node's relay as "nodes/{id}", or an empty string.
         """
-        for previous in self._causes_by_source.get(source, ()):
-            if previous != cause:
-                self._drop(previous)
+        for previous_cause in self._causes_by_source.get(source, ()):
+            if previous_cause != cause:
+                self._drop(previous_cause)
         self._causes_by_source[source] = (cause,)
         bucket = self._bucket_for_update(cause)
         since_ms = _resolve_start_ms(cause, since_ms, bucket)
@@ -289,16 +291,16 @@ class AttentionQueue:
                 if max_described <= 0:
                     continue
             del self._dirty[bucket_key]
-            current = {item.id: item for item in self._build_items(bucket_key)}
+            current_items = {item.id: item for item in self._build_items(bucket_key)}
             for old_id in self._item_ids.get(bucket_key, ()):
-                if old_id not in current:
+                if old_id not in current_items:
                     self._remove_item(old_id)
-            for id_, item in current.items():
+            for id_, item in current_items.items():
                 if self._items.get(id_) != item:
                     self._items[id_] = item
                     self.touch(id_)
-            if current:
-                self._item_ids[bucket_key] = tuple(current)
+            if current_items:
+                self._item_ids[bucket_key] = tuple(current_items)
             else:
                 self._item_ids.pop(bucket_key, None)
                 self._buckets.pop(bucket_key, None)
@@ -351,8 +353,8 @@ class AttentionQueue:
         self._ended.pop(id_, None)
         self._ended[id_] = (self.revision, domain)
         if len(self._ended) > MAX_ENDED_ITEMS:
-            oldest = next(iter(self._ended))
-            self.compacted_revision, _ = self._ended.pop(oldest)
+            oldest_id = next(iter(self._ended))
+            self.compacted_revision, _ = self._ended.pop(oldest_id)
 
     def _bucket_for_update(self, cause: Cause) -> _Bucket:
         """Returns the bucket for a condition's kind and domain, creating it if necessary, and marks it as dirty."""
@@ -395,10 +397,10 @@ class AttentionQueue:
     def _describe_members(self, bucket_key: tuple[AttentionKind, str], limit: float) -> int:
         """Computes up to `limit` missing descriptions in a bucket. Returns how many were missing beforehand."""
         members = self._buckets[bucket_key].members
-        undescribed = [
+        undescribed_members = [
             (name, member) for name, member in members.items() if member.condition is None
         ]
-        for index, (subject, member) in enumerate(undescribed):
+        for index, (subject, member) in enumerate(undescribed_members):
             if index >= limit:
                 break
             cause = Cause(*bucket_key, subject)
@@ -415,7 +417,7 @@ class AttentionQueue:
             else:
                 condition = replace(condition, since_ms=member.since_ms)
                 members[subject] = member._replace(condition=condition)
-        return len(undescribed)
+        return len(undescribed_members)
 
 
 def _resolve_start_ms(cause: Cause, since_ms: int, bucket: _Bucket) -> int:

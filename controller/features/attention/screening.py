@@ -25,9 +25,9 @@ from controller.readmodel.ids import GROWTH_FRACTION
 Rows = npt.NDArray[np.int64]
 
 #: Sets of checks are stored as bitmasks, with one bit per check.
-_BITS: Final = {check: 1 << number for number, check in enumerate(NODE_CHECKS)}
-_BITS_BY_PREFIX: Final = {check.source_prefix: bit for check, bit in _BITS.items()}
-_ALL_CHECKS: Final = sum(_BITS.values())
+_BITS_BY_CHECK: Final = {check: 1 << number for number, check in enumerate(NODE_CHECKS)}
+_BITS_BY_PREFIX: Final = {check.source_prefix: bit for check, bit in _BITS_BY_CHECK.items()}
+_ALL_CHECKS: Final = sum(_BITS_BY_CHECK.values())
 _BITMASK_DTYPE: Final = np.min_scalar_type(_ALL_CHECKS)
 
 _NOT_DUE: Final = int(np.iinfo(np.int64).max)
@@ -71,7 +71,7 @@ class NodeScreener:
     def mark_for(self, rows: Rows, checks: Collection[NodeCheck]) -> None:
         """Schedules specific checks for the given rows."""
         self._grow()
-        self._pending_checks[rows] |= sum(map(_BITS.__getitem__, checks))
+        self._pending_checks[rows] |= sum(map(_BITS_BY_CHECK.__getitem__, checks))
         self._has_new_marks = True
 
     def record_conditions(self, source: str) -> None:
@@ -105,7 +105,7 @@ class NodeScreener:
         self._pending_checks[rows] = 0
         batch = NodeBatch(context, self._columns, rows, self._requeue_at)
         present, any_marked = batch.column("present"), int(np.bitwise_or.reduce(pending_checks))
-        for check, bit in _BITS.items():
+        for check, bit in _BITS_BY_CHECK.items():
             if any_marked & bit:
                 is_marked = pending_checks & bit != 0
                 is_candidate = is_marked & present & check.candidates(batch)
@@ -138,7 +138,7 @@ class NodeScreener:
         return has_problem
 
     def _put(
-        self, check: NodeCheck, members: GroupMembers, rows: Rows, since_ms: Times, severity: Rows
+        self, check: NodeCheck, members: GroupMembers, rows: Rows, since_ms: Times, severities: Rows
     ) -> None:
         """Adds a condition to the attention queue for each node in `rows`."""
         domains, prefix = self._columns.values["domain"].values, check.source_prefix
@@ -147,7 +147,7 @@ class NodeScreener:
             self._columns.subjects(rows),
             self._columns.column("domain", rows).tolist(),
             self._columns.column("relay", rows).tolist(),
-            severity.tolist(),
+            severities.tolist(),
             since_ms.tolist(),
             strict=True,
         ):
@@ -156,14 +156,14 @@ class NodeScreener:
             self._queue.put_member(
                 prefix + subject, cause, node_severity, node_since_ms, relay and f"nodes/{relay}"
             )
-        self._active_checks[rows] |= _BITS[check]
+        self._active_checks[rows] |= _BITS_BY_CHECK[check]
 
     def _clear(self, check: NodeCheck, rows: Rows) -> None:
         """Removes a check's conditions for the nodes in `rows`."""
         if len(rows):
             for source in self._sources(check, rows):
                 self._queue.put(source, ())
-            self._active_checks[rows] &= _ALL_CHECKS ^ _BITS[check]
+            self._active_checks[rows] &= _ALL_CHECKS ^ _BITS_BY_CHECK[check]
 
     def _sources(self, check: NodeCheck, rows: Rows) -> list[str]:
         """Returns the work queue keys that run `check` on the nodes in `rows`."""
@@ -177,8 +177,8 @@ class NodeScreener:
 
     def _grow(self) -> None:
         """Extends the per-row arrays to cover new rows in the node table."""
-        if (missing := len(self._columns) - len(self._pending_checks)) > 0:
-            padding = (0, max(missing, int(len(self._pending_checks) * GROWTH_FRACTION)))
+        if (missing_rows := len(self._columns) - len(self._pending_checks)) > 0:
+            padding = (0, max(missing_rows, int(len(self._pending_checks) * GROWTH_FRACTION)))
             self._pending_checks, self._active_checks = (
                 np.pad(self._pending_checks, padding),
                 np.pad(self._active_checks, padding),

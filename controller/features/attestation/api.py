@@ -174,9 +174,9 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
 def _write_trigger(context: WriteContext, domain: str, subject: str, reason: str) -> None:
     """Writes an attestation trigger whose timestamp is strictly later than the previous trigger's."""
     now_ms = context.proposal.wall_ms
-    previous = ATTESTATION_TRIGGER.read(context.proposal, domain, subject)
-    if previous is not None:
-        now_ms = max(now_ms, previous.time.ToMilliseconds() + 1)
+    previous_trigger = ATTESTATION_TRIGGER.read(context.proposal, domain, subject)
+    if previous_trigger is not None:
+        now_ms = max(now_ms, previous_trigger.time.ToMilliseconds() + 1)
     trigger = attestation_pb2.AttestationTrigger(time=timestamp(now_ms), reason=reason)
     context.write(domain, subject, ATTESTATION_TRIGGER, trigger)
 
@@ -185,21 +185,23 @@ def _require_attestation(
     state_view: StateView, domain: str, subject: str, digest: str
 ) -> attestation_pb2.NodeAttestation:
     """Returns a node's latest attestation. Raises `WrongState` if there is none or it does not match `digest`."""
-    recorded: attestation_pb2.NodeAttestation | None = ATTESTATION.read(state_view, domain, subject)
-    if recorded is None or not recorded.measurements_digest:
+    attestation: attestation_pb2.NodeAttestation | None = ATTESTATION.read(
+        state_view, domain, subject
+    )
+    if attestation is None or not attestation.measurements_digest:
         raise WrongState(
             f"this controller has no measurements for {subject}; request them with 'souverixctl "
             f"create attestation {subject.partition('/')[2]} --wait'",
             subject=subject,
         )
-    if recorded.measurements_digest != digest:
+    if attestation.measurements_digest != digest:
         raise WrongState(
-            f"the measurements of {subject} have changed to {recorded.measurements_digest}; review "
+            f"the measurements of {subject} have changed to {attestation.measurements_digest}; review "
             "them before accepting",
             subject=subject,
-            measurements_digest=recorded.measurements_digest,
+            measurements_digest=attestation.measurements_digest,
         )
-    return recorded
+    return attestation
 
 
 def _attestation_message(
@@ -208,19 +210,22 @@ def _attestation_message(
     reply = attestation_pb2.Attestation(
         name=subject, domain=domain, effective_policy=effective_policy_spec(state_view, domain)
     )
-    recorded = ATTESTATION.read(state_view, domain, subject)
-    if recorded is not None:
-        reply.attestation.CopyFrom(recorded)
+    stored_attestation = ATTESTATION.read(state_view, domain, subject)
+    if stored_attestation is not None:
+        reply.attestation.CopyFrom(stored_attestation)
         node = subject.partition("/")[2]
         binding = read_active_binding(state_view, domain, node)
-        if binding and hashlib.sha256(binding.attestation_key).digest() == recorded.public_key:
+        if (
+            binding
+            and hashlib.sha256(binding.attestation_key).digest() == stored_attestation.public_key
+        ):
             reply.binding.CopyFrom(binding)
             reply.binding.evidence = current_tpm_evidence(state_view, domain, node, binding)
-        state = integrity_at(recorded, now_ms)
-        if state is not recorded_integrity(recorded):
-            reply.attestation.previous_state = recorded.state
+        state = integrity_at(stored_attestation, now_ms)
+        if state is not recorded_integrity(stored_attestation):
+            reply.attestation.previous_state = stored_attestation.state
             reply.attestation.state = int(state)  # type: ignore[assignment]
-            reply.attestation.transition_time.CopyFrom(recorded.expire_time)
+            reply.attestation.transition_time.CopyFrom(stored_attestation.expire_time)
             reply.attestation.reason = "TOO_OLD"
     baseline = state_view.winner(Key(domain, subject, ATTESTATION_BASELINE))
     if baseline is not None:

@@ -72,7 +72,7 @@ class AuditService(ServicePart):
         page = parse_page(request)
         reader = AuditReader(self._replica, is_domain_in_scope)
         response = audit_pb2.ListAuditEntriesResponse()
-        scanned, slice_end_s = 0, time.monotonic() + LIST_SLICE_S
+        scanned_count, slice_end_s = 0, time.monotonic() + LIST_SLICE_S
         budget = PageBudget()
         query = AuditQuery(self._state, request, self._replica.authorizer.visibility_for(caller))
         last_cursor = cursor_at(int(query.end_ms)) if request.HasField("end_time") else None
@@ -88,18 +88,18 @@ class AuditService(ServicePart):
                 )
                 is_page_full = (
                     len(response.entries) == page.size
-                    or scanned == MAX_SCANNED_ENTRIES
+                    or scanned_count == MAX_SCANNED_ENTRIES
                     or reader.commits_read > MAX_COMMITS_PER_PAGE
                     or (matched_entry is not None and not budget.try_add(matched_entry))
                 )
-                if is_page_full and scanned and last_cursor is not None:
+                if is_page_full and scanned_count and last_cursor is not None:
                     prefix = "" if query.is_name_known else _NAME_UNKNOWN
                     response.next_page_token = page.token(prefix + last_cursor.encode())
                     return response
                 if matched_entry is not None:
                     response.entries.append(matched_entry)
                 last_cursor = cursor
-                scanned += 1
+                scanned_count += 1
                 if time.monotonic() >= slice_end_s:
                     await asyncio.sleep(0)
                     slice_end_s = time.monotonic() + LIST_SLICE_S
@@ -143,10 +143,10 @@ class AuditService(ServicePart):
         subscription: Subscription,
     ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse, None]:
         """Yields entries as they are applied, with periodic bookmarks."""
-        now = asyncio.get_running_loop().time
-        deadline_s, next_bookmark_s = now() + MAX_WATCH_AGE_S, now() + BOOKMARK_INTERVAL_S
-        while now() < deadline_s:
-            applied = await subscription.next(max(0.0, min(next_bookmark_s, deadline_s) - now()))
+        clock = asyncio.get_running_loop().time
+        deadline_s, next_bookmark_s = clock() + MAX_WATCH_AGE_S, clock() + BOOKMARK_INTERVAL_S
+        while clock() < deadline_s:
+            applied = await subscription.next(max(0.0, min(next_bookmark_s, deadline_s) - clock()))
             if applied is not None:
                 previous_token, token = token, tokens.safe_token(applied.offset + 1)
                 items = [item for item in applied.audits if is_domain_in_scope(item.stream.domain)]
@@ -155,8 +155,8 @@ class AuditService(ServicePart):
                     yield audit_pb2.WatchAuditEntriesResponse(
                         changed=entry, resume_token=previous_token if offset_from_last else token
                     )
-            if now() >= next_bookmark_s:
-                next_bookmark_s = now() + BOOKMARK_INTERVAL_S
+            if clock() >= next_bookmark_s:
+                next_bookmark_s = clock() + BOOKMARK_INTERVAL_S
                 yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
 
     async def verify_audit(

@@ -56,12 +56,12 @@ def parse_cursor(text: str) -> AuditCursor:
     """Decodes a cursor from a page token. Raises `InvalidWrite` if it is malformed."""
     parts = text.split("/")
     try:
-        stamp, sequence, incarnation = (int(part) for part in parts[:3])
+        hlc_timestamp, sequence, incarnation = (int(part) for part in parts[:3])
         controller, domain = parts[3:]
     except ValueError as error:
         raise invalid_token_error() from error
     return AuditCursor(
-        stamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence
+        hlc_timestamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence
     )
 
 
@@ -90,13 +90,13 @@ OptionalEntry = audit_pb2.AuditEntry | None
 class AuditReader:
     """Reads the audit streams of the domains selected by `covers`. Methods raise `LogError` if a log read fails."""
 
-    def __init__(self, replica: Replica, covers: Callable[[str], bool]) -> None:
+    def __init__(self, replica: Replica, covers_domain: Callable[[str], bool]) -> None:
         self.commits_read = 0
         self._replica = replica
         self._streams = {
             stream: stream_state
             for stream, stream_state in replica.state.streams.items()
-            if stream.lane is Lane.AUDIT and covers(stream.domain)
+            if stream.lane is Lane.AUDIT and covers_domain(stream.domain)
         }
         self._recent_entries = reversed(list(replica.state.audits))
         self._raw_events: dict[tuple[StreamId, int], bytes] = {}
@@ -147,20 +147,24 @@ class AuditReader:
     ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
         """Yields the applied entries in one event run."""
         stream_state = self._streams[stream]
-        first = stream_state.index.last_sequence(run - 1) + 1 if run else 1
+        first_sequence = stream_state.index.last_sequence(run - 1) + 1 if run else 1
         for sequence in range(
-            first, min(stream_state.index.last_sequence(run), stream_state.applied) + 1
+            first_sequence, min(stream_state.index.last_sequence(run), stream_state.applied) + 1
         ):
-            stamp, entry = await self._read_entry(stream, sequence)
+            hlc_timestamp, entry = await self._read_entry(stream, sequence)
             yield (
-                AuditCursor(stream_state.index.clamp_timestamp(run, stamp), stream, sequence),
+                AuditCursor(
+                    stream_state.index.clamp_timestamp(run, hlc_timestamp), stream, sequence
+                ),
                 entry,
             )
 
     async def _read_entry(self, stream: StreamId, sequence: int) -> tuple[int, OptionalEntry]:
         """Loads an event and returns its HLC timestamp and audit entry."""
-        raw = self._find_cached(stream, sequence) or await self._read_from_log(stream, sequence)
-        event = event_pb2.Event.FromString(raw)
+        raw_event = self._find_cached(stream, sequence) or await self._read_from_log(
+            stream, sequence
+        )
+        event = event_pb2.Event.FromString(raw_event)
         is_audit_event = event.WhichOneof("body") == "audit"
         return event.stamp, to_audit_entry(stream, sequence, event) if is_audit_event else None
 
@@ -189,8 +193,8 @@ def _received_since(
 ) -> Iterator[tuple[int, StreamId, int]]:
     """Yields (commit offset, stream, sequence) for a stream's applied events received at or after `offset`."""
     sequences = range(1, stream_state.applied + 1)
-    first = bisect_left(sequences, offset, key=stream_state.index.require_offset)
+    first_index = bisect_left(sequences, offset, key=stream_state.index.require_offset)
     return (
         (stream_state.index.require_offset(sequence), stream, sequence)
-        for sequence in sequences[first:]
+        for sequence in sequences[first_index:]
     )

@@ -153,12 +153,12 @@ class BackupBuilder:
         while head.next_offset < self._head.next_offset:
             start_s = time.monotonic()
             segment, data = await self._read_next_segment(head)
-            encoded = await asyncio.to_thread(
+            encoded_member = await asyncio.to_thread(
                 writer.encode_member, f"{LOG}{file_name(segment)}", data
             )
             # Sleep for as long as the work took, so that the backup uses at most half of the CPU and disk time.
             await asyncio.sleep(time.monotonic() - start_s)
-            yield encoded
+            yield encoded_member
             head = Head(segment.end, segment.hash_after, head.nonce)
         if head != self._head:
             raise LogCorrupt(f"log hash mismatch at offset {head.next_offset}")
@@ -208,13 +208,13 @@ class BackupBuilder:
         If old events are pruned during the backup, the segment may start before `head`. It then supersedes the earlier
         segments that it overlaps.
         """
-        log, end = self._log, self._head.next_offset
-        archived = (
+        log, end_offset = self._log, self._head.next_offset
+        archived_segment = (
             await log.read_segment_file(head.next_offset) if isinstance(log, ArchivedLog) else None
         )
-        if archived is not None and archived[0].end <= end:
-            return archived
-        commits, _ = await read_segment_commits(log, head.next_offset, end)
+        if archived_segment is not None and archived_segment[0].end <= end_offset:
+            return archived_segment
+        commits, _ = await read_segment_commits(log, head.next_offset, end_offset)
         segment = build_segment(head.nonce, head.hash, commits)
         return segment, await asyncio.to_thread(encode_segment, segment, commits)
 

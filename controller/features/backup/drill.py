@@ -14,13 +14,20 @@ from controller.config.referenced_files import list_referenced_files
 from controller.config.sections import ControllerConfig, LogSection
 from controller.eventlog.archive.segment import SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt
-from controller.features.backup.restoring import Progress, restore, restore_moves, verify_backup
+from controller.features.backup.restoring import (
+    ProgressCallback,
+    restore,
+    restore_moves,
+    verify_backup,
+)
 from controller.replica.configured_log import open_log
 from souverix.formats.backup.layout import InvalidBackup
 from souverix.formats.backup.reader import BackupReader
 
 
-async def run_test_restore(reader: BackupReader, directory: Path, progress: Progress) -> None:
+async def run_test_restore(
+    reader: BackupReader, directory: Path, progress: ProgressCallback
+) -> None:
     """Restores a backup to a temporary subdirectory of `directory`, and verifies the restored log.
 
     Raises `InvalidBackup` if the backup is invalid, and propagates errors from `restore`.

@@ -47,7 +47,7 @@ from souverix.trust.durable_files import write_durably
 from souverix.v1.backup_pb2 import Backup
 
 #: Called with the number of bytes that were read since the last call.
-Progress = Callable[[int], None]
+ProgressCallback = Callable[[int], None]
 
 
 class RestoreRejected(Exception):
@@ -66,7 +66,7 @@ class RestoreResult:
     missing_files: list[ReferencedFile] = field(default_factory=list)
 
 
-def verify_backup(reader: BackupReader, progress: Progress) -> bytes | None:
+def verify_backup(reader: BackupReader, progress: ProgressCallback) -> bytes | None:
     """Verifies a backup and returns its configuration file, if any. Raises `InvalidBackup` if it is invalid."""
     configuration = None
     for member in reader.members():
@@ -100,7 +100,7 @@ def restore_moves(reader: BackupReader, config: ControllerConfig) -> ControllerC
 async def restore(
     reader: BackupReader,
     config: ControllerConfig,
-    progress: Progress,
+    progress: ProgressCallback,
     files: Iterable[ReferencedFile] | None = None,
 ) -> RestoreResult:
     """Restores a backup that has already been verified.
@@ -156,11 +156,11 @@ async def restore_content(reader: BackupReader, config: ControllerConfig) -> Non
     await _BackupExtractor(config, ()).run(reader, lambda size_bytes: None)
 
 
-def _remove_foreign_witness(data_dir: Path, restored: Head) -> None:
+def _remove_foreign_witness(data_dir: Path, restored_head: Head) -> None:
     """Removes the witness file (the last known log head) if it is from a different log, as it would block startup."""
     file = get_witness_file(data_dir)
     witness = file.load()
-    if witness is not None and witness.head.nonce != restored.nonce:
+    if witness is not None and witness.head.nonce != restored_head.nonce:
         # The other log has already used sequence numbers in the stored incarnation.
         incarnation = IncarnationFile(data_dir)
         incarnation.advance(incarnation.load() + 1)
@@ -178,15 +178,15 @@ class _BackupExtractor:
         self._files_by_setting = {file.setting: file for file in files}
         self._result = RestoreResult()
 
-    async def run(self, reader: BackupReader, progress: Progress) -> RestoreResult:
+    async def run(self, reader: BackupReader, progress: ProgressCallback) -> RestoreResult:
         for member in reader.members():
             await self._extract(member)
             progress(member.size)
-        omitted = {omission.subject for omission in reader.manifest.omissions}
+        omitted_subjects = {omission.subject for omission in reader.manifest.omissions}
         self._result.missing_files = [
             file
             for file in self._files_by_setting.values()
-            if not file.path.exists() and (not file.is_optional or file.setting in omitted)
+            if not file.path.exists() and (not file.is_optional or file.setting in omitted_subjects)
         ]
         return self._result
 
@@ -261,9 +261,9 @@ def log_removal_instructions(config: ControllerConfig) -> str:
 
 def format_backup_summary(backup: Backup) -> str:
     """Formats a one-line summary of a backup."""
-    created = backup.create_time.ToDatetime().isoformat(" ", "seconds")
+    create_time = backup.create_time.ToDatetime().isoformat(" ", "seconds")
     return (
-        f"{backup.controller} ({backup.domain}), created at {created} UTC by release "
+        f"{backup.controller} ({backup.domain}), created at {create_time} UTC by release "
         f"{backup.release}; commits: {backup.commits}, blob chunks: {backup.blobs}, payloads: "
         f"{backup.payloads}, files: {len(backup.files)}"
     )

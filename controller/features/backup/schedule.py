@@ -196,13 +196,13 @@ class BackupSchedule:
             old_path.unlink()
         return (self._scratch / name).rename(self._directory / f"{name}{UNTESTED_SUFFIX}")
 
-    def _put_tested(self, series: _BackupSeries, untested: Path, path: Path) -> int:
+    def _put_tested(self, series: _BackupSeries, untested_path: Path, path: Path) -> int:
         """Gives a tested backup its final name and prunes old backups. Returns the backup's size in bytes."""
-        untested.rename(path)
+        untested_path.rename(path)
         self._delete_oldest(series)
         if series is self._scheduled:
-            for superseded in self._list_files(self._on_change):
-                superseded.unlink()
+            for superseded_path in self._list_files(self._on_change):
+                superseded_path.unlink()
         sync_directory(self._directory)
         return path.stat().st_size
 

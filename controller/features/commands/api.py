@@ -104,11 +104,11 @@ class CommandService(ServicePart):
         )
 
         def decide(context: WriteContext) -> None:
-            existing = context.proposal.winner(Key(next(iter(records)), subject, COMMAND))
-            if existing is not None:
+            existing_write = context.proposal.winner(Key(next(iter(records)), subject, COMMAND))
+            if existing_write is not None:
                 # Commands are retained longer than request IDs, so check a retry against the stored command.
                 require_same_request(
-                    existing.request_digest, request.request_id, context.request_digest
+                    existing_write.request_digest, request.request_id, context.request_digest
                 )
                 return
             for domain, record in records.items():
@@ -238,8 +238,8 @@ class CommandService(ServicePart):
         """Returns a page of commands, newest first."""
         in_scope = domain_filter(self._replica, request)
         sort_keys = (
-            f"{MAX_STAMP - stamp:020d}/{command_id}"
-            for stamp, command_id in list_command_ids(self._state, in_scope)
+            f"{MAX_STAMP - hlc_timestamp:020d}/{command_id}"
+            for hlc_timestamp, command_id in list_command_ids(self._state, in_scope)
         )
         is_visible = self._replica.authorizer.visibility_for(caller)
         reply: command_pb2.ListCommandsResponse = paginate(

@@ -46,20 +46,20 @@ def forecast_targets(
     """Counts how many of a command's targets in one domain are ready, blocked, offline or isolated."""
     domain, action = command.domain, command.action.WhichOneof("action")
     rows = snapshot.columns.ids.find_rows(command.nodes).astype(np.int64)
-    isolated = snapshot.in_stages(ISOLATED, rows) & (action not in ALLOWED_IN_ISOLATION)
-    connected = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
-    ready = connected.copy()
+    is_isolated = snapshot.in_stages(ISOLATED, rows) & (action not in ALLOWED_IN_ISOLATION)
+    is_connected = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~is_isolated
+    is_ready = is_connected.copy()
     if command.obeys_constraints:
-        ready &= can_start_update(snapshot, rows, inherited_constraints(state_view, domain))
+        is_ready &= can_start_update(snapshot, rows, inherited_constraints(state_view, domain))
     elif command.needs_permission:
         freezes = inherited_freezes(state_view, domain, command.override_domain)
-        ready &= not check_levels(freezes, snapshot.now_ms).reasons
+        is_ready &= not check_levels(freezes, snapshot.now_ms).reasons
     return command_pb2.TargetForecast(
         domain=domain,
-        ready_count=int(ready.sum()),
-        blocked_count=int((connected & ~ready).sum()),
-        waiting_count=len(command.nodes) - int((connected | isolated).sum()),
-        isolated_count=int(isolated.sum()),
+        ready_count=int(is_ready.sum()),
+        blocked_count=int((is_connected & ~is_ready).sum()),
+        waiting_count=len(command.nodes) - int((is_connected | is_isolated).sum()),
+        isolated_count=int(is_isolated.sum()),
         maintenance_count=int(snapshot.in_stages(MAINTENANCE, rows).sum()),
     )
 
@@ -94,9 +94,9 @@ def can_start_update(
             remaining_s[index] = (period.end_ms - snapshot.now_ms) / 1000
         min_battery_pct[index] = required_battery_pct(levels)
         needs_live[index] = any(level.constraints.requires_online for level in levels)
-    allowed: npt.NDArray[np.bool_] = (
+    is_allowed: npt.NDArray[np.bool_] = (
         snapshot.column("usual_update_s", rows) <= remaining_s[code_index]
     )
-    allowed &= snapshot.column("battery_pct", rows) >= min_battery_pct[code_index]
-    allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[code_index]
-    return allowed
+    is_allowed &= snapshot.column("battery_pct", rows) >= min_battery_pct[code_index]
+    is_allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[code_index]
+    return is_allowed

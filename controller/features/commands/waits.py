@@ -83,18 +83,18 @@ class DeliveryForecaster:
         for arrival in self._predict_arrivals(domain, nodes):
             groups[arrival.is_node_schedule, arrival.time_ms >= expire_ms].append(arrival)
         for (_, expires_first), arrivals in sorted(groups.items()):
-            latest = max(arrivals)
-            result_ms = min(latest.time_ms, expire_ms)
+            latest_arrival = max(arrivals)
+            result_ms = min(latest_arrival.time_ms, expire_ms)
             for schedule in reversed(schedules):
                 result_ms = schedule.first_after(result_ms + 1)
-            interval = format_exact_duration(latest.last_hop.interval_ms // 1000 or 1)
+            interval = format_exact_duration(latest_arrival.last_hop.interval_ms // 1000 or 1)
             yield command_pb2.CommandWait(
                 domain=domain,
                 node_count=sum(arrival.node_count for arrival in arrivals),
                 cause=f"scheduled connections, up to {interval} apart"
-                if latest.is_node_schedule
+                if latest_arrival.is_node_schedule
                 else f"a link on the route to {domain} syncs only every {interval}",
-                delivery_time=timestamp(latest.time_ms),
+                delivery_time=timestamp(latest_arrival.time_ms),
                 result_time=timestamp(result_ms),
                 expires_first=expires_first,
             )
@@ -111,11 +111,13 @@ class DeliveryForecaster:
         rows = ids.find_rows(nodes).astype(np.int64)
         for row in rows[self._snapshot.column("mode", rows) == Mode.EDGE_CACHED].tolist():
             link = LINK_STATE.read(self._state, domain, f"nodes/{ids.id_at(row)}")
-            if link is not None and (connections := node_schedule(link)) is not None:
+            if link is not None and (connection_schedule := node_schedule(link)) is not None:
                 unscheduled_count -= 1
                 # The delivery is still pending, so the node did not receive it during its last connection.
-                connection_ms = connections.first_after(max(time_ms, connections.last_ms + 1))
-                yield _Arrival(connection_ms, 1, connections, is_node_schedule=True)
+                connection_ms = connection_schedule.first_after(
+                    max(time_ms, connection_schedule.last_ms + 1)
+                )
+                yield _Arrival(connection_ms, 1, connection_schedule, is_node_schedule=True)
         if schedules and unscheduled_count:
-            slowest = max(schedules, key=lambda schedule: schedule.interval_ms)
-            yield _Arrival(time_ms, unscheduled_count, slowest, is_node_schedule=False)
+            slowest_schedule = max(schedules, key=lambda schedule: schedule.interval_ms)
+            yield _Arrival(time_ms, unscheduled_count, slowest_schedule, is_node_schedule=False)

@@ -164,9 +164,9 @@ class ConflictService(ServicePart):
         Raises `WrongState` if the conflict is no longer open, or if its values cannot be merged.
         """
         conflict_id, key = self._find_conflict(request.name)
-        comparison, merged = await compare_conflict(self._replica, conflict_id)
-        if merged is not None:
-            await check_templates(merged)
+        comparison, merged_value = await compare_conflict(self._replica, conflict_id)
+        if merged_value is not None:
+            await check_templates(merged_value)
 
         # Raise blockers only inside the write: the request may be a retry, or may be forwarded to a controller that
         # retains more history.
@@ -180,11 +180,11 @@ class ConflictService(ServicePart):
                     domain=key.domain,
                     next_step=f"choose one of the values in `souverixctl describe conflict {conflict_id}`",
                 )
-            _write_resolution(context, key, merged)
+            _write_resolution(context, key, merged_value)
 
         def fill_reply(state_view: StateView, reply: conflict_pb2.MergeConflictResponse) -> None:
             reply.conflict.CopyFrom(build_conflict_message(self._state, conflict_id))
-            if merged is not None:
+            if merged_value is not None:
                 reply.merged.CopyFrom(comparison.merged)
 
         resource = f"domains/{key.domain}/{key.subject}"
@@ -245,10 +245,14 @@ def _conflict_domain_filter(replica: Replica, request: Any) -> Callable[[str], b
 
     Retired domains are excluded unless requested, because their conflicts cannot be resolved.
     """
-    is_domain_in_scope, retired = domain_filter(replica, request), replica.state.authority.retired
+    is_domain_in_scope, retired_domains = (
+        domain_filter(replica, request),
+        replica.state.authority.retired,
+    )
     requested_domains = {request.domain, *retired_since(replica.state, request)}
     return lambda domain: (
-        is_domain_in_scope(domain) and (domain not in retired or domain in requested_domains)
+        is_domain_in_scope(domain)
+        and (domain not in retired_domains or domain in requested_domains)
     )
 
 
@@ -256,10 +260,10 @@ class _ConflictView:
     """The watch view of open, new and resolved conflicts. Items are identified by conflict ID."""
 
     def __init__(
-        self, state: FederationState, covers: Callable[[str], bool], *, resumes: bool
+        self, state: FederationState, covers_domain: Callable[[str], bool], *, resumes: bool
     ) -> None:
         self._state = state
-        self._covers = covers
+        self._covers = covers_domain
         self._resumes = resumes
         self._sent_open_conflicts: dict[Key, str] = {}
 
@@ -296,17 +300,17 @@ class _ConflictView:
 
     def keys(self, item: str) -> Iterable[Key]:
         """Returns the key with the concurrent values."""
-        recorded = self._state.conflicts.recorded.get(item)
-        return (recorded[0],) if recorded is not None else ()
+        recorded_conflict = self._state.conflicts.recorded.get(item)
+        return (recorded_conflict[0],) if recorded_conflict is not None else ()
 
     def show(self, item: str) -> conflict_pb2.Conflict | None:
         """Returns the current state of a conflict, or None if it is unknown or out of scope."""
-        recorded = self._state.conflicts.recorded.get(item)
-        if recorded is None or not self._covers(recorded[0].domain):
+        recorded_conflict = self._state.conflicts.recorded.get(item)
+        if recorded_conflict is None or not self._covers(recorded_conflict[0].domain):
             return None
         conflict = build_conflict_message(self._state, item)
         if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
-            self._sent_open_conflicts[recorded[0]] = item
+            self._sent_open_conflicts[recorded_conflict[0]] = item
         return conflict
 
 
@@ -341,18 +345,18 @@ def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_
 
 
 def _build_value_message(
-    state_view: StateView, key: Key, recorded: facts_pb2.RecordedValue
+    state_view: StateView, key: Key, recorded_value: facts_pb2.RecordedValue
 ) -> conflict_pb2.ConflictValue:
     value = conflict_pb2.ConflictValue(
-        principal=recorded.principal,
-        controller=recorded.controller,
-        sequence=recorded.sequence,
-        winner=recorded.winner,
-        unconfirmed=recorded.unconfirmed,
+        principal=recorded_value.principal,
+        controller=recorded_value.controller,
+        sequence=recorded_value.sequence,
+        winner=recorded_value.winner,
+        unconfirmed=recorded_value.unconfirmed,
     )
-    if recorded.effective_stamp:
-        value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded.effective_stamp)))
-    event = _find_event(state_view, key, recorded)
+    if recorded_value.effective_stamp:
+        value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded_value.effective_stamp)))
+    event = _find_event(state_view, key, recorded_value)
     if event.WhichOneof("body") == key.aspect:
         body = getattr(event, key.aspect)
         remove_invalid(body)
@@ -362,18 +366,22 @@ def _build_value_message(
 
 
 def _find_event(
-    state_view: StateView, key: Key, recorded: facts_pb2.RecordedValue
+    state_view: StateView, key: Key, recorded_value: facts_pb2.RecordedValue
 ) -> event_pb2.Event:
     """Finds a value's event in the conflict record or among the current writes. Returns an empty event if not found."""
     raw_events = (
-        write.raw for write in state_view.siblings(key) if _is_same_write(write, recorded)
+        write.raw for write in state_view.siblings(key) if _is_same_write(write, recorded_value)
     )
-    return event_pb2.Event.FromString(recorded.event or next(raw_events, b""))
+    return event_pb2.Event.FromString(recorded_value.event or next(raw_events, b""))
 
 
-def _is_same_write(write: Write, recorded: facts_pb2.RecordedValue) -> bool:
+def _is_same_write(write: Write, recorded_value: facts_pb2.RecordedValue) -> bool:
     event_id = (*write.origin, write.sequence)
-    return event_id == (recorded.controller, recorded.incarnation, recorded.sequence)
+    return event_id == (
+        recorded_value.controller,
+        recorded_value.incarnation,
+        recorded_value.sequence,
+    )
 
 
 def _require_open_values(state_view: StateView, conflict_id: str, key: Key) -> Siblings:
@@ -390,10 +398,10 @@ def _require_open_values(state_view: StateView, conflict_id: str, key: Key) -> S
     )
 
 
-def _check_etag(state_view: StateView, key: Key, expected: str) -> None:
+def _check_etag(state_view: StateView, key: Key, expected_etag: str) -> None:
     siblings = state_view.siblings(key)
     etag = compute_etag(siblings, pick_winner(key, siblings, committed_state(state_view).rank))
-    check_etag(expected, etag, f"{key.subject} {key.aspect}")
+    check_etag(expected_etag, etag, f"{key.subject} {key.aspect}")
 
 
 def _select_value(

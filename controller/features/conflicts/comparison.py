@@ -109,9 +109,11 @@ async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResu
                 diff=await asyncio.to_thread(_build_diff, key.aspect, base, side.body()),
             )
         if state.conflicts.open_keys.get(key) != conflict_id:
-            current = state.winner(key)
-            if current and not (key in state.conflicts.open_keys or find_merge_blocker(state, key)):
-                value = current.body()
+            winning_write = state.winner(key)
+            if winning_write and not (
+                key in state.conflicts.open_keys or find_merge_blocker(state, key)
+            ):
+                value = winning_write.body()
                 message.resolution = await _describe_resolution(history, base, sides, value)
                 message.current.CopyFrom(
                     await asyncio.to_thread(_build_diff, key.aspect, base, value)
@@ -127,12 +129,14 @@ async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResu
             ]
             message.overlapping_fields.extend(fields)
             raise _MergeBlocked(f"the changes overlap in {truncate_value(', '.join(fields))}")
-        merged = await asyncio.to_thread(_to_validated_value, key.aspect, document, base, sides)
+        merged_value = await asyncio.to_thread(
+            _to_validated_value, key.aspect, document, base, sides
+        )
     except _MergeBlocked as error:
         message.merge_blocker = str(error)
         return ComparisonResult(message)
-    message.merged.CopyFrom(await asyncio.to_thread(_build_diff, key.aspect, base, merged))
-    return ComparisonResult(message, merged)
+    message.merged.CopyFrom(await asyncio.to_thread(_build_diff, key.aspect, base, merged_value))
+    return ComparisonResult(message, merged_value)
 
 
 def find_merge_blocker(state_view: StateView, key: Key) -> str:
@@ -204,28 +208,30 @@ async def _merge_sides(history: _KeyHistory, sides: Sequence[Write]) -> tuple[Do
     overlaps: set[Path] = set()
     for index, side in enumerate(sides[1:], 1):
         merged_context = join((earlier.context, earlier.dot) for earlier in sides[:index])
-        base = await asyncio.to_thread(
+        base_document = await asyncio.to_thread(
             _to_document, await history.value_at(meet(merged_context, side.context))
         )
-        theirs = await asyncio.to_thread(_to_document, side.body())
-        document, paths = await asyncio.to_thread(merge_documents, base, document, theirs)
+        side_document = await asyncio.to_thread(_to_document, side.body())
+        document, paths = await asyncio.to_thread(
+            merge_documents, base_document, document, side_document
+        )
         overlaps.update(paths)
     return document, overlaps
 
 
 async def _describe_resolution(
-    history: _KeyHistory, base: Any, sides: Sequence[Write], current: Any
+    history: _KeyHistory, base: Any, sides: Sequence[Write], current_value: Any
 ) -> str:
     """Describes how the current value relates to the values of a resolved conflict."""
     for side in sides:
-        if side.body() == current:
+        if side.body() == current_value:
             return f"the current value was written at {side.origin.controller}"
     with contextlib.suppress(_MergeBlocked):
         document, overlaps = await _merge_sides(history, sides)
-        merged = await asyncio.to_thread(
+        merged_value = await asyncio.to_thread(
             _to_validated_value, sides[0].aspect, document, base, sides
         )
-        if not overlaps and merged == current:
+        if not overlaps and merged_value == current_value:
             return "the current value merges the changes of all sides"
     return "a later write replaced the conflicting values"
 

@@ -191,10 +191,10 @@ def domains_in_scope(state: FederationState, request: Any) -> list[str]:
     """
     table = state.authority
     retired_only = getattr(request, "retired", False)
-    retired = list(table.retired) if retired_only else retired_since(state, request)
-    if request.domain and request.domain not in retired:
+    retired_domains = list(table.retired) if retired_only else retired_since(state, request)
+    if request.domain and request.domain not in retired_domains:
         check_domain(state, check_id(request.domain, "domain"))
-    candidates = retired if retired_only else [*table.records, *retired]
+    candidates = retired_domains if retired_only else [*table.records, *retired_domains]
     domains = (domain for domain in candidates if is_in_scope(state, request, domain))
     return sorted(domains, key=lambda domain: tree_sort_key(state, domain))
 
@@ -233,8 +233,8 @@ class DomainMethods(ServicePart):
         """Returns a domain, even if it is retired. Raises `NotFound` if it is deleted or unknown."""
         domain = parse_resource_id(request.name, "domains")
         reader = await self._create_reader(request, [domain], caller)
-        if (retired := reader.read_retired(domain)) is not None:
-            return domain_pb2.GetDomainResponse(domain=retired)
+        if (retired_domain := reader.read_retired(domain)) is not None:
+            return domain_pb2.GetDomainResponse(domain=retired_domain)
         resource = reader.read(domain)
         if resource is None:
             raise NotFound(
@@ -502,8 +502,8 @@ def require_unused_domain_id(state_view: StateView, domain: str, parent: str) ->
             subject=subject,
             next_step=NEW_ID_HINT,
         )
-    if reserved := id_reserved_reason(state, domain, parent):
-        raise AlreadyExists(reserved, subject=subject, next_step=NEW_ID_HINT)
+    if reserved_reason := id_reserved_reason(state, domain, parent):
+        raise AlreadyExists(reserved_reason, subject=subject, next_step=NEW_ID_HINT)
 
 
 def check_depth_limit(state: FederationState, parent: str) -> None:

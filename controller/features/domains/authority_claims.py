@@ -45,13 +45,13 @@ async def find_authority_claims(
     if record.next_master:
         claims.append(_build_claim(record.next_master, "NEXT", (), time_ms))
     for sibling in state.siblings(key):
-        concurrent, time_ms = sibling.body(), effective_ms(state, key, sibling)
-        if concurrent.master_of_record != record.master_of_record:
+        concurrent_record, time_ms = sibling.body(), effective_ms(state, key, sibling)
+        if concurrent_record.master_of_record != record.master_of_record:
             claims.append(
                 _build_claim(
-                    concurrent.master_of_record,
+                    concurrent_record.master_of_record,
                     "CONFLICTING",
-                    (*term[:-1], concurrent.term),
+                    (*term[:-1], concurrent_record.term),
                     time_ms,
                 )
             )
@@ -93,8 +93,8 @@ async def _read_former_masters_of_record(replica: Replica, domain: str) -> list[
     )
     controllers: list[str] = []
     with contextlib.suppress(ReadLimitExceeded):
-        async for historical in walk.events():
-            controllers.append(historical.event.authority.master_of_record)
+        async for past_event in walk.events():
+            controllers.append(past_event.event.authority.master_of_record)
             if len(controllers) > MAX_EARLIER_RECORDS:
                 break
     return list(dict.fromkeys(controllers))

@@ -142,11 +142,11 @@ def check_unused(replica: Replica, domain: str) -> None:
     """Raises `WrongState` if a domain or a descendant is known to be in use. A disconnected site counts as unused."""
     state, freshness = replica.state, current_freshness(replica)
     table, live_view = state.authority, replica.live_view(time.monotonic())
-    unchecked = [domain]
-    for candidate in unchecked:
+    domains_to_check = [domain]
+    for candidate in domains_to_check:
         controller, problem = table.records[candidate].controller, ""
         if not controller:
-            unchecked.extend(table.children_of(candidate))
+            domains_to_check.extend(table.children_of(candidate))
             problem = f"{candidate} still has nodes" if any(nodes_in(state, candidate)) else ""
         elif freshness.schedules(candidate):
             problem = f"{controller} is still syncing on schedule"

@@ -23,7 +23,7 @@ RETENTION_DAYS: Final = 30
 BASELINE_PERCENTILE: Final = 99
 
 #: The on-disk format of a point. `time` is in minutes or hours since the epoch.
-_POINT: Final = np.dtype([("time", "<u4"), ("first", "<u4"), ("second_plus_1", "<u4")])
+_POINT_DTYPE: Final = np.dtype([("time", "<u4"), ("first", "<u4"), ("second_plus_1", "<u4")])
 
 #: Larger values are clamped to this limit.
 _MAX_VALUE: Final = 2**32 - 1
@@ -52,16 +52,18 @@ class PointHistory(Generic[Point]):
     def add(self, measured: Mapping[str, Point]) -> None:
         """Stores one point per series. If a point already exists for that time, keeps the maximum of each value."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        for name, (time, first, second) in measured.items():
-            second_plus_1 = 0 if second is None else second + 1
-            point = (time, min(first, _MAX_VALUE), min(second_plus_1, _MAX_VALUE))
-            offset = time % self._capacity * _POINT.itemsize
+        for name, (time, first_value, second_value) in measured.items():
+            second_plus_1 = 0 if second_value is None else second_value + 1
+            point = (time, min(first_value, _MAX_VALUE), min(second_plus_1, _MAX_VALUE))
+            offset = time % self._capacity * _POINT_DTYPE.itemsize
             file = os.open(self._directory / name, os.O_RDWR | os.O_CREAT, 0o644)
             try:
-                stored = np.frombuffer(os.pread(file, _POINT.itemsize, offset), _POINT)
-                if len(stored) and stored[0]["time"] == time:
-                    point = tuple(map(max, point, stored[0].item()))
-                os.pwrite(file, np.array(point, _POINT).tobytes(), offset)
+                stored_point = np.frombuffer(
+                    os.pread(file, _POINT_DTYPE.itemsize, offset), _POINT_DTYPE
+                )
+                if len(stored_point) and stored_point[0]["time"] == time:
+                    point = tuple(map(max, point, stored_point[0].item()))
+                os.pwrite(file, np.array(point, _POINT_DTYPE).tobytes(), offset)
             finally:
                 os.close(file)
 
@@ -96,8 +98,8 @@ class PointHistory(Generic[Point]):
             for field in ("first", "second_plus_1")
         )
         return [
-            self._make_point(start_time, first, second_plus_1 - 1 if second_plus_1 else None)
-            for start_time, first, second_plus_1 in zip(
+            self._make_point(start_time, first_value, second_plus_1 - 1 if second_plus_1 else None)
+            for start_time, first_value, second_plus_1 in zip(
                 start_times.tolist(), *(column.tolist() for column in maxima), strict=True
             )
         ]
@@ -110,12 +112,12 @@ class PointHistory(Generic[Point]):
         points = self._load(name, now - self._capacity, now - self._points_per_day)
         if len(points) < self._points_per_day:
             return None
-        first, second_plus_1 = (
+        first_value, second_plus_1 = (
             int(np.percentile(points[field], BASELINE_PERCENTILE, method="lower"))
             for field in ("first", "second_plus_1")
         )
         return self._make_point(
-            int(points["time"].min()), first, second_plus_1 - 1 if second_plus_1 else None
+            int(points["time"].min()), first_value, second_plus_1 - 1 if second_plus_1 else None
         )
 
     def remove_expired(self, now_s: float) -> None:
@@ -129,7 +131,7 @@ class PointHistory(Generic[Point]):
 
     def _load(self, name: str, first_time: int, end_time: int) -> np.ndarray[Any, Any]:
         try:
-            points = np.fromfile(self._directory / name, _POINT)
+            points = np.fromfile(self._directory / name, _POINT_DTYPE)
         except FileNotFoundError:
-            return np.empty(0, _POINT)
+            return np.empty(0, _POINT_DTYPE)
         return points[(points["time"] >= first_time) & (points["time"] < end_time)]

@@ -146,16 +146,18 @@ class ChildRegistration(ServicePart):
         if self._replica.credentials is None:
             return  # A plaintext controller has no roots to verify against.
         credentials, parent = self._replica.credentials.current, child.spec.parent
-        ancestors = trust_on_path(self._state, parent)
-        published = [certificate for trust in ancestors for certificate in trust.certificates]
+        ancestor_trust = trust_on_path(self._state, parent)
+        published_certificates = [
+            certificate for trust in ancestor_trust for certificate in trust.certificates
+        ]
 
         def is_active(certificate: x509.Certificate) -> bool:
-            return not any(trust.is_withdrawn(certificate) for trust in ancestors)
+            return not any(trust.is_withdrawn(certificate) for trust in ancestor_trust)
 
         position = TreePosition(
             path=(*(self._state.authority.path_of(parent) or ()), child.domain),
             roots=tuple(filter(is_active, credentials.roots)),
-            known=list(filter(is_active, [*published, *credentials.ca_chain])),
+            known=list(filter(is_active, [*published_certificates, *credentials.ca_chain])),
         )
         try:
             check_position(ca, position)

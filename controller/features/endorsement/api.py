@@ -134,9 +134,11 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
     ) -> None:
         """Writes an allowlist entry, and deletes any other entry for the same node."""
         now = timestamp(context.proposal.wall_ms)
-        for _, replaced in self._index.find(context.proposal, entry.node):
-            if replaced != subject:
-                context.write(domain, replaced, EXISTENCE, Existence(exists=False, time=now))
+        for _, replaced_subject in self._index.find(context.proposal, entry.node):
+            if replaced_subject != subject:
+                context.write(
+                    domain, replaced_subject, EXISTENCE, Existence(exists=False, time=now)
+                )
         if not self.kind.exists(context.proposal, domain, subject):
             context.write(domain, subject, EXISTENCE, Existence(exists=True, time=now))
         context.write(domain, subject, ENDORSEMENT_KEY, entry)

@@ -78,11 +78,13 @@ class KeyImportValidator(NamedTuple):
     def _check_existing_entries(self, entry: EndorsementKeySpec, subject: str) -> None:
         for listing in iter_listings(self.state_view, entry.fingerprint):
             self._require_same_domain(listing.domain, "the key")
-        if not self.replace and (existing := read_key_entry(self.state_view, self.domain, subject)):
+        if not self.replace and (
+            existing_entry := read_key_entry(self.state_view, self.domain, subject)
+        ):
             difference = (
                 "with different labels or tags"
-                if existing.node == entry.node
-                else f"for node {existing.node}"
+                if existing_entry.node == entry.node
+                else f"for node {existing_entry.node}"
             )
             raise WrongState(
                 f"the key is already registered {difference}; use --replace to update the entry"

@@ -31,7 +31,7 @@ def install(host: Host) -> None:
         renewals = CertificateRenewals(replica, issuer, authenticator)
         host.run_on_leader(IssuedUserAudit(replica))
         if host.config.listen.enrollment_address:
-            children = ChildAdmission(replica, issuer, authenticator, host.links)
+            child_admission = ChildAdmission(replica, issuer, authenticator, host.links)
             users = UserAdmission(replica, issuer, authenticator)
             host.run_on_leader(users)
             sources = BackupSources(replica, host.blobs, host.payloads.store, host.config_file)
@@ -45,7 +45,7 @@ def install(host: Host) -> None:
                 authenticator,
                 renewals,
                 enrollment_index.get,
-                children,
+                child_admission,
                 users,
                 replicas,
                 tpms,

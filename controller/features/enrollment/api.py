@@ -264,9 +264,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     ) -> None:
         """Fills in the token's current state, and its encrypted fields if this controller can decrypt them."""
         record = JOIN_TOKEN.require(state_view, resource.domain, subject)
-        if decrypted := decrypt_record(record, self._replica.signer):
-            resource.spec.CopyFrom(decrypted.spec)
-            resource.used_by = decrypted.used_by
+        if decrypted_record := decrypt_record(record, self._replica.signer):
+            resource.spec.CopyFrom(decrypted_record.spec)
+            resource.used_by = decrypted_record.used_by
         resource.state = tokens.state_at(record, wall_clock_ms())
         if resource.domain == self._own_domain and is_orphaned(
             self._replica.authorizer, record, resource.domain

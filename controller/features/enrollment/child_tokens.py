@@ -27,24 +27,24 @@ _PRIVATE_FIELDS = FieldMask(
 
 def encrypt_record(record: Record, keys: SigningKeys) -> Record:
     """Returns the form of `record` to store, with its private fields encrypted for the holder of `keys`."""
-    private, stored = Record(), deepcopy(record)
-    _PRIVATE_FIELDS.MergeMessage(record, private)
+    private_fields, stored_record = Record(), deepcopy(record)
+    _PRIVATE_FIELDS.MergeMessage(record, private_fields)
     # Merging from an empty record clears the masked fields.
-    _PRIVATE_FIELDS.MergeMessage(Record(spec={}), stored)
-    stored.ciphertext = MembershipCipher(keys.history, _PURPOSE).encrypt(
-        private.SerializeToString()
+    _PRIVATE_FIELDS.MergeMessage(Record(spec={}), stored_record)
+    stored_record.ciphertext = MembershipCipher(keys.history, _PURPOSE).encrypt(
+        private_fields.SerializeToString()
     )
-    return stored
+    return stored_record
 
 
-def decrypt_record(stored: Record, keys: SigningKeys) -> Record | None:
-    """Reverses `encrypt_record`. Returns None if `stored` was not encrypted with one of `keys`."""
-    if not stored.ciphertext:
+def decrypt_record(stored_record: Record, keys: SigningKeys) -> Record | None:
+    """Reverses `encrypt_record`. Returns None if `stored_record` was not encrypted with one of `keys`."""
+    if not stored_record.ciphertext:
         return None
-    plaintext = MembershipCipher(keys.history, _PURPOSE).decrypt(stored.ciphertext)
+    plaintext = MembershipCipher(keys.history, _PURPOSE).decrypt(stored_record.ciphertext)
     if plaintext is None:
         return None
-    record = deepcopy(stored)
+    record = deepcopy(stored_record)
     record.ClearField("ciphertext")
     record.MergeFromString(plaintext)
     return record

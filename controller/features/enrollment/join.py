@@ -89,13 +89,13 @@ class JoinService(ServicePart):
         authenticator: CertificateAuthenticator,
         renewals: CertificateRenewals,
         get_enrollment_index: Callable[[], EnrollmentIndex],
-        children: ChildAdmission,
+        child_admission: ChildAdmission,
         users: UserAdmission,
         replicas: ReplicaAdmission,
         tpms: TpmEnrollments,
     ) -> None:
         super().__init__(replica)
-        self._children = children
+        self._children = child_admission
         self._tpms = tpms
         self._users = users
         self._replicas = replicas
@@ -137,10 +137,10 @@ class JoinService(ServicePart):
                 node, token, public_key_hash(key), caller.source, request.is_relay
             )
             journal = self._replica.journal()
-            committed = await self._issuer.submit(
+            commit_result = await self._issuer.submit(
                 journal.submit, partial(self._admit, applicant=applicant, key=key)
             )
-            outcome = committed.value
+            outcome = commit_result.value
             if outcome.stage is EnrollmentStage.PENDING:
                 return join_pb2.EnrollResponse(
                     pending=join_pb2.EnrollmentPending(
@@ -239,7 +239,7 @@ class JoinService(ServicePart):
                 check_pinned_key(
                     self._replica, client, request, withdrawn_ca, self._authenticator.former_domains
                 )
-            issued = await self._renewals.issue(
+            issued_certificate = await self._renewals.issue(
                 client,
                 request.nonce,
                 request.request,
@@ -247,7 +247,7 @@ class JoinService(ServicePart):
                 "certificate.recovered",
                 caller,
             )
-            return join_pb2.RecoverCertificateResponse(issued=issued)
+            return join_pb2.RecoverCertificateResponse(issued=issued_certificate)
 
     async def get_wipe_order(
         self, request: join_pb2.GetWipeOrderRequest, caller: Caller

@@ -202,7 +202,7 @@ class RenewalService(ServicePart):
         client = self._authenticator.authenticate_der(request.certificate)
         _check_requester(client, current_client())
         self._renewals.check_due(client)
-        issued = await self._renewals.issue(
+        issued_certificate = await self._renewals.issue(
             client,
             b"",
             request.request,
@@ -210,7 +210,7 @@ class RenewalService(ServicePart):
             "certificate.renewed",
             caller,
         )
-        return renewal_pb2.RenewCertificateResponse(issued=issued)
+        return renewal_pb2.RenewCertificateResponse(issued=issued_certificate)
 
 
 def check_not_superseded(state_view: StateView, client: ClientIdentity) -> None:
@@ -308,7 +308,7 @@ class UserRenewal(ServicePart):
         lifetime = _renewal_lifetime(
             parse_pem(client.leaf)[0], [ca.not_valid_after_utc for ca in ca_certificates]
         )
-        issued = await self._renewals.issue(
+        issued_certificate = await self._renewals.issue(
             client,
             b"",
             request.request,
@@ -317,7 +317,9 @@ class UserRenewal(ServicePart):
             caller,
             lifetime,
         )
-        return enrollment_pb2.RenewUserCertificateResponse(certificates=issued.certificates)
+        return enrollment_pb2.RenewUserCertificateResponse(
+            certificates=issued_certificate.certificates
+        )
 
 
 def _renewal_lifetime(leaf: x509.Certificate, ca_expiry_times: list[datetime]) -> timedelta:

@@ -190,12 +190,14 @@ class ReplicaAdmission:
                 "port",
                 "must be from 1 to 65535, as must enrollment_port and member_port, and all three must differ",
             )
-        address, enrollment, member = (join_host_port(request.host, port) for port in ports)
+        address, enrollment_address, member_address = (
+            join_host_port(request.host, port) for port in ports
+        )
         return replica_pb2.Replica(
             id=name,
             address=address,
-            enrollment_address=enrollment,
-            member_address=member if self._replica.config.log.member_address else "",
+            enrollment_address=enrollment_address,
+            member_address=member_address if self._replica.config.log.member_address else "",
         )
 
     async def _check_can_join(
@@ -210,23 +212,26 @@ class ReplicaAdmission:
             )
         members = await etcd.members() if new_replica.member_address else {}
         new_addresses = {new_replica.address, new_replica.member_address} - {""}
-        for other in replicas.values():
-            member = members.get(other.member_address)
+        for other_replica in replicas.values():
+            member = members.get(other_replica.member_address)
             # An etcd member that has already started cannot rejoin with an empty data directory.
-            is_live = other.id == self._replica.config.controller.replica or (
+            is_live = other_replica.id == self._replica.config.controller.replica or (
                 member and member.name
             )
-            if other == new_replica and not is_live:
+            if other_replica == new_replica and not is_live:
                 continue
-            if other.id == new_replica.id or new_addresses & {other.address, other.member_address}:
+            if other_replica.id == new_replica.id or new_addresses & {
+                other_replica.address,
+                other_replica.member_address,
+            }:
                 raise EnrollmentRejected(
                     "ENROLLMENT_NAME_TAKEN",
-                    f"replica {other.id} at {other.address} already uses this ID or address; if it is "
-                    f"permanently gone, run `souverixctl delete replica {other.id}`",
+                    f"replica {other_replica.id} at {other_replica.address} already uses this ID or address; if it is "
+                    f"permanently gone, run `souverixctl delete replica {other_replica.id}`",
                 )
             if member is not None and member.isLearner:
                 raise _busy_error(
-                    f"replica {other.id} has not caught up yet; start it, or delete it"
+                    f"replica {other_replica.id} has not caught up yet; start it, or delete it"
                 )
         if len(replicas.keys() | {new_replica.id}) > MAX_REPLICAS:
             raise WrongState(

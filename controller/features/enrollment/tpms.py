@@ -221,11 +221,14 @@ class TpmEnrollments(ServicePart):
         decision = TpmAdmission(state_view, context, applicant, now_ms).decide()
         record = decision.record
         if record.stage == int(EnrollmentStage.PENDING):
-            previous, queue = self._read_stored_record(state_view, record), select_queue(record)
+            previous_record, queue = (
+                self._read_stored_record(state_view, record),
+                select_queue(record),
+            )
             is_already_queued = (
-                previous
-                and stage_at(previous, now_ms) is EnrollmentStage.PENDING
-                and select_queue(previous) == queue
+                previous_record
+                and stage_at(previous_record, now_ms) is EnrollmentStage.PENDING
+                and select_queue(previous_record) == queue
             )
             if (
                 not is_already_queued

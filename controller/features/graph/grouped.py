@@ -90,9 +90,9 @@ class GroupedGraph:
 
     def truncate(self, items: Iterable[T]) -> list[T]:
         """Returns the first `MAX_PER_KIND` items, and marks the response as truncated if there are more."""
-        first = list(islice(items, MAX_PER_KIND + 1))
-        self.reply.truncated |= len(first) > MAX_PER_KIND
-        return first[:MAX_PER_KIND]
+        first_items = list(islice(items, MAX_PER_KIND + 1))
+        self.reply.truncated |= len(first_items) > MAX_PER_KIND
+        return first_items[:MAX_PER_KIND]
 
     def resolve_vertex(self, endpoint: str) -> str:
         """Returns the vertex that represents an edge endpoint: the endpoint itself, its group, or else its domain."""
@@ -192,16 +192,20 @@ class GroupedGraph:
 
     def _incident_edges(self, domains: Sequence[str]) -> Iterator[Edge]:
         """Yields the user-declared edges that touch the given domains or the selected nodes."""
-        declared, columns = self.topology.declared, self._nodes.columns
+        declared_edges, columns = self.topology.declared, self._nodes.columns
         ids = [
-            parse_vertex_id(name) for name in declared.vertices() if name.startswith(f"{NODES}/")
+            parse_vertex_id(name)
+            for name in declared_edges.vertices()
+            if name.startswith(f"{NODES}/")
         ]
         rows = columns.ids.find_rows(ids).astype(np.int64)
-        included = {make_vertex_name(DOMAINS, domain) for domain in domains}
-        included.update(columns.subjects(rows[self._nodes.mask[rows]]))
-        for vertex in sorted(included):
-            yield from declared.out_of(vertex)
-            yield from (edge for edge in declared.into(vertex) if edge.start not in included)
+        included_vertices = {make_vertex_name(DOMAINS, domain) for domain in domains}
+        included_vertices.update(columns.subjects(rows[self._nodes.mask[rows]]))
+        for vertex in sorted(included_vertices):
+            yield from declared_edges.out_of(vertex)
+            yield from (
+                edge for edge in declared_edges.into(vertex) if edge.start not in included_vertices
+            )
 
     def _count_edge(self, aggregate: Edge, edge: Edge) -> None:
         """Counts the health of `edge` towards the aggregated edge that represents it."""

@@ -30,32 +30,36 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     group_by_node = {end: group for end, group in vertex_by_endpoint.items() if group_sizes[group]}
     group_sizes.subtract(group_by_node.values())
     uplinks = graph.uplinks | {node: graph.uplinks[group] for node, group in group_by_node.items()}
-    failing = graph.topology.failure_group(vertex)
-    failing |= {
+    failing_vertices = graph.topology.failure_group(vertex)
+    failing_vertices |= {
         name
         for name, message in graph.vertices.items()
-        if make_vertex_name(DOMAINS, message.domain) in failing
+        if make_vertex_name(DOMAINS, message.domain) in failing_vertices
     }
-    failing |= {node for node, group in group_by_node.items() if group in failing}
-    affected = list(_propagate_failure(graph, failing, uplinks))
-    impacted = failing | {dependent.vertex for _, dependent in affected}
+    failing_vertices |= {node for node, group in group_by_node.items() if group in failing_vertices}
+    dependents = list(_propagate_failure(graph, failing_vertices, uplinks))
+    impacted_vertices = failing_vertices | {dependent.vertex for _, dependent in dependents}
     impacts: dict[tuple[str, EdgeType], graph_pb2.GroupedImpact] = {}
-    for edge_type, dependent in affected:
+    for edge_type, dependent in dependents:
         name = graph.resolve_vertex(dependent.vertex)
-        empty = graph_pb2.GroupedImpact(vertex=name, edge_type=graph_pb2.EdgeType.Name(edge_type))
-        impact = impacts.setdefault((name, edge_type), empty)
+        empty_impact = graph_pb2.GroupedImpact(
+            vertex=name, edge_type=graph_pb2.EdgeType.Name(edge_type)
+        )
+        impact = impacts.setdefault((name, edge_type), empty_impact)
         count = 1 if dependent.vertex.startswith(f"{NODES}/") else group_sizes[name]
         impact.node_count += count
         if dependent.lost:
             impact.lost_node_count += count
             bypasses = graph.topology.outgoing(dependent.vertex, (EdgeType.BYPASS,))
-            impact.bypass_node_count += count * any(edge.end not in impacted for edge in bypasses)
-    ordered = sorted(impacts.values(), key=lambda entry: (-entry.node_count, entry.vertex))
-    graph.reply.impacts.extend(graph.truncate(ordered))
+            impact.bypass_node_count += count * any(
+                edge.end not in impacted_vertices for edge in bypasses
+            )
+    sorted_impacts = sorted(impacts.values(), key=lambda entry: (-entry.node_count, entry.vertex))
+    graph.reply.impacts.extend(graph.truncate(sorted_impacts))
 
 
 def _propagate_failure(
-    graph: GroupedGraph, failing: set[str], uplinks: Mapping[str, str]
+    graph: GroupedGraph, failing_vertices: set[str], uplinks: Mapping[str, str]
 ) -> Iterator[tuple[EdgeType, AffectedVertex]]:
     topology = graph.topology
     downlinks = defaultdict(list)
@@ -72,12 +76,12 @@ def _propagate_failure(
         return [*topology.outgoing(vertex, (type_,))] or [Edge(vertex, uplinks[vertex], type_)]
 
     for type_ in DEPENDENCY_TYPES:
-        affected, is_truncated = find_affected(
-            failing,
+        dependents, is_truncated = find_affected(
+            failing_vertices,
             partial(incoming, type_),
             partial(outgoing, type_),
             propagates_failure,
             MAX_DEPTH,
         )
         graph.reply.truncated |= is_truncated
-        yield from ((type_, dependent) for dependent in affected)
+        yield from ((type_, dependent) for dependent in dependents)

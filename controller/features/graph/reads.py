@@ -73,7 +73,7 @@ class GraphReader:
     def __init__(
         self,
         state_view: StateView,
-        declared: DeclaredEdges,
+        declared_edges: DeclaredEdges,
         freshness: Freshness,
         can_view: DomainVisibility,
         catching_up: frozenset[str] = frozenset(),
@@ -82,15 +82,15 @@ class GraphReader:
         self._nodes = nodes
         self._state_view = state_view
         self._freshness = freshness
-        self.topology = FleetTopology(state_view, declared, can_view)
+        self.topology = FleetTopology(state_view, declared_edges, can_view)
         self.evaluator = EdgeEvaluator(state_view, self.topology, freshness, catching_up)
 
     def get_graph(self, request: Any) -> graph_pb2.GetGraphResponse:
         """Implements `GraphService.GetGraph`."""
         page = parse_page(request)
         start = _page_offset(page)
-        neighborhood, truncated = self._neighborhood(request)
-        reply = graph_pb2.GetGraphResponse(truncated=truncated)
+        neighborhood, is_truncated = self._neighborhood(request)
+        reply = graph_pb2.GetGraphResponse(truncated=is_truncated)
         budget = PageBudget()
         end = start
         for vertex, distance, edges in islice(
@@ -160,18 +160,18 @@ class GraphReader:
         self._require_vertex(request.vertex, "vertex")
         depth = _parse_limit(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
         types = _parse_edge_types(request.edge_types, DEPENDENCY_TYPES, DEPENDENCY_TYPES)
-        failing = self.topology.failure_group(request.vertex)
+        failing_vertices = self.topology.failure_group(request.vertex)
         impacts: list[tuple[EdgeType, AffectedVertex]] = []
-        truncated = False
+        is_truncated = False
         for edge_type in types:
-            affected, hit_limit = self._find_affected(
-                failing, edge_type, depth, MAX_VERTICES - len(impacts)
+            dependents, hit_limit = self._find_affected(
+                failing_vertices, edge_type, depth, MAX_VERTICES - len(impacts)
             )
-            truncated = truncated or hit_limit
-            impacts += [(edge_type, dependent) for dependent in affected]
-        impacted = {dependent.vertex for _, dependent in impacts} | failing
+            is_truncated = is_truncated or hit_limit
+            impacts += [(edge_type, dependent) for dependent in dependents]
+        impacted_vertices = {dependent.vertex for _, dependent in impacts} | failing_vertices
         end = start + page.size
-        reply = graph_pb2.GetImpactResponse(truncated=truncated or self.topology.truncated)
+        reply = graph_pb2.GetImpactResponse(truncated=is_truncated or self.topology.truncated)
         page_impacts = impacts[start:end]
         for edge_type, dependent in page_impacts:
             reply.impacts.add(
@@ -184,7 +184,7 @@ class GraphReader:
                 bypasses=sum(
                     1
                     for edge in self.topology.outgoing(dependent.vertex, (EdgeType.BYPASS,))
-                    if edge.end not in impacted
+                    if edge.end not in impacted_vertices
                 ),
             )
         if end < len(impacts):
@@ -214,11 +214,11 @@ class GraphReader:
         return reply
 
     def _find_affected(
-        self, failing: set[str], edge_type: EdgeType, depth: int, limit: int
+        self, failing_vertices: set[str], edge_type: EdgeType, depth: int, limit: int
     ) -> tuple[list[AffectedVertex], bool]:
         topology = self.topology
         return find_affected(
-            failing,
+            failing_vertices,
             lambda vertex: topology.incoming(vertex, (edge_type,)),
             lambda vertex: topology.outgoing(vertex, (edge_type,)),
             propagates_failure,
@@ -322,29 +322,29 @@ def _parse_limit(value: int, default: int, limit: int, field: str) -> int:
 
 
 def _parse_edge_types(
-    numbers: Sequence[int],
+    enum_values: Sequence[int],
     default: tuple[EdgeType, ...],
-    allowed: Sequence[EdgeType] = tuple(EdgeType),
+    allowed_types: Sequence[EdgeType] = tuple(EdgeType),
 ) -> tuple[EdgeType, ...]:
-    for number in numbers:
-        if number not in set(allowed):
-            names = ", ".join(f"EDGE_TYPE_{edge_type.name}" for edge_type in allowed)
+    for number in enum_values:
+        if number not in set(allowed_types):
+            names = ", ".join(f"EDGE_TYPE_{edge_type.name}" for edge_type in allowed_types)
             raise InvalidField(
                 "edge_types", f"contains unsupported value {number}; expected one of {names}"
             )
-    return tuple(sorted({EdgeType(number) for number in numbers})) or default
+    return tuple(sorted({EdgeType(number) for number in enum_values})) or default
 
 
-def _parse_vertex_kinds(numbers: Sequence[int]) -> frozenset[VertexKind]:
-    for number in numbers:
+def _parse_vertex_kinds(enum_values: Sequence[int]) -> frozenset[VertexKind]:
+    for number in enum_values:
         if number not in set(VertexKind):
             raise InvalidField("vertex_kinds", f"contains unsupported value {number}")
-    return frozenset(VertexKind(number) for number in numbers) or frozenset(VertexKind)
+    return frozenset(VertexKind(number) for number in enum_values) or frozenset(VertexKind)
 
 
-def _parse_direction(number: int) -> Direction:
-    if not number:
+def _parse_direction(enum_value: int) -> Direction:
+    if not enum_value:
         return Direction.BOTH
-    if number not in set(Direction):
-        raise InvalidField("direction", f"has unsupported value {number}")
-    return Direction(number)
+    if enum_value not in set(Direction):
+        raise InvalidField("direction", f"has unsupported value {enum_value}")
+    return Direction(enum_value)

@@ -52,12 +52,12 @@ class FleetTopology:
     """
 
     def __init__(
-        self, state_view: StateView, declared: DeclaredEdges, can_view: Callable[[str], bool]
+        self, state_view: StateView, declared_edges: DeclaredEdges, can_view: Callable[[str], bool]
     ) -> None:
         self._can_view = cache(can_view)
         self._state_view = state_view
         self._authority = get_authority_table(state_view)
-        self.declared = declared
+        self.declared = declared_edges
         records = self._authority.records
         self._children: dict[str, list[str]] = {}
         self._domains_by_controller: dict[str, list[str]] = {}
@@ -108,22 +108,22 @@ class FleetTopology:
             node_at = self.node(vertex)
             return node_at.home.domain if node_at is not None else ""
         if collection == CONTROLLERS:
-            served = self._domains_by_controller.get(vertex_id)
-            return min(served) if served else ""
+            served_domains = self._domains_by_controller.get(vertex_id)
+            return min(served_domains) if served_domains else ""
         record = self._authority.records.get(vertex_id)
         return record.parent if record is not None and collection == DOMAINS else vertex_id
 
     def serving_controller(self, domain: str) -> tuple[str, str]:
         """Returns (controller's domain, controller ID) for the controller that serves `domain`, or empty strings."""
         records = self._authority.records
-        current = domain
+        current_domain = domain
         for _ in range(len(records)):
-            record = records.get(current)
+            record = records.get(current_domain)
             if record is None:
                 break
             if record.controller:
-                return current, record.controller
-            current = record.parent
+                return current_domain, record.controller
+            current_domain = record.parent
         return "", ""
 
     # Edges.
@@ -302,8 +302,8 @@ class FleetTopology:
     def _incoming_trust_edges(self, vertex: str, domain: str) -> Iterator[Edge]:
         yield Edge(make_vertex_name(DOMAINS, domain), vertex, EdgeType.TRUST)
         queue = [domain]
-        for current in queue:
-            for child in self._child_domains(current):
+        for current_domain in queue:
+            for child in self._child_domains(current_domain):
                 if self._authority.records[child].controller:
                     yield Edge(make_vertex_name(TRUST_DOMAINS, child), vertex, EdgeType.TRUST)
                 else:
@@ -328,16 +328,16 @@ class FleetTopology:
         if vertex.partition("/")[0] != DOMAINS:
             return {vertex}
         table = self._authority
-        failing = {vertex}
+        failing_vertices = {vertex}
         for domain in table.subtree_of(parse_vertex_id(vertex)):
-            failing.add(make_vertex_name(DOMAINS, domain))
+            failing_vertices.add(make_vertex_name(DOMAINS, domain))
             record = table.records.get(domain)
             if record is not None and record.controller:
-                failing.add(make_vertex_name(CONTROLLERS, record.controller))
+                failing_vertices.add(make_vertex_name(CONTROLLERS, record.controller))
         for end in self.declared.ends():
             if (
                 end.startswith(f"{NODES}/")
-                and make_vertex_name(DOMAINS, self.vertex_domain(end)) in failing
+                and make_vertex_name(DOMAINS, self.vertex_domain(end)) in failing_vertices
             ):
-                failing.add(end)
-        return failing
+                failing_vertices.add(end)
+        return failing_vertices

@@ -53,14 +53,14 @@ def find_neighborhood(
         limit: The maximum number of vertices.
     """
     neighborhood = Neighborhood([root], [0], [[]], indexes={root: 0})
-    emitted: set[Edge] = set()
+    emitted_edges: set[Edge] = set()
     layer = [root]
     for distance in range(1, depth + 1):
         next_layer: dict[str, None] = {}
         layer_edges: list[Edge] = []
         for vertex in layer:
             for edge in get_edges(vertex):
-                if edge in emitted:
+                if edge in emitted_edges:
                     continue
                 other = edge.other(vertex)
                 if other not in neighborhood.indexes and other not in next_layer:
@@ -70,7 +70,7 @@ def find_neighborhood(
                         neighborhood.truncated = True
                         continue
                     next_layer[other] = None
-                emitted.add(edge)
+                emitted_edges.add(edge)
                 layer_edges.append(edge)
         layer = sorted(next_layer)
         for vertex in layer:
@@ -79,8 +79,8 @@ def find_neighborhood(
             neighborhood.distances.append(distance)
             neighborhood.edges.append([])
         for edge in sorted(layer_edges):
-            later = max(neighborhood.indexes[edge.start], neighborhood.indexes[edge.end])
-            neighborhood.edges[later].append(edge)
+            later_index = max(neighborhood.indexes[edge.start], neighborhood.indexes[edge.end])
+            neighborhood.edges[later_index].append(edge)
         if not layer:
             break
     return neighborhood
@@ -101,14 +101,14 @@ def paths_between(
     queue: deque[tuple[str, tuple[Edge, ...], frozenset[str]]] = deque(
         [(start, (), frozenset((start,)))]
     )
-    steps = 0
+    step_count = 0
     while queue:
         vertex, path, visited = queue.popleft()
         if len(path) >= depth:
             continue
         for edge in get_edges(vertex):
-            steps += 1
-            if steps > max_steps:
+            step_count += 1
+            if step_count > max_steps:
                 return paths, True
             other = edge.other(vertex)
             if other in visited:
@@ -137,7 +137,7 @@ class AffectedVertex:
 
 
 def find_affected(
-    failing: Collection[str],
+    failing_vertices: Collection[str],
     incoming: Callable[[str], Iterable[Edge]],
     outgoing: Callable[[str], Iterable[Edge]],
     propagates: Callable[[str], bool],
@@ -154,19 +154,19 @@ def find_affected(
         depth: The maximum distance from a failing vertex, in edges.
         limit: The maximum number of affected vertices.
     """
-    distance = dict.fromkeys(failing, 0)
-    via: dict[str, str] = {}
+    distances = dict.fromkeys(failing_vertices, 0)
+    predecessors: dict[str, str] = {}
     affected_vertices: list[str] = []
     truncated = False
-    layer = sorted(failing)
+    layer = sorted(failing_vertices)
     for step in range(1, depth + 1):
         next_layer: dict[str, str] = {}
         for vertex in layer:
-            if vertex not in failing and not propagates(vertex):
+            if vertex not in failing_vertices and not propagates(vertex):
                 continue
             for edge in incoming(vertex):
                 start = edge.start
-                if start in distance:
+                if start in distances:
                     continue
                 if start in next_layer:
                     next_layer[start] = min(next_layer[start], vertex)
@@ -176,37 +176,49 @@ def find_affected(
                     truncated = True
         layer = sorted(next_layer)
         for start in layer:
-            distance[start] = step
-            via[start] = next_layer[start]
+            distances[start] = step
+            predecessors[start] = next_layer[start]
         affected_vertices.extend(layer)
         if not layer:
             break
-    remaining = _count_working_edges(failing, affected_vertices, outgoing, propagates)
-    affected = [
-        AffectedVertex(name, distance[name], via[name], remaining[name] == 0, remaining[name])
+    working_edge_counts = _count_working_edges(
+        failing_vertices, affected_vertices, outgoing, propagates
+    )
+    results = [
+        AffectedVertex(
+            name,
+            distances[name],
+            predecessors[name],
+            working_edge_counts[name] == 0,
+            working_edge_counts[name],
+        )
         for name in affected_vertices
     ]
-    return affected, truncated
+    return results, truncated
 
 
 def _count_working_edges(
-    failing: Collection[str],
+    failing_vertices: Collection[str],
     affected_vertices: list[str],
     outgoing: Callable[[str], Iterable[Edge]],
     propagates: Callable[[str], bool],
 ) -> dict[str, int]:
     """Returns each affected vertex's number of working edges after all failures have propagated."""
-    remaining: dict[str, int] = {}
+    working_edge_counts: dict[str, int] = {}
     dependents: dict[str, list[str]] = {}
     for vertex in affected_vertices:
         ends = [edge.end for edge in outgoing(vertex)]
-        remaining[vertex] = len(ends)
+        working_edge_counts[vertex] = len(ends)
         for end in ends:
             dependents.setdefault(end, []).append(vertex)
-    lost = list(failing)
-    for vertex in lost:
+    lost_vertices = list(failing_vertices)
+    for vertex in lost_vertices:
         for start in dependents.get(vertex, ()):
-            remaining[start] -= 1
-            if remaining[start] == 0 and start not in failing and propagates(start):
-                lost.append(start)
-    return remaining
+            working_edge_counts[start] -= 1
+            if (
+                working_edge_counts[start] == 0
+                and start not in failing_vertices
+                and propagates(start)
+            ):
+                lost_vertices.append(start)
+    return working_edge_counts

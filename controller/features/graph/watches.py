@@ -54,19 +54,19 @@ class GraphWatch:
             for response in _diff_snapshots(GraphSnapshot({}, {}, snapshot.bookmark), snapshot):
                 yield response
         yield self._bookmark(snapshot)
-        now = asyncio.get_running_loop().time
-        deadline_s, next_bookmark_s = now() + max_age_s, now() + BOOKMARK_INTERVAL_S
-        read_at_s = now()
-        while now() < deadline_s:
-            await asyncio.sleep(min(POLL_INTERVAL_S, deadline_s - now()))
-            before = snapshot
-            if self._change_marker() != marker or now() >= read_at_s + IDLE_POLL_INTERVAL_S:
-                read_at_s, marker, snapshot = now(), self._change_marker(), await self._snapshot()
-            changes = list(_diff_snapshots(before, snapshot))
+        clock = asyncio.get_running_loop().time
+        deadline_s, next_bookmark_s = clock() + max_age_s, clock() + BOOKMARK_INTERVAL_S
+        read_at_s = clock()
+        while clock() < deadline_s:
+            await asyncio.sleep(min(POLL_INTERVAL_S, deadline_s - clock()))
+            previous_snapshot = snapshot
+            if self._change_marker() != marker or clock() >= read_at_s + IDLE_POLL_INTERVAL_S:
+                read_at_s, marker, snapshot = clock(), self._change_marker(), await self._snapshot()
+            changes = list(_diff_snapshots(previous_snapshot, snapshot))
             for response in changes:
                 yield response
-            if changes or now() >= min(next_bookmark_s, deadline_s):
-                next_bookmark_s = now() + BOOKMARK_INTERVAL_S
+            if changes or clock() >= min(next_bookmark_s, deadline_s):
+                next_bookmark_s = clock() + BOOKMARK_INTERVAL_S
                 yield self._bookmark(snapshot)
 
     async def _snapshot(self) -> GraphSnapshot:

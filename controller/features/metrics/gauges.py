@@ -87,14 +87,14 @@ class GaugeCollector:
 
     def _read_all(self) -> Iterator[GaugeValue]:
         state = self._replica.state
-        retired = state.authority.retired
+        retired_domains = state.authority.retired
         yield catalogue.LOG_COMMITS, state.next_offset
         yield catalogue.LOG_AGE, self._replica.freshness.age_s
         yield catalogue.STREAMS, len(state.streams)
         yield catalogue.NODE_LINKS, len(self._node_links)
         yield (
             catalogue.CONFLICTS_OPEN,
-            sum(key.domain not in retired for key in state.conflicts.open_keys),
+            sum(key.domain not in retired_domains for key in state.conflicts.open_keys),
         )
         yield catalogue.LOOP_LAG, self._max_lag_s
         yield catalogue.MEMORY, _resident_bytes()
@@ -124,9 +124,9 @@ class GaugeCollector:
             if (store := storage.store) is not None:
                 yield catalogue.LOG_STORE_SIZE, store.file_bytes - store.free_bytes, "used"
                 yield catalogue.LOG_STORE_SIZE, store.free_bytes, "free"
-            unarchived = self._replica.state.next_offset - storage.archived_to
+            unarchived_commits = self._replica.state.next_offset - storage.archived_to
             yield catalogue.LOG_ARCHIVE_SIZE, storage.archive_bytes
-            yield catalogue.LOG_UNARCHIVED, max(0, unarchived)
+            yield catalogue.LOG_UNARCHIVED, max(0, unarchived_commits)
 
     def _peer_gauges(self) -> Iterator[GaugeValue]:
         for peer in self._links.peers():
@@ -148,11 +148,11 @@ class GaugeCollector:
             if sums.nodes:
                 yield catalogue.NODE_MODES, scope.unknown_nodes, domain, "unknown"
                 modes[0] -= scope.unknown_nodes
-                for number, count in enumerate(modes):
-                    mode = enum_name(ConnectivityMode.DESCRIPTOR, number) or "unspecified"
+                for mode_value, count in enumerate(modes):
+                    mode = enum_name(ConnectivityMode.DESCRIPTOR, mode_value) or "unspecified"
                     yield catalogue.NODE_MODES, count, domain, mode.lower()
-                for number, count in enumerate(sums.counts_by("drift_state")):
-                    drift = enum_name(DriftState.DESCRIPTOR, number) or "unspecified"
+                for mode_value, count in enumerate(sums.counts_by("drift_state")):
+                    drift = enum_name(DriftState.DESCRIPTOR, mode_value) or "unspecified"
                     yield catalogue.NODE_DRIFT, count, domain, drift.lower()
 
 

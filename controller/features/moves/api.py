@@ -271,18 +271,21 @@ class MoveService(ServicePart):
         Moves with a downstream coordinator are ignored because they could be fabricated. If such a move is genuine, the
         source and the new parent still take part in only one of the two moves.
         """
-        for other in known_moves(self._state):
+        for other_move in known_moves(self._state):
             shared_domains = {move.source, move.parent, move.successor} & {
-                other.source,
-                other.successor,
+                other_move.source,
+                other_move.successor,
             }
-            is_in_progress = MovePhase(other.phase) in OPEN_PHASES and other.domain != other.parent
-            is_conflicting = is_in_progress and (shared_domains or other.parent == move.source)
-            if is_conflicting and is_trusted_move(self._state, other):
+            is_in_progress = (
+                MovePhase(other_move.phase) in OPEN_PHASES
+                and other_move.domain != other_move.parent
+            )
+            is_conflicting = is_in_progress and (shared_domains or other_move.parent == move.source)
+            if is_conflicting and is_trusted_move(self._state, other_move):
                 raise WrongState(
-                    f"{other.source} is already being moved under {other.parent} as "
-                    f"{other.successor}; wait for that move to finish, or cancel it",
-                    domain=other.source,
+                    f"{other_move.source} is already being moved under {other_move.parent} as "
+                    f"{other_move.successor}; wait for that move to finish, or cancel it",
+                    domain=other_move.source,
                 )
         if reason := successor_id_conflict_reason(self._state, move):
             raise AlreadyExists(reason, domain=move.successor, next_step=NEW_ID_HINT)

@@ -81,13 +81,16 @@ class NodeChangePreview:
         for subject in subjects:
             if not is_placed_in(state_view, self._source, subject):
                 continue
-            old, new = (
+            old_state, new_state = (
                 effective_state(state_view, self._source, subject, policies).desired
                 for policies in (self._old_policies, self._new_policies)
             )
-            for field in dict.fromkeys((*list_declared_fields(old), *list_declared_fields(new))):
+            for field in dict.fromkeys(
+                (*list_declared_fields(old_state), *list_declared_fields(new_state))
+            ):
                 old_value, new_value = (
-                    getattr(field.containing_message(desired), field.name) for desired in (old, new)
+                    getattr(field.containing_message(desired), field.name)
+                    for desired in (old_state, new_state)
                 )
                 if old_value != new_value:
                     values = (

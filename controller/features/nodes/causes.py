@@ -92,14 +92,18 @@ def _find_field_causes(
     for source in dict.fromkeys(contribution.source for contribution in reversed(contributions)):
         if source not in keys_by_source:
             continue
-        win_reasons = (reason for winner, reason in reasons.values() if winner == source)
+        win_reasons = (
+            f"wins because {reason}" for winner, reason in reasons.values() if winner == source
+        )
         if len(keys_by_source) > 1:
             note = f"sets {summarize_names(keys_by_source[source], MAX_LISTED)}"
         else:
             note = next(win_reasons, "not set anywhere else")
         yield FieldCause(source, True, f"{field}: {note}")
     for source, (winner_name, reason) in reasons.items():
-        yield FieldCause(source, False, f"{field}: overridden by {winner_name}, because {reason}")
+        yield FieldCause(
+            source, False, f"{field}: overridden by {winner_name}, which wins because {reason}"
+        )
 
 
 def _find_override(
@@ -115,20 +119,20 @@ def _find_override(
         set(paths),
         {path[:length] for path in paths for length in range(len(path) + 1)},
     )
-    other: Contribution
-    for other in reversed(higher_precedence):
-        if other.source != contribution.source and any(
+    other_contribution: Contribution
+    for other_contribution in reversed(higher_precedence):
+        if other_contribution.source != contribution.source and any(
             path in prefixes or any(path[:length] in leaves for length in range(len(path)))
-            for path in other.key_paths()
+            for path in other_contribution.key_paths()
         ):
-            return other
+            return other_contribution
     return None
 
 
-def _explain_override(effective: EffectiveState, winner: Contribution, other: Contribution) -> str:
-    """Explains why `winner` takes precedence over `other`."""
+def _explain_override(effective: EffectiveState, winner: Contribution, loser: Contribution) -> str:
+    """Explains why `winner` takes precedence over `loser`."""
     policies = {candidate.name: candidate for candidate in effective.policies}
-    policy, other_policy = policies.get(winner.source), policies.get(other.source)
+    policy, other_policy = policies.get(winner.source), policies.get(loser.source)
     if policy is not None and policy.spec.enforced:
         reason = (
             _explain_precedence(policy, other_policy)
@@ -147,12 +151,12 @@ def _paths_overlap(first: Keys, second: Keys) -> bool:
     return is_within(first, second) or is_within(second, first)
 
 
-def _explain_precedence(winner: PolicyAtRevision, other: PolicyAtRevision) -> str:
-    """Explains why `winner` takes precedence over `other`, when both policies set the same field of a node."""
-    if winner.spec.enforced and not (other.spec.enforced and winner.domain == other.domain):
+def _explain_precedence(winner: PolicyAtRevision, loser: PolicyAtRevision) -> str:
+    """Explains why `winner` takes precedence over `loser`, when both policies set the same field of a node."""
+    if winner.spec.enforced and not (loser.spec.enforced and winner.domain == loser.domain):
         return "it is enforced"
-    if winner.domain != other.domain:
+    if winner.domain != loser.domain:
         return "it is more specific"
-    if winner.spec.priority != other.spec.priority:
-        return f"it has a higher priority ({winner.spec.priority} > {other.spec.priority})"
+    if winner.spec.priority != loser.spec.priority:
+        return f"it has a higher priority ({winner.spec.priority} > {loser.spec.priority})"
     return "it has the same priority and its name sorts later"

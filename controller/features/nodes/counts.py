@@ -26,26 +26,24 @@ class NodeCounting(ServicePart):
 
         Raises `InvalidField` if `max_groups` is negative.
         """
-        replica, selection = self._replica, NodeSelector(self._replica, request)
+        replica, selector = self._replica, NodeSelector(self._replica, request)
         grouping = Grouping(request.group_by)
         if request.max_groups < 0:
             raise InvalidField("max_groups", "must not be negative; omit it to use the default")
         reply = node_pb2.CountNodesResponse()
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
-            state_view, columns = await columns_at(replica, selection.domains(), time_ms)
+            state_view, columns = await columns_at(replica, selector.domains(), time_ms)
             freshness = freshness_at(replica, state_view, time_ms)
-            snapshot = Snapshot(
-                columns, time_ms, freshness.unreachable_domains(selection.domains())
-            )
+            snapshot = Snapshot(columns, time_ms, freshness.unreachable_domains(selector.domains()))
             reply.read_model.next_offset = replica.state.next_offset
         else:
             fill_read_model_lag(reply.read_model, await replica.nodes.catch_up())
             freshness = current_freshness(replica)
-            snapshot = take_node_snapshot(replica, freshness, selection.domains())
+            snapshot = take_node_snapshot(replica, freshness, selector.domains())
         max_groups = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
         grouped_counts = await grouping.count_groups(
-            snapshot, selection.match_rows(snapshot), max_groups
+            snapshot, selector.match_rows(snapshot), max_groups
         )
         for group in grouped_counts.groups:
             condition = " AND ".join(filter(None, (request.filter, group.condition)))
@@ -55,7 +53,7 @@ class NodeCounting(ServicePart):
         if grouped_counts.other.nodes:
             reply.other.CopyFrom(_to_counts_message(grouped_counts.other))
         reply.total.CopyFrom(_to_counts_message(grouped_counts.total))
-        oldest_as_of_time = freshness.oldest_as_of(selection.domains())
+        oldest_as_of_time = freshness.oldest_as_of(selector.domains())
         if oldest_as_of_time is not None:
             reply.as_of_time.CopyFrom(oldest_as_of_time)
         return reply

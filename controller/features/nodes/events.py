@@ -106,7 +106,7 @@ class FleetEvents(ServicePart):
         """Returns a page of events. Raises `InvalidField`, `NotFound`, or `ServiceError` if the query exceeds
         a limit.
         """
-        page, selection = parse_page(request), NodeSelector(self._replica, request)
+        page, selector = parse_page(request), NodeSelector(self._replica, request)
         start_ms, last_ms = request.start_time.ToMilliseconds(), wall_clock_ms()
         if request.HasField("end_time"):
             if request.end_time.ToMilliseconds() < start_ms:
@@ -116,19 +116,19 @@ class FleetEvents(ServicePart):
             raise InvalidField("kinds", "contains an unknown event kind; omit it to list all kinds")
         kinds = [kind for kind in TIMELINE_SOURCES if kind in request.kinds or not request.kinds]
         start_cursor = _EventCursor.parse(page.after) if page.after else _EventCursor(last_ms)
-        domains = selection.domains()
+        domains = selector.domains()
         search = self._cached_searches.pop(request.page_token, None)
         if search is None or search.domains != set(domains):
             if start_cursor.steps:  # Restarting an interrupted rewind might never make progress.
                 raise InvalidField("page_token", "has expired; restart from the first page")
-            node_names = await self._select_node_names(request, selection)
+            node_names = await self._select_node_names(request, selector)
             search = _EventSearch(
                 self._replica, node_names, set(domains), kinds, start_cursor, start_ms
             )
         if request.node:  # Only the node's own domains affect the freshness of its events.
             domains = [
                 *filter(
-                    selection.covers_domain, subject_domains(self._state, f"nodes/{request.node}")
+                    selector.covers_domain, subject_domains(self._state, f"nodes/{request.node}")
                 )
             ]
         reply = self._empty_reply(domains, kinds)
@@ -155,7 +155,7 @@ class FleetEvents(ServicePart):
         asyncio.get_running_loop().call_later(SEARCH_TTL_S, searches.pop, token, None)
         while (
             len(searches) > MAX_CACHED_SEARCHES
-            or sum(cached.node_count for cached in searches.values()) > MAX_NODES
+            or sum(cached_search.node_count for cached_search in searches.values()) > MAX_NODES
         ):
             del searches[next(iter(searches))]
 
@@ -175,7 +175,7 @@ class FleetEvents(ServicePart):
         )
 
     async def _select_node_names(
-        self, request: node_pb2.ListEventsRequest, selection: NodeSelector
+        self, request: node_pb2.ListEventsRequest, selector: NodeSelector
     ) -> list[str]:
         """Returns the sorted resource names of the nodes that the request selects."""
         replica, state = self._replica, self._state
@@ -185,19 +185,17 @@ class FleetEvents(ServicePart):
                     "filter", "cannot be combined with a node; specify only one of them"
                 )
             subject = f"nodes/{check_id(request.node, 'node')}"
-            if not any(map(selection.covers_domain, subject_domains(state, subject))):
+            if not any(map(selector.covers_domain, subject_domains(state, subject))):
                 raise NotFound(f"{subject} not found in the selected domains", subject=subject)
             return [subject]
         if request.filter:
             await replica.nodes.catch_up()
-            snapshot = take_node_snapshot(replica, current_freshness(replica), selection.domains())
-            rows = np.flatnonzero(selection.match_rows(snapshot))
+            snapshot = take_node_snapshot(replica, current_freshness(replica), selector.domains())
+            rows = np.flatnonzero(selector.match_rows(snapshot))
             node_names = list(snapshot.columns.subjects(rows[: MAX_NODES + 1]))
         else:
             all_node_names = (
-                name
-                for domain in selection.domains()
-                for name in state.subjects_of(domain, "nodes")
+                name for domain in selector.domains() for name in state.subjects_of(domain, "nodes")
             )
             node_names = list(islice(all_node_names, MAX_NODES + 1))
         if len(node_names) > MAX_NODES:

@@ -177,24 +177,24 @@ def _find_latest_events(
 
 def _encode_refs(refs: list[EventRef]) -> str:
     """Encodes event references for a page token. Each name is stored once, because names repeat."""
-    names: dict[str, int] = {}
-    encoded = [
+    name_indexes: dict[str, int] = {}
+    encoded_refs = [
         [
-            names.setdefault(ref.key.domain, len(names)),
+            name_indexes.setdefault(ref.key.domain, len(name_indexes)),
             LISTED_ASPECTS.index(ref.key.aspect),
-            names.setdefault(ref.dot.origin.controller, len(names)),
+            name_indexes.setdefault(ref.dot.origin.controller, len(name_indexes)),
             ref.dot.origin.incarnation,
             ref.dot.sequence,
         ]
         for ref in refs
     ]
-    return json.dumps([list(names), encoded], separators=(",", ":"))
+    return json.dumps([list(name_indexes), encoded_refs], separators=(",", ":"))
 
 
-def _decode_refs(encoded: str, subject: str) -> list[EventRef]:
+def _decode_refs(encoded_refs: str, subject: str) -> list[EventRef]:
     """Decodes the event references in a page token. Raises `InvalidWrite`."""
     try:
-        names, entries = json.loads(encoded)
+        names, entries = json.loads(encoded_refs)
         return [
             EventRef(
                 Key(str(names[domain]), subject, LISTED_ASPECTS[aspect]),

@@ -140,27 +140,33 @@ def _build_transition_event(node: HistoricalNode, write: Write[Any], field: str)
 
 def _derive_phase_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     """Yields an event if a lifecycle transition or a component update changed the node's phase or stage."""
-    before, after = (
-        None if recorded is None else display_lifecycle(recorded, node.value(ACTUAL_STATE))
-        for node, recorded in ((old, old.value(LIFECYCLE)), (new, new.value(LIFECYCLE)))
+    old_lifecycle, new_lifecycle = (
+        None
+        if lifecycle_record is None
+        else display_lifecycle(lifecycle_record, node.value(ACTUAL_STATE))
+        for node, lifecycle_record in ((old, old.value(LIFECYCLE)), (new, new.value(LIFECYCLE)))
     )
-    if after is None:
+    if new_lifecycle is None:
         return
     if (write := _find_new_write(old, new, LIFECYCLE)) is not None:
         event = _build_transition_event(new, write, "phase")
-        event.text = "; ".join(filter(None, dict.fromkeys((after.state, event.text, after.reason))))
+        event.text = "; ".join(
+            filter(None, dict.fromkeys((new_lifecycle.state, event.text, new_lifecycle.reason)))
+        )
     elif (
-        before is not None
-        and before.phase != after.phase
+        old_lifecycle is not None
+        and old_lifecycle.phase != new_lifecycle.phase
         and ACTUAL_STATE not in old.missing_aspects
     ):
-        is_derived = after != new.value(LIFECYCLE)
-        event = TimelineEvent(text=after.reason if is_derived else "no updates are in progress")
+        is_derived = new_lifecycle != new.value(LIFECYCLE)
+        event = TimelineEvent(
+            text=new_lifecycle.reason if is_derived else "no updates are in progress"
+        )
     else:
         return
-    event.state = enum_field_name(after, "phase")
-    if before is not None:
-        event.previous_state = enum_field_name(before, "phase")
+    event.state = enum_field_name(new_lifecycle, "phase")
+    if old_lifecycle is not None:
+        event.previous_state = enum_field_name(old_lifecycle, "phase")
     yield event
 
 
@@ -191,7 +197,7 @@ def _derive_update_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[
     """Yields an event for each component update that started or finished between two node reports."""
     if ACTUAL_STATE in old.missing_aspects or _find_new_write(old, new, ACTUAL_STATE) is None:
         return
-    before, after = (
+    old_updates, new_updates = (
         {}
         if report is None
         else {
@@ -200,37 +206,43 @@ def _derive_update_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[
         }
         for report in (old.value(ACTUAL_STATE), new.value(ACTUAL_STATE))
     )
-    for name in sorted({*before, *after}):
-        for update, state, time in _compare_updates(before.get(name, []), after.get(name, [])):
+    for name in sorted({*old_updates, *new_updates}):
+        for update, state, time in _compare_updates(
+            old_updates.get(name, []), new_updates.get(name, [])
+        ):
             reason = f": {update.reason}" if update.reason and state != "STARTED" else ""
             text = format_update(name, update) + reason
             yield TimelineEvent(component=name, state=state, text=text, event_time=time)
 
 
 def _compare_updates(
-    before: list[node_pb2.ComponentUpdate], after: list[node_pb2.ComponentUpdate]
+    old_updates: list[node_pb2.ComponentUpdate], new_updates: list[node_pb2.ComponentUpdate]
 ) -> Iterator[tuple[node_pb2.ComponentUpdate, str, Timestamp | None]]:
     """Yields (update, state, time) for each component update that started or finished between two reports, newest
     first.
     """
     finished_start_times = [
-        previous.start_time for previous in before if previous.state not in OPEN_UPDATE_STATES
+        old_update.start_time
+        for old_update in old_updates
+        if old_update.state not in OPEN_UPDATE_STATES
     ]
-    running_updates = [previous for previous in before if previous.state in OPEN_UPDATE_STATES]
-    current_start_times = [current.start_time for current in after]
+    running_updates = [
+        old_update for old_update in old_updates if old_update.state in OPEN_UPDATE_STATES
+    ]
+    current_start_times = [current.start_time for current in new_updates]
     # A report includes only a few updates. An entry listed after all known entries is an old update that has
     # reappeared.
     known_indexes = [
-        current_start_times.index(previous.start_time)
-        for previous in before
-        if previous.start_time in current_start_times
+        current_start_times.index(old_update.start_time)
+        for old_update in old_updates
+        if old_update.start_time in current_start_times
     ]
-    for update in after[: max(known_indexes, default=len(after)) + 1]:
+    for update in new_updates[: max(known_indexes, default=len(new_updates)) + 1]:
         if update.start_time in finished_start_times:
             continue
         if update.state not in OPEN_UPDATE_STATES:
             yield update, enum_field_name(update, "state"), update.update_time
-        if all(previous.start_time != update.start_time for previous in running_updates):
+        if all(old_update.start_time != update.start_time for old_update in running_updates):
             yield update, "STARTED", update.start_time
     for update in running_updates:
         if update.start_time not in current_start_times:

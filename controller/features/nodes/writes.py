@@ -99,18 +99,18 @@ class NodeWrites(ServicePart):
 
         Raises `InvalidWrite` if the node is already in the target domain.
         """
-        target = check_id(request.domain, "domain")
+        target_domain = check_id(request.domain, "domain")
         check_text(request.reason, "reason")
         state = self._replica.state
 
         def decide(context: WriteContext, location: NodeAt) -> None:
-            check_domain(context.proposal, target)
+            check_domain(context.proposal, target_domain)
             _check_not_updating(context.proposal, location)
             move_assigned_node(
                 context.proposal,
                 location.subject,
                 location.home.domain,
-                target,
+                target_domain,
                 principal=context.principal,
                 request_id=context.request_id,
                 request_digest=context.request_digest,
@@ -120,10 +120,12 @@ class NodeWrites(ServicePart):
 
         move = prepare_change(self._replica, request, caller, decide)
         is_retry = (caller.principal, request.request_id) in state.requests
-        if move.domain == target and not is_retry:
-            raise InvalidWrite(f"{move.subject} is already in domain {target}", field="domain")
-        check_domain(state, target)
-        move = move._replace(domain=common_ancestor(state.authority, move.domain, target))
+        if move.domain == target_domain and not is_retry:
+            raise InvalidWrite(
+                f"{move.subject} is already in domain {target_domain}", field="domain"
+            )
+        check_domain(state, target_domain)
+        move = move._replace(domain=common_ancestor(state.authority, move.domain, target_domain))
         return await write_node(self._replica, move, caller)
 
     async def waive_drift(
@@ -199,10 +201,10 @@ def prepare_create(
     new_id = f"n-{generate_id(caller, request_id, GENERATED_ID_DIGITS, batch_index)}"
     node_id = check_id(request.node_id or new_id, "node_id")
     check_node_spec(request.spec)
-    desired = None
+    desired_state = None
     if request.HasField("desired_state"):
-        desired = request.desired_state
-        check_desired_state(desired)
+        desired_state = request.desired_state
+        check_desired_state(desired_state)
     subject = f"nodes/{node_id}"
     check_not_retired(replica.state, subject, domain)
     # If the request is forwarded, the other controller must create the same node.
@@ -210,7 +212,7 @@ def prepare_create(
 
     def decide(context: WriteContext) -> None:
         check_domain(context.proposal, domain)
-        draft_node(context, domain, subject, request.spec, desired)
+        draft_node(context, domain, subject, request.spec, desired_state)
 
     return NodeWrite(subject, domain, request, decide)
 
@@ -219,7 +221,7 @@ def prepare_update(
     replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Caller
 ) -> NodeWrite:
     """Validates an update request and prepares its write. Raises `InvalidWrite` or `NotFound`."""
-    node, desired = request.node, request.node.desired_state
+    node, desired_state = request.node, request.node.desired_state
     masks = split_update_mask(request, node, "spec", "desired_state")
     spec_mask, desired_mask = masks.get("spec"), masks.get("desired_state")
     if desired_mask is not None:
@@ -229,7 +231,7 @@ def prepare_update(
                 "includes the read-only field 'desired_state.target_version'; update "
                 "desired_state.components instead",
             )
-        check_desired_state(desired)
+        check_desired_state(desired_state)
 
     def decide(context: WriteContext, location: NodeAt) -> None:
         domain, subject = location.home.domain, location.subject
@@ -242,7 +244,7 @@ def prepare_update(
                 check_node_spec(spec)
                 context.write(domain, subject, NODE_SPEC, spec)
             if desired_mask is not None:
-                draft_desired_state(context, domain, subject, desired, desired_mask)
+                draft_desired_state(context, domain, subject, desired_state, desired_mask)
 
     return prepare_change(replica, request, caller, decide)
 

@@ -84,14 +84,14 @@ class OutageService(ServicePart):
         hidden_ancestors = {
             ancestor for ancestor in ancestors if not has_role(Role.OPERATOR, caller, ancestor)
         }
-        events = {}
+        event_ranges = {}
         for stream, stream_state in list(self._state.streams.items()):
             is_relevant = stream.domain in ancestors - hidden_ancestors or tree.is_within(
                 stream.domain, domain
             )
             if is_relevant and stream.lane is not Lane.TELEMETRY:
                 remote_controller, is_link_endpoint = history.hop.far, history.is_link_endpoint
-                events[stream] = find_outage_events(
+                event_ranges[stream] = find_outage_events(
                     period,
                     stream,
                     stream_state,
@@ -101,20 +101,20 @@ class OutageService(ServicePart):
                 await asyncio.sleep(0)
         reply = outage_pb2.ExplainOutageResponse(
             outage=history.build_message(period),
-            gaps=self._describe_gaps(history, period, events, hidden_ancestors),
+            gaps=self._describe_gaps(history, period, event_ranges, hidden_ancestors),
         )
         budget = PageBudget()
         if after is None:
             subtree_events = {
                 stream: sequences
-                for stream, sequences in events.items()
+                for stream, sequences in event_ranges.items()
                 if stream.domain not in ancestors
             }
             await add_consequences(reply, self._state, subtree_events, budget)
             if history.is_link_endpoint and has_role(Role.VIEWER, caller, history.hop.domain):
                 backlog = await self._controllers().backlog_for(history.hop.far)
                 reply.consequences.MergeFrom(outage_pb2.OutageConsequences(backlog=backlog))
-        decisions = DecisionReader(self._replica, domain, history.hop.domain, events)
+        decisions = DecisionReader(self._replica, domain, history.hop.domain, event_ranges)
         if last_cursor := await _add_decisions(reply, decisions, after, page.size, budget):
             # Tie the next page to the same outage, even if another outage starts in the meantime.
             time_ms = (
@@ -149,14 +149,14 @@ class OutageService(ServicePart):
                 if history.is_truncated
                 else f"see souverixctl get outages {domain}"
             )
-        when = "" if time_ms == NEVER else " at or before the given time"
-        raise NotFound(f"no outage found for {domain}{when}; {cause}", domain=domain)
+        time_clause = "" if time_ms == NEVER else " at or before the given time"
+        raise NotFound(f"no outage found for {domain}{time_clause}; {cause}", domain=domain)
 
     def _describe_gaps(
         self,
         history: LinkHistory,
         period: OutagePeriod,
-        events: Mapping[StreamId, range],
+        event_ranges: Mapping[StreamId, range],
         hidden_ancestors: set[str],
     ) -> Iterator[str]:
         """Yields the reasons why a report may be incomplete."""
@@ -167,7 +167,7 @@ class OutageService(ServicePart):
             if history.is_link_endpoint
             else ()
         )
-        other_domains = {stream.domain for stream in events}.difference(synced_domains)
+        other_domains = {stream.domain for stream in event_ranges}.difference(synced_domains)
         disconnected_since = current_freshness(self._replica).unreachable_domains(
             sorted(other_domains)
         )
@@ -182,7 +182,7 @@ class OutageService(ServicePart):
             )
         if unapplied_origins := {
             stream.origin.controller
-            for stream, sequences in events.items()
+            for stream, sequences in event_ranges.items()
             if sequences and sequences[-1] > self._state.streams[stream].applied
         }:
             yield (
@@ -191,7 +191,7 @@ class OutageService(ServicePart):
             )
         if delayed_origins := {
             stream.origin.controller
-            for stream, sequences in events.items()
+            for stream, sequences in event_ranges.items()
             if stream.origin.controller not in (near_end, far_end)
             and has_delayed_events(period, self._state.streams[stream], sequences)
         }:
@@ -219,16 +219,16 @@ async def _add_decisions(
     budget: PageBudget,
 ) -> AuditCursor | None:
     """Fills a page with the changes made during an outage. Returns the next page's cursor, or None at the end."""
-    for scanned, cursor in enumerate(decisions.candidates(after)):
+    for scanned_count, cursor in enumerate(decisions.candidates(after)):
         try:
             decision = await decisions.read_at(cursor)
         except ReadLimitExceeded:
-            if scanned:
+            if scanned_count:
                 return after
             decision = None  # Skip the event, which would also exceed the limit on the next page.
             decisions.reader.missing_count += 1
         is_full = decision and (len(reply.decisions) == size or not budget.try_add(decision))
-        if scanned == MAX_SCANNED_EVENTS or (is_full and scanned):
+        if scanned_count == MAX_SCANNED_EVENTS or (is_full and scanned_count):
             return after
         if decision is not None:
             reply.decisions.append(decision)

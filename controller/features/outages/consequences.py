@@ -31,7 +31,7 @@ _UNDELIVERED_STATES = {"pending", "dispatched", "expired", "indeterminate"}
 async def add_consequences(
     reply: outage_pb2.ExplainOutageResponse,
     state: FederationState,
-    events: Mapping[StreamId, range],
+    event_ranges: Mapping[StreamId, range],
     budget: PageBudget,
 ) -> None:
     """Adds an outage's consequences to its report, and records a gap for each list that is truncated.
@@ -44,33 +44,35 @@ async def add_consequences(
     """
     consequences = reply.consequences
     consequences.SetInParent()
-    conflicts = await _find_conflicts(state, events)
+    conflicts = await _find_conflicts(state, event_ranges)
     for conflict_id in conflicts[:MAX_LISTED]:
         if not budget.try_add(conflict := build_conflict_message(state, conflict_id)):
             break
         consequences.conflicts.append(conflict)
-    unconfirmed = {
+    unconfirmed_resources = {
         audit_resource_name(key.domain, key.subject)
-        for stream, sequences in events.items()
+        for stream, sequences in event_ranges.items()
         async for key, sequence in _iterate_cooperatively(
             state.confirmations.unconfirmed.get(stream, {}).items()
         )
         if sequence in sequences
     }
-    consequences.unconfirmed_resources.extend(sorted(unconfirmed)[:MAX_LISTED])
-    commands = [command async for command in _find_undelivered_commands(state, events)]
+    consequences.unconfirmed_resources.extend(sorted(unconfirmed_resources)[:MAX_LISTED])
+    commands = [command async for command in _find_undelivered_commands(state, event_ranges)]
     consequences.undelivered_commands.extend(commands[:MAX_LISTED])
     for noun, listed_count, total in (
         ("conflicts", len(consequences.conflicts), len(conflicts)),
-        ("unconfirmed resources", MAX_LISTED, len(unconfirmed)),
+        ("unconfirmed resources", MAX_LISTED, len(unconfirmed_resources)),
         ("undelivered commands", MAX_LISTED, len(commands)),
     ):
         if listed_count < total:
             reply.gaps.append(f"only {listed_count} of {total} {noun} are shown")
 
 
-async def _find_conflicts(state: FederationState, events: Mapping[StreamId, range]) -> list[str]:
-    """Returns the IDs of the conflicts that involve any of `events`, open conflicts first."""
+async def _find_conflicts(
+    state: FederationState, event_ranges: Mapping[StreamId, range]
+) -> list[str]:
+    """Returns the IDs of the conflicts that involve any of `event_ranges`, open conflicts first."""
     matches = [
         (state.conflicts.open_keys.get(key) != conflict_id, conflict_id)
         async for conflict_id, (key, write) in _iterate_cooperatively(
@@ -78,7 +80,7 @@ async def _find_conflicts(state: FederationState, events: Mapping[StreamId, rang
         )
         if any(
             _contains_event(
-                events, key, Origin(sibling.controller, sibling.incarnation), sibling.sequence
+                event_ranges, key, Origin(sibling.controller, sibling.incarnation), sibling.sequence
             )
             for sibling in write.body_as(CONFLICT).siblings
         )
@@ -87,13 +89,15 @@ async def _find_conflicts(state: FederationState, events: Mapping[StreamId, rang
 
 
 async def _find_undelivered_commands(
-    state: FederationState, events: Mapping[StreamId, range]
+    state: FederationState, event_ranges: Mapping[StreamId, range]
 ) -> AsyncIterator[outage_pb2.UndeliveredCommand]:
-    for domain in sorted({stream.domain for stream in events}):
+    for domain in sorted({stream.domain for stream in event_ranges}):
         async for subject in _iterate_cooperatively(state.subjects_of(domain, "commands")):
             key = Key(domain, subject, COMMAND)
             write = state.winner(key)
-            if write is None or not _contains_event(events, key, write.origin, write.sequence):
+            if write is None or not _contains_event(
+                event_ranges, key, write.origin, write.sequence
+            ):
                 continue
             command, counts = write.body(), Counter[str]()
             async for node in _iterate_cooperatively(command.nodes):
@@ -104,9 +108,9 @@ async def _find_undelivered_commands(
 
 
 def _contains_event(
-    events: Mapping[StreamId, range], key: Key, origin: Origin, sequence: int
+    event_ranges: Mapping[StreamId, range], key: Key, origin: Origin, sequence: int
 ) -> bool:
-    return sequence in events.get(StreamId(key.domain, origin, key.aspect.lane), ())
+    return sequence in event_ranges.get(StreamId(key.domain, origin, key.aspect.lane), ())
 
 
 async def _iterate_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:

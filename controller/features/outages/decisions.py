@@ -87,12 +87,12 @@ class DecisionReader:
         while sequences:
             if stream.lane is Lane.STATE:  # Skip event runs that contain only node reports.
                 later_count = declarations_after(index.last_sequence(index.find_run(sequences[0])))
-                skipped = bisect_left(
+                skip_count = bisect_left(
                     sequences,
                     later_count + 1,
                     key=lambda candidate: declarations_after(candidate - 1),
                 )
-                sequences = sequences[skipped:]
+                sequences = sequences[skip_count:]
             yield from map(cursor, sequences[:1])
             sequences = sequences[1:]
 

@@ -88,8 +88,8 @@ def derive_periods(records: Iterable[LinkRecord]) -> Iterator[OutagePeriod]:
                 end_ms=time_ms, end_offset=record.offset, arrival_ms=record.arrival_ms
             )
         # Events synced in the last millisecond of this connection belong to the preceding outage.
-        planned = OutagePeriod(time_ms + 1, start_offset=record.offset, is_planned=True)
-        period = None if record.is_up else planned
+        planned_period = OutagePeriod(time_ms + 1, start_offset=record.offset, is_planned=True)
+        period = None if record.is_up else planned_period
     if period is not None:
         yield period
 
@@ -132,14 +132,18 @@ def merge_periods(
     return sorted(periods, key=lambda period: (period.end_offset, period.start_ms), reverse=True)
 
 
-def has_delayed_events(period: OutagePeriod, stream_state: StreamState, listed: range) -> bool:
-    """Returns whether a stream has events after the `listed` range whose timestamps fall within the outage."""
+def has_delayed_events(
+    period: OutagePeriod, stream_state: StreamState, listed_sequences: range
+) -> bool:
+    """Returns whether a stream has events after the `listed_sequences` range whose timestamps fall within the outage."""
     later_sequences, write_time_ms = (
-        range(listed.stop, stream_state.received + 1),
+        range(listed_sequences.stop, stream_state.received + 1),
         partial(_write_time_ms, stream_state),
     )
-    first = bisect_left(later_sequences, period.start_ms, key=write_time_ms)
-    return first < bisect_left(later_sequences, period.end_ms - END_TOLERANCE_MS, key=write_time_ms)
+    first_index = bisect_left(later_sequences, period.start_ms, key=write_time_ms)
+    return first_index < bisect_left(
+        later_sequences, period.end_ms - END_TOLERANCE_MS, key=write_time_ms
+    )
 
 
 def _write_time_ms(stream_state: StreamState, sequence: int) -> int:
@@ -175,11 +179,11 @@ def find_outage_events(
         ]
     # Prefer log offsets to times, because this controller's clock may have been adjusted during the outage.
     detection_index = bisect_right(sequences, period.start_offset, key=index.require_offset)
-    first = bisect_left(
+    first_index = bisect_left(
         sequences[:detection_index],
         period.start_ms,
         key=lambda sequence: index.commit_time_ms(sequence) or 0,
     )
-    last = bisect_right(sequences, period.end_offset, key=index.require_offset)
+    end_index = bisect_right(sequences, period.end_offset, key=index.require_offset)
     # Lanes are synced independently, so some events arrive after the far end's link record.
-    return sequences[first : max(last, last_written) if writer_period else last]
+    return sequences[first_index : max(end_index, last_written) if writer_period else end_index]

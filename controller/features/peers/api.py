@@ -171,13 +171,13 @@ class ControllerService(ServicePart):
                 "the root controller has no parent to sync with; start the sync at a child controller",
                 domain=self._replica.config.controller.domain,
             )
-        now = asyncio.get_running_loop().time
-        deadline_s = now() + timeout_s
+        clock = asyncio.get_running_loop().time
+        deadline_s = clock() + timeout_s
         async with aclosing(self._links.sync_now(timeout_s)) as steps:
             async for view in steps:
                 yield controller_pb2.SyncNowResponse(parent=await self._build_peer_message(view))
         parent = await self._build_peer_message(self._links.peers()[0])
-        yield controller_pb2.SyncNowResponse(parent=parent, in_sync=now() < deadline_s)
+        yield controller_pb2.SyncNowResponse(parent=parent, in_sync=clock() < deadline_s)
 
     async def list_streams(
         self, request: controller_pb2.ListStreamsRequest, caller: Caller

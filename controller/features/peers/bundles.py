@@ -142,13 +142,13 @@ class BundleMethods(ServicePart):
                     f"exported {exporter.events} events and {len(options.payloads.included)} payloads "
                     f"for {manifest.audience} in {len(volumes)} volumes",
                 )
-                for number, path in enumerate(volumes, 1):
+                for volume_number, path in enumerate(volumes, 1):
                     size = (await asyncio.to_thread(path.stat)).st_size
                     volume_start = controller_pb2.VolumeStart(
-                        volume=number,
+                        volume=volume_number,
                         volumes=len(volumes),
                         size=size,
-                        suggested_name=_format_file_name(manifest, number, len(volumes)),
+                        suggested_name=_format_file_name(manifest, volume_number, len(volumes)),
                     )
                     yield controller_pb2.ExportBundleResponse(volume=volume_start)
                     with await open_in_thread(path, "rb") as file:
@@ -423,7 +423,7 @@ class BundleMethods(ServicePart):
     async def _audit_import(self, caller: Caller, result: controller_pb2.ImportResult) -> None:
         """Audits the import of a valid volume, even if the import was interrupted."""
         outcome = enum_name(controller_pb2.ImportOutcome.DESCRIPTOR, result.outcome)
-        interrupted = result.outcome == controller_pb2.IMPORT_OUTCOME_INTERRUPTED
+        is_interrupted = result.outcome == controller_pb2.IMPORT_OUTCOME_INTERRUPTED
         try:
             await self._audit(
                 caller,
@@ -432,11 +432,11 @@ class BundleMethods(ServicePart):
                 f"volume {result.volume} of {result.volumes} from {result.exporter}: {outcome}, "
                 f"{result.events_applied} events applied, {result.events_repeated} already known, "
                 f"{len(result.payloads)} payloads",
-                reason=outcome if interrupted else "",
+                reason=outcome if is_interrupted else "",
             )
         except (JournalError, LogError, SigningKeyNotActive) as error:
             # A rebuilt controller cannot sign until it has imported the volume that grants its key.
-            if not (interrupted or isinstance(error, SigningKeyNotActive)):
+            if not (is_interrupted or isinstance(error, SigningKeyNotActive)):
                 raise
             # Only log the failure, so that the client sees the import's own outcome. The event log is probably not
             # writable.
@@ -507,6 +507,6 @@ def _check_disk_space(directory: Path, size_bytes: int) -> None:
 
 def _format_file_name(manifest: bundle_pb2.Manifest, volume: int, volumes: int) -> str:
     """Returns a file name that shows the exporter, the recipient and the volume number."""
-    part = f".{volume}-of-{volumes}" if volumes > 1 else ""
+    volume_suffix = f".{volume}-of-{volumes}" if volumes > 1 else ""
     audience = "audit" if manifest.audience == AUDITORS else f"to-{manifest.audience}"
-    return f"{manifest.exporter}-{audience}-{manifest.counter}{part}.svxb"
+    return f"{manifest.exporter}-{audience}-{manifest.counter}{volume_suffix}.svxb"

@@ -178,9 +178,9 @@ class FederationReconciler(Reconciler[str]):
 
     def _write_drops(self, proposal: Proposal) -> None:
         """Records and audits the events that were dropped after a restore, until the commit is full."""
-        for key, dropped in pending_drop_records(self.state, self._own_domain):
-            proposal.write(*key, dropped, principal=self.principal)
-            self.audit(proposal, key.domain, _build_drop_audit_record(dropped))
+        for key, drop_record in pending_drop_records(self.state, self._own_domain):
+            proposal.write(*key, drop_record, principal=self.principal)
+            self.audit(proposal, key.domain, _build_drop_audit_record(drop_record))
             if proposal.is_full:
                 return
 
@@ -258,14 +258,14 @@ def _transfer_details(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
     }
 
 
-def _build_drop_audit_record(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
-    resource = f"domains/{dropped.domain}"
-    if not dropped.count:
+def _build_drop_audit_record(drop_record: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
+    resource = f"domains/{drop_record.domain}"
+    if not drop_record.count:
         message = "all events that were dropped from the log have been recovered"
         return audit_pb2.AuditRecord(action="events.recovered", resource=resource, message=message)
     examples = {
         f"event.{index:02}": log_rollback.format_dropped_event(event)
-        for index, event in enumerate(dropped.events, 1)
+        for index, event in enumerate(drop_record.events, 1)
     }
     return audit_pb2.AuditRecord(
         action="events.dropped",
@@ -273,7 +273,7 @@ def _build_drop_audit_record(dropped: facts_pb2.DroppedEvents) -> audit_pb2.Audi
         reason="EVENTS_DROPPED",
         message="events were dropped after a restore and can be recovered only from the controller "
         "that wrote them",
-        details={"count": log_rollback.format_dropped_count(dropped), **examples},
+        details={"count": log_rollback.format_dropped_count(drop_record), **examples},
     )
 
 

@@ -180,7 +180,7 @@ class MembershipConfirmation(ServicePart):
         backup.
         """
         restore_ms = preview.restore_time.ToMilliseconds()
-        unsynced = {
+        unsynced_controllers = {
             peer.controller
             for peer in self._links.peers()
             if peer.last_in_sync_ms is None or peer.last_in_sync_ms < restore_ms
@@ -188,7 +188,7 @@ class MembershipConfirmation(ServicePart):
         return [
             member.controller
             for member in preview.members
-            if member.controller in unsynced
+            if member.controller in unsynced_controllers
             and member.state == controller_pb2.MEMBERSHIP_STATE_TRUSTED
             and not member.excluded
         ]

@@ -172,12 +172,12 @@ class SigningKeyService(ServicePart):
             self._check_chain(request.chain.successions)
             key = succession_key(domain)
             last_published = context.proposal.winner(key)
-            unpublished = request.chain.successions[
+            unpublished_successions = request.chain.successions[
                 last_published.body().number if last_published is not None else 0 :
             ]
-            for succession in unpublished:
+            for succession in unpublished_successions:
                 context.write(*key, succession)
-            published_count = len(unpublished)
+            published_count = len(unpublished_successions)
 
         def fill_reply(_: StateView, reply: signing_key_pb2.PublishRootChainResponse) -> None:
             reply.published_count = published_count

@@ -149,10 +149,10 @@ class PolicyEffects:
             changed_node_count=self._changed_count,
             effect_count=len(effects),
         )
-        ordered = sorted(
+        sorted_effects = sorted(
             effects, key=lambda effect: (bool(effect.overridden_by), -effects[effect], effect)
         )
-        for effect in ordered[:MAX_EFFECTS]:
+        for effect in sorted_effects[:MAX_EFFECTS]:
             reply.effects.add(
                 **effect._asdict(), node_count=effects[effect], nodes=self._examples[effect]
             )
@@ -161,8 +161,8 @@ class PolicyEffects:
             if self._unexamined_count:
                 nodes = f"at least {nodes}"
             reply.warnings.append(f"{nodes} {self._examples[warning][0]}: {warning}")
-        if (omitted := len(self._warnings) - MAX_WARNINGS) > 0:
-            reply.warnings.append(f"{format_count(omitted, 'more warning')} omitted")
+        if (omitted_count := len(self._warnings) - MAX_WARNINGS) > 0:
+            reply.warnings.append(f"{format_count(omitted_count, 'more warning')} omitted")
         return reply
 
     def _unknown_components(self) -> Iterator[str]:
@@ -189,8 +189,10 @@ class PolicyEffects:
             _Effect(path.removeprefix("."), before, after)
             for path, before, after in changes_between("", old_target.desired, new_target.desired)
         ]
-        undelivered = node.undelivered_components(self._name, after) if self._is_staged else ()
-        update = NodeUpdate(node, before, after, self._access.can_read, undelivered)
+        undelivered_components = (
+            node.undelivered_components(self._name, after) if self._is_staged else ()
+        )
+        update = NodeUpdate(node, before, after, self._access.can_read, undelivered_components)
         effects = dict.fromkeys(
             (*changes, *_find_overridden_values(self._name, new_target)), len(rows)
         )
@@ -217,16 +219,16 @@ class PolicyEffects:
         """Returns a node's desired state before and after the edit. Policies named in `pinned` use the revisions
         currently assigned to the node.
         """
-        current = node.effective if pinned else node.desired
+        current_state = node.effective if pinned else node.desired
         pins = {name: node.pinned_revision(name) for name in pinned}
 
         def merge(edits: Edits) -> EffectiveState:
             policies = node.declaration.select(self._policies_with(node.assignments, pins, edits))
-            merged = node.declaration.merge(policies, node.assignments.supply_policy)
-            self._authorize_exposed_values(current, merged)
-            return merged
+            merged_state = node.declaration.merge(policies, node.assignments.supply_policy)
+            self._authorize_exposed_values(current_state, merged_state)
+            return merged_state
 
-        return merge(self._preceding) if self._preceding else current, merge(self._edits)
+        return merge(self._preceding) if self._preceding else current_state, merge(self._edits)
 
     def _policies_with(
         self, assignments: Assignments, pins: Mapping[str, str], edits: Edits

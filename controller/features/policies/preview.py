@@ -46,10 +46,10 @@ def with_policy(
     state: FederationState, policies: Sequence[PolicyAtRevision], edited_policy: PolicyAtRevision
 ) -> list[PolicyAtRevision]:
     """Returns `policies` with `edited_policy` added or replaced, in the order that `policies_on_path` uses."""
-    others = (policy for policy in policies if policy.name != edited_policy.name)
+    other_policies = (policy for policy in policies if policy.name != edited_policy.name)
     return sort_by_precedence(
         sorted(
-            [*others, edited_policy],
+            [*other_policies, edited_policy],
             key=lambda policy: len(state.authority.path_of(policy.domain) or ()),
         )
     )

@@ -30,7 +30,7 @@ class NodeUpdate:
         before: EffectiveState,
         after: EffectiveState,
         can_read: Callable[[str], bool],
-        undelivered: Container[str],
+        undelivered_components: Container[str],
     ) -> None:
         self._node, self._can_read, self._supply_policy = (
             node,
@@ -46,13 +46,17 @@ class NodeUpdate:
         self._changed_names = sorted(
             name
             for name, spec in self._after.components.items()
-            if self._before.components.get(name) != spec or name in undelivered
+            if self._before.components.get(name) != spec or name in undelivered_components
         )
-        expected = node.expected_components(self._after, self._changed_names)
+        expected_components = node.expected_components(self._after, self._changed_names)
         #: The components that the node would update.
-        self.components = [component for component in expected if not node.is_running(component)]
+        self.components = [
+            component for component in expected_components if not node.is_running(component)
+        ]
         #: The changed components that the node ignores, because they are not installed and have no updater.
-        self.ignored = set(self._changed_names) - {component.name for component in expected}
+        self.ignored = set(self._changed_names) - {
+            component.name for component in expected_components
+        }
 
     def warnings(self) -> Iterator[str]:
         """Yields warnings about changes that cannot be applied or could not be rolled back."""
@@ -91,7 +95,7 @@ class NodeUpdate:
             return
         if is_downgrade(state.version, version):
             yield f"{name} will be downgraded from {state.version} to {version}"
-        previous, no_rollback = (
+        previous_component, no_rollback = (
             self._before.components.get(name),
             f"cannot roll back to {name} {state.version}",
         )
@@ -102,13 +106,19 @@ class NodeUpdate:
             and supply_policy.artifact(domain, state.version, name) is None
         ):
             yield f"{no_rollback}: it has no artifact, and the node has pinned signers"
-        elif not (previous and previous.target_version) and name not in self._before.guarded:
+        elif (
+            not (previous_component and previous_component.target_version)
+            and name not in self._before.guarded
+        ):
             yield f"{no_rollback}: no policy or override declares that version"
 
     def _configuration_warnings(self, name: str) -> Iterator[str]:
-        state, previous = self._node.report.component_state(name), self._before.components.get(name)
-        if previous and previous.HasField("configuration"):
-            old_config = previous.configuration
+        state, previous_component = (
+            self._node.report.component_state(name),
+            self._before.components.get(name),
+        )
+        if previous_component and previous_component.HasField("configuration"):
+            old_config = previous_component.configuration
         else:
             old_config = state.configuration
             if state.config_hash and not state.HasField("configuration"):

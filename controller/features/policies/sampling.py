@@ -26,7 +26,7 @@ from federation.events.identifiers import Key
 from federation.state.state import FederationState
 
 #: An odd multiplier with well-mixed bits, for hashing columns.
-_MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
+_HASH_MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
 class CandidateNodes:
@@ -42,14 +42,14 @@ class CandidateNodes:
         self._state, self._nodes, self._columns = state, nodes, nodes.columns
         self._domains = state.authority.subtree_of(history.owner)
         self._is_outdated = np.zeros(len(self._columns), np.bool_)
-        outdated = [subject.partition("/")[2] for subject in nodes.outdated_subjects() or ()]
-        self._is_outdated[self._columns.ids.find_rows(outdated)] = True
+        outdated_ids = [subject.partition("/")[2] for subject in nodes.outdated_subjects() or ()]
+        self._is_outdated[self._columns.ids.find_rows(outdated_ids)] = True
 
-        selected = self._is_outdated | self._where(
+        is_selected = self._is_outdated | self._where(
             "declared", lambda declaration: declaration[0] == history.policy
         )
         # A node can still pin a revision that has been pruned from the history.
-        selected |= self._where(
+        is_selected |= self._where(
             "policy_statuses",
             lambda policy_statuses: parse_policy_status(policy_statuses, history.name) is not None,
         )
@@ -57,17 +57,17 @@ class CandidateNodes:
         specs = [revision.spec for revision in history.revisions if not revision.is_deletion]
         specs += [edited_policy.spec] if edited_policy else []
         for tags, is_enforced in {(frozenset(spec.tags), spec.enforced) for spec in specs}:
-            selected |= self._where("tags", tags.issubset) & (has_no_named_policy | is_enforced)
+            is_selected |= self._where("tags", tags.issubset) & (has_no_named_policy | is_enforced)
 
         in_subtree = self._columns.in_domains(set(self._domains))
         self.subtree_node_count = int(in_subtree.sum())
-        self.rows = np.flatnonzero(in_subtree & selected)
+        self.rows = np.flatnonzero(in_subtree & is_selected)
 
     def components(self) -> set[str]:
         """Returns the names of the components that are installed on any candidate."""
         codes = np.unique(self._columns.column("installed", self.rows)).tolist()
-        installed = self._columns.values["installed"].values
-        return {item.component for code in codes for item in installed[code]}
+        installed_values = self._columns.values["installed"].values
+        return {item.component for code in codes for item in installed_values[code]}
 
     async def sample_groups(
         self, edited_policies: Collection[PolicyAtRevision], limit: int
@@ -78,7 +78,7 @@ class CandidateNodes:
         downgrade even if it affects only a few nodes. The remaining groups follow, largest first.
         """
         inputs = self._columns.column("inputs", self.rows)
-        installed = self._columns.column("installed", self.rows)
+        installed_codes = self._columns.column("installed", self.rows)
         tags = {tag for policy in edited_policies for tag in policy.spec.tags}
         tags.update(
             chain.from_iterable(map(self._nodes.domain_inputs.selector_tags, self._domains))
@@ -86,15 +86,15 @@ class CandidateNodes:
         owners = {policy.domain for policy in edited_policies}
         contexts = {domain: self._domain_key(domain, owners) for domain in self._domains}
 
-        hashes = inputs.view(np.uint64)[::2] * _MIXER
+        hashes = inputs.view(np.uint64)[::2] * _HASH_MULTIPLIER
         for codes in (
             self._classify("domain", contexts.get),
             self._classify("tags", frozenset(tags).intersection),
         ):
-            hashes = (hashes + codes) * _MIXER
+            hashes = (hashes + codes) * _HASH_MULTIPLIER
         needs_own_group = (inputs == UNCACHEABLE) | self._is_outdated[self.rows]
         hashes[needs_own_group] = self.rows[needs_own_group]
-        return await asyncio.to_thread(_choose_groups, self.rows, hashes, installed, limit)
+        return await asyncio.to_thread(_choose_groups, self.rows, hashes, installed_codes, limit)
 
     def _domain_key(self, domain: str, owners: Collection[str]) -> Hashable:
         """Returns a key that is equal for domains with the same policies, releases and vulnerability rules."""
@@ -122,7 +122,7 @@ class CandidateNodes:
         return by_code.take(self._columns.column(column, self.rows))
 
 
-def _choose_groups(rows: Rows, hashes: Column, installed: Column, limit: int) -> list[Rows]:
+def _choose_groups(rows: Rows, hashes: Column, installed_codes: Column, limit: int) -> list[Rows]:
     """Groups rows by hash and returns up to `limit` groups: one for each set of installed versions, then the
     largest remaining groups.
     """
@@ -134,7 +134,7 @@ def _choose_groups(rows: Rows, hashes: Column, installed: Column, limit: int) ->
     sizes = np.diff(group_starts, append=len(rows))
     by_size = np.argsort(-sizes, kind="stable")
     first_per_version_set = np.sort(
-        np.unique(installed[order[group_starts[by_size]]], return_index=True)[1]
+        np.unique(installed_codes[order[group_starts[by_size]]], return_index=True)[1]
     )
     chosen_groups = np.r_[
         by_size[first_per_version_set], np.delete(by_size, first_per_version_set)

@@ -25,10 +25,10 @@ def release_changes(
 ) -> Iterator[ReleaseChange]:
     """Yields a node's release changes. The old release is identified by its measured digest, not by its version."""
     supply_policy, domain = node.assignments.supply_policy, node.domain
-    for expected in components:
-        state = node.report.component_state(expected.name)
-        component, running_version = expected.name, state.version
-        if expected.version in ("", running_version):
+    for expected_component in components:
+        state = node.report.component_state(expected_component.name)
+        component, running_version = expected_component.name, state.version
+        if expected_component.version in ("", running_version):
             continue
         old_release = new_release = platform = None
         if state.digest:
@@ -44,12 +44,16 @@ def release_changes(
                     installed_release.artifact,
                     _narrow_to_platform(platform, installed_release.spec),
                 )
-        if (artifact := supply_policy.artifact(domain, expected.version, component)) is not None:
+        if (
+            artifact := supply_policy.artifact(domain, expected_component.version, component)
+        ) is not None:
             coverage, spec, _ = artifact
             new_release = ReviewedRelease.from_spec(
                 domain, coverage.artifact, _narrow_to_platform(platform, spec)
             )
-        yield ReleaseChange(component, running_version, expected.version, old_release, new_release)
+        yield ReleaseChange(
+            component, running_version, expected_component.version, old_release, new_release
+        )
 
 
 def _narrow_to_platform(
@@ -58,15 +62,15 @@ def _narrow_to_platform(
     """Returns an artifact spec that contains only the content for the architecture of `platform`."""
     if platform is None or not platform.architecture or select_content(spec, platform) is None:
         return spec
-    narrowed = artifact_pb2.ArtifactSpec()
-    narrowed.CopyFrom(spec)
-    narrowed.ClearField("platforms")
-    narrowed.platforms.extend(
+    platform_spec = artifact_pb2.ArtifactSpec()
+    platform_spec.CopyFrom(spec)
+    platform_spec.ClearField("platforms")
+    platform_spec.platforms.extend(
         content
         for content in spec.platforms
         if content.platform.architecture in ("", platform.architecture)
     )
-    return narrowed
+    return platform_spec
 
 
 async def compare_vulnerabilities(
@@ -92,12 +96,16 @@ async def severity_rejections(
     review: ReleaseReview,
     supply_policy: AdmissionPolicy,
     owner: str,
-    before: policy_pb2.PolicySpec,
-    after: policy_pb2.PolicySpec,
+    old_spec: policy_pb2.PolicySpec,
+    new_spec: policy_pb2.PolicySpec,
 ) -> list[str]:
     """Returns why the severity limit of the domain `owner` would reject a policy edit."""
-    old, new = (requested_versions(supply_policy, owner, spec) for spec in (before, after))
-    return await _rejection_reasons(review, resolve_releases(supply_policy, owner, new - old))
+    old_versions, new_versions = (
+        requested_versions(supply_policy, owner, spec) for spec in (old_spec, new_spec)
+    )
+    return await _rejection_reasons(
+        review, resolve_releases(supply_policy, owner, new_versions - old_versions)
+    )
 
 
 async def downstream_severity_warnings(

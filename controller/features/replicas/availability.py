@@ -127,7 +127,7 @@ class AvailabilityMonitor:
             with suppress(LogRequestRejected):
                 return spare_external_voters((await etcd.members()).values(), self._endpoints)
             return None
-        members, healthy = await etcd.members(), 0
+        members, healthy_count = await etcd.members(), 0
         for entry in replicas:
             if (member := members.get(entry.member_address)) is None:
                 entry.member_state = replica_pb2.MEMBER_STATE_ABSENT
@@ -136,9 +136,9 @@ class AvailabilityMonitor:
             else:
                 entry.member_state = replica_pb2.MEMBER_STATE_VOTER
                 # A replica renews its lease through its own member, which proves that both work.
-                healthy += entry.liveness == LIVENESS_UP
+                healthy_count += entry.liveness == LIVENESS_UP
         return _count_spare_voters(
-            healthy, sum(not etcd_member.isLearner for etcd_member in members.values())
+            healthy_count, sum(not etcd_member.isLearner for etcd_member in members.values())
         )
 
 
@@ -161,5 +161,5 @@ def spare_external_voters(
     return _count_spare_voters(len(voters) - len(unresponsive_voters), len(voters))
 
 
-def _count_spare_voters(healthy: int, voters: int) -> int:
-    return max(0, healthy - (voters // 2 + 1))
+def _count_spare_voters(healthy_count: int, voter_count: int) -> int:
+    return max(0, healthy_count - (voter_count // 2 + 1))

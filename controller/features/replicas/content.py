@@ -132,8 +132,10 @@ class ContentMethods(ServicePart):
         Without TLS, replicas are anonymous, so any anonymous caller is accepted.
         """
         own_identity = (f"controller:{self._replica.config.controller.id}", self._own_domain)
-        expected = own_identity if self._replica.credentials is not None else (ANONYMOUS, "")
-        if (caller.principal, caller.issued_by) != expected:
+        expected_identity = (
+            own_identity if self._replica.credentials is not None else (ANONYMOUS, "")
+        )
+        if (caller.principal, caller.issued_by) != expected_identity:
             raise AccessDenied(
                 f"{caller.principal} is not a replica of this controller",
                 principal=caller.principal,

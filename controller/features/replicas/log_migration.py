@@ -82,8 +82,8 @@ async def _copy_log(
 ) -> MovedLog:
     """Copies the local log to `target`. Raises `LogRequestRejected` unless it is the log this replica last used."""
     data_dir, kind = config.controller.data_dir, "sqlite" if name == SQLITE_FILE else "etcd"
-    local = dataclasses.replace(config.log, kind=kind, endpoints=(), member_address="")
-    async with open_store(dataclasses.replace(config, log=local)) as source:
+    local_log_settings = dataclasses.replace(config.log, kind=kind, endpoints=(), member_address="")
+    async with open_store(dataclasses.replace(config, log=local_log_settings)) as source:
         if not await source.exists():
             raise LogRequestRejected(
                 f"no log found in {data_dir / name}; check whether log.prefix has changed"

@@ -34,13 +34,13 @@ class ReplicaReconciler:
 
     async def run(self, journal: Journal) -> None:
         """Advertises address changes and promotes etcd learners until cancelled."""
-        advertised, etcd = None, self._directory.etcd
+        advertised_addresses, etcd = None, self._directory.etcd
         while True:
             # An unavailable log store is reported elsewhere, and etcd rejects a promotion until the learner has caught
             # up.
             with suppress(LogError):
-                if (addresses := await self._directory.addresses()) != advertised:
-                    advertised = addresses
+                if (addresses := await self._directory.addresses()) != advertised_addresses:
+                    advertised_addresses = addresses
                     for listener in self._listeners:
                         listener(addresses)
                 if etcd is not None and self._has_own_cluster:

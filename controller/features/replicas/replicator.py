@@ -151,20 +151,23 @@ class ContentReplicator:
         A replica learns about rotations from the log, but after a long outage it must first connect to another replica
         to download that part of the log.
         """
-        current = self._loaded_credentials()
+        current_credentials = self._loaded_credentials()
         if (
-            current is None
+            current_credentials is None
             or self._issuer is None
             or self._replica.keys.store.get(CA_ENTRY) is None
         ):
-            return current
+            return current_credentials
         with suppress(CaUnavailable, TrustError):  # The certificate renewer reports these errors.
             chain = self._issuer.current_ca().certificates
-            if chain != current.ca_chain:
-                key, roots = new_tls_key(), tuple(dict.fromkeys((*current.roots, chain[-1])))
+            if chain != current_credentials.ca_chain:
+                key, roots = (
+                    new_tls_key(),
+                    tuple(dict.fromkeys((*current_credentials.roots, chain[-1]))),
+                )
                 certificates = await self._issuer.sign(self._issuer.issue_own, key.public_key())
                 return Credentials(key, certificates, roots)
-        return current
+        return current_credentials
 
     async def _follow(self, source: str, address: str, store: Any) -> None:
         """Replicates one store from the `source` replica until cancelled, reconnecting after errors."""

@@ -46,8 +46,11 @@ def rebalance_slots(
     # Sort the accounts, because protobuf maps are unordered and the order determines who is repaid first.
     ledger = Ledger(
         budget if parent is None else 0,
-        {holder: _to_account(stored) for holder, stored in sorted(run.upstream.items())},
-        {holder: _to_account(stored) for holder, stored in run.downstream.items()},
+        {
+            holder: _to_account(stored_account)
+            for holder, stored_account in sorted(run.upstream.items())
+        },
+        {holder: _to_account(stored_account) for holder, stored_account in run.downstream.items()},
     )
     allocation = allocate_slots(ledger, used, demand, child_demand)
     run.needed, run.uncovered = allocation.needed, allocation.uncovered
@@ -119,9 +122,9 @@ def free_written_off(
 
 def _unmet_demand(run: RolloutRun, child: RolloutRun) -> int:
     """Returns how many more slots a child needs, excluding grants that it has not received yet."""
-    sent = run.downstream.get(child.holder, RolloutAccount()).granted
-    received = child.upstream.get(run.holder, RolloutAccount()).granted
-    return max(0, child.needed - (sent - received))
+    slots_sent = run.downstream.get(child.holder, RolloutAccount()).granted
+    slots_received = child.upstream.get(run.holder, RolloutAccount()).granted
+    return max(0, child.needed - (slots_sent - slots_received))
 
 
 def _merge_totals(

@@ -120,9 +120,9 @@ def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> N
     waves = nodes.classify(Snapshot(columns, wall_clock_ms(), {}), rows).counts(nodes.wave_count)
     # The run record can be replicated before the nodes' final steps. In that case, keep the recorded counts.
     if len(waves) == len(status.waves) and not count_nodes(waves, *UNFINISHED):
-        for recorded, counts in zip(status.waves, waves, strict=True):
-            counts.succeeded_domains = recorded.succeeded_domains
-            recorded.CopyFrom(counts)
+        for recorded_wave, counts in zip(status.waves, waves, strict=True):
+            counts.succeeded_domains = recorded_wave.succeeded_domains
+            recorded_wave.CopyFrom(counts)
 
 
 def _status_with_freshness(

@@ -56,13 +56,17 @@ class Ledger:
     #: Accounts with child domains, by holder.
     downstream: Mapping[str, Account] = field(default_factory=dict)
 
-    def free_slots(self, used: int) -> int:
-        """Returns the number of free slots, given that this domain's own nodes occupy `used` slots.
+    def free_slots(self, used_slots: int) -> int:
+        """Returns the number of free slots, given that this domain's own nodes occupy `used_slots` slots.
 
         The result can be negative after the budget has been reduced.
         """
-        owned = self.budget + sum(account.outstanding for account in self.upstream.values())
-        return owned - used - sum(account.outstanding for account in self.downstream.values())
+        owned_slots = self.budget + sum(account.outstanding for account in self.upstream.values())
+        return (
+            owned_slots
+            - used_slots
+            - sum(account.outstanding for account in self.downstream.values())
+        )
 
 
 class SlotAllocation(NamedTuple):
@@ -78,7 +82,7 @@ class SlotAllocation(NamedTuple):
 
 
 def allocate_slots(
-    ledger: Ledger, used: int, demand: int, child_demand: Mapping[str, int]
+    ledger: Ledger, used_slots: int, demand: int, child_demand: Mapping[str, int]
 ) -> SlotAllocation:
     """Divides the free slots between a domain's own nodes and its children, and gives any surplus back to the parent.
 
@@ -88,24 +92,27 @@ def allocate_slots(
         demand: The number of additional slots that the domain's own nodes need.
         child_demand: The number of additional slots that each child holder needs.
     """
-    uncovered = max(0, -ledger.free_slots(used))
-    free = max(0, ledger.free_slots(used))
+    uncovered_slots = max(0, -ledger.free_slots(used_slots))
+    free_slots = max(0, ledger.free_slots(used_slots))
     needs = {"": demand, **child_demand}
-    shares = divide_fairly(free, needs)
-    available = shares.pop("")
+    shares = divide_fairly(free_slots, needs)
+    available_slots = shares.pop("")
     downstream = dict(ledger.downstream)
     for holder, share in shares.items():
         account = downstream.get(holder, Account())
         downstream[holder] = account._replace(granted=account.granted + share)
-    unused = free - available - sum(shares.values())
-    upstream = {}
+    unused_slots = free_slots - available_slots - sum(shares.values())
+    upstream_accounts = {}
     for holder, account in ledger.upstream.items():
-        surplus = min(unused, account.outstanding)
-        upstream[holder] = account._replace(returned=account.returned + surplus)
-        unused -= surplus
-    unmet_demand = sum(needs.values()) - available - sum(shares.values())
+        surplus = min(unused_slots, account.outstanding)
+        upstream_accounts[holder] = account._replace(returned=account.returned + surplus)
+        unused_slots -= surplus
+    unmet_demand = sum(needs.values()) - available_slots - sum(shares.values())
     return SlotAllocation(
-        Ledger(ledger.budget, upstream, downstream), available, unmet_demand, uncovered
+        Ledger(ledger.budget, upstream_accounts, downstream),
+        available_slots,
+        unmet_demand,
+        uncovered_slots,
     )
 
 

@@ -188,7 +188,11 @@ class Engine:
         return self._rollout_with_work(run) is not None
 
     def decide(
-        self, run: DomainRun, origin: Origin, now_ms: int, unreachable: Collection[str] = ()
+        self,
+        run: DomainRun,
+        origin: Origin,
+        now_ms: int,
+        unreachable_children: Collection[str] = (),
     ) -> RolloutDecision | None:
         """Returns the next actions for a run, or None if the run has no work. Call `refresh` first.
 
@@ -226,7 +230,7 @@ class Engine:
         ):
             nodes = RolloutNodes(state, rollout)
         selection = nodes.select(Snapshot(self._read_model.columns, now_ms, {}))
-        tree_view = read_tree_view(state, rollout, unreachable)
+        tree_view = read_tree_view(state, rollout, unreachable_children)
         local_nodes = self._add_unreported_children(
             selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )
@@ -441,8 +445,8 @@ class Engine:
         }
         rows = np.flatnonzero(snapshot.columns.in_domains(domains))
         waves = RolloutNodes(self._state, rollout).classify(snapshot, rows).waves
-        deferred = [Counts(deferred=count) for count in np.bincount(waves).tolist()]
-        return local_nodes._replace(waves=sum_by_wave([local_nodes.waves, deferred]))
+        deferred_counts = [Counts(deferred=count) for count in np.bincount(waves).tolist()]
+        return local_nodes._replace(waves=sum_by_wave([local_nodes.waves, deferred_counts]))
 
 
 def affects_assignments(key: Key) -> bool:
@@ -491,8 +495,8 @@ def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
         or (selection.in_state("deferred", "blocked") & ~is_behind).any()
     ):
         wakes_on |= NodeChange.FACTS
-    deferred = selection.rows[selection.in_state("deferred") & is_behind]
-    if len(deferred) and is_reachable(selection.snapshot, deferred).any():
+    deferred_rows = selection.rows[selection.in_state("deferred") & is_behind]
+    if len(deferred_rows) and is_reachable(selection.snapshot, deferred_rows).any():
         wakes_on |= NodeChange.MEASUREMENTS
     return wakes_on | NodeChange.POLICIES
 

@@ -73,14 +73,16 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         snapshot = take_node_snapshot(replica, current_freshness(replica), subtree)
         rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
         rows = rows[rollout_filter(spec.node_filter, domain)(snapshot, rows)]
-        topmost = replica.authorizer.highest_domain_with_role(OVERRIDING_ROLE, caller, domain)
+        override_domain = replica.authorizer.highest_domain_with_role(
+            OVERRIDING_ROLE, caller, domain
+        )
         plan, blockers = plan_rollout(
             state,
             snapshot,
             request.name,
             spec.strategy,
             rows,
-            override_domain=topmost if spec.override_constraints else None,
+            override_domain=override_domain if spec.override_constraints else None,
         )
         if spec.strategy.needs_approval or (
             specifies_software(spec.action) and approval_domains(state, domain)

@@ -142,11 +142,13 @@ class RolloutSelection(NamedTuple):
 
     def counts(self, wave_count: int) -> list[Counts]:
         """Returns the counts by wave."""
-        width = len(NODE_STATES)
-        cells = np.bincount(self.waves * width + self.states, minlength=wave_count * width)
+        state_count = len(NODE_STATES)
+        cells = np.bincount(
+            self.waves * state_count + self.states, minlength=wave_count * state_count
+        )
         counts = [
             Counts(**dict(zip(NODE_STATES, row, strict=True)))
-            for row in cells.reshape(-1, width).tolist()
+            for row in cells.reshape(-1, state_count).tolist()
         ]
         for wave in counts:
             wave.succeeded_domains = int(wave.succeeded > 0)
@@ -184,16 +186,16 @@ class RolloutSelection(NamedTuple):
         """
         if not any(node_class.may_step for node_class in self.classes):
             return []
-        startable, needs_slot = self.startable(), self._needs_slot()
+        is_startable, needs_slot = self.startable(), self._needs_slot()
         if not is_covered:
-            startable &= (
+            is_startable &= (
                 ~self.flag_mask("has_slot")
                 | self.flag_mask("is_broken")
                 | self.flag_mask("is_rollback")
             )
         return [
-            *self._earliest_starts(startable & ~needs_slot, MAX_STARTS),
-            *self._earliest_starts(startable & needs_slot, min(slots, MAX_STARTS)),
+            *self._earliest_starts(is_startable & ~needs_slot, MAX_STARTS),
+            *self._earliest_starts(is_startable & needs_slot, min(slots, MAX_STARTS)),
         ]
 
     def starts_without_budget(self, *, may_pin: bool) -> list[StepStart]:

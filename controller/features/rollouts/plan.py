@@ -60,8 +60,8 @@ def plan_rollout(
         is_ready[members] &= is_permitted(
             snapshot, rows[members], levels, is_emergency=bool(override_domain)
         )
-        ready = int(is_ready[members].sum())
-        plan.domains.add(name=domain, ready=ready, deferred=len(members) - ready)
+        ready_count = int(is_ready[members].sum())
+        plan.domains.add(name=domain, ready=ready_count, deferred=len(members) - ready_count)
 
     waves = Waves(name, strategy).assign(snapshot, rows)
     if not is_ready.any():
@@ -73,15 +73,17 @@ def plan_rollout(
     duration_s = 0.0
     for index, wave in enumerate([*strategy.waves, None]):
         in_wave = waves == index
-        count, ready = int(in_wave.sum()), int(is_ready[in_wave].sum())
-        plan.waves.add(name=wave.name if wave else "", ready=ready, deferred=count - ready)
-        if count:
+        node_count, ready_count = int(in_wave.sum()), int(is_ready[in_wave].sum())
+        plan.waves.add(
+            name=wave.name if wave else "", ready=ready_count, deferred=node_count - ready_count
+        )
+        if node_count:
             duration_s += float(node_times_s[in_wave].sum()) / min(
-                disruption_budget(strategy), count
+                disruption_budget(strategy), node_count
             )
         if wave:
             best_case = RolloutWaveCounts(
-                succeeded=count, succeeded_domains=len(np.unique(domains[in_wave]))
+                succeeded=node_count, succeeded_domains=len(np.unique(domains[in_wave]))
             )
             if shortfall := why_wave_unfinished(wave, best_case):
                 blockers.append(f"{wave_display_name(wave, index)} would stall with {shortfall}")
@@ -109,7 +111,7 @@ def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
     """Yields warnings if this replica's view of the nodes in the subtree of `owner` may be stale or incomplete."""
     freshness, tree = current_freshness(replica), replica.state.authority
     yield from freshness.explain_unreachable(tree.subtree_of(owner))
-    if (outdated := replica.nodes.outdated_subjects()) is None or outdated:
+    if (outdated_subjects := replica.nodes.outdated_subjects()) is None or outdated_subjects:
         yield "this controller is still indexing some nodes"
     if not tree.is_within(owner, freshness.own_domain):
         yield f"this controller knows only the nodes in {freshness.own_domain} and its subdomains"
@@ -117,6 +119,6 @@ def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
 
 def format_name_list(names: Iterable[str]) -> str:
     """Formats up to `MAX_LISTED` distinct names as a list, followed by "and N more" if necessary."""
-    distinct = list(dict.fromkeys(names))
-    more = f" and {len(distinct) - MAX_LISTED} more" if len(distinct) > MAX_LISTED else ""
-    return ", ".join(distinct[:MAX_LISTED]) + more
+    unique_names = list(dict.fromkeys(names))
+    more = f" and {len(unique_names) - MAX_LISTED} more" if len(unique_names) > MAX_LISTED else ""
+    return ", ".join(unique_names[:MAX_LISTED]) + more

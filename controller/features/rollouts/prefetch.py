@@ -126,8 +126,8 @@ class ReleasePrefetcher:
                 self._plans = dict.fromkeys(self._plans)
                 self._nodes_without_report.clear()
             self._changed_nodes.update(key.subject for key in applied.keys_for(*_NODE_ASPECTS))
-            reported = (key.subject for key in applied.keys_for(aspects.ACTUAL_STATE))
-            self._changed_nodes.update(self._nodes_without_report.intersection(reported))
+            reporting_subjects = (key.subject for key in applied.keys_for(aspects.ACTUAL_STATE))
+            self._changed_nodes.update(self._nodes_without_report.intersection(reporting_subjects))
             if applied.keys_for(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
                 for plan in filter(None, self._plans.values()):
                     plan.cached_rows = None
@@ -255,8 +255,8 @@ class ReleasePrefetcher:
                     content = b""
             if content != link.upcoming:
                 link.upcoming = content
-                upcoming = action_pb2.ResolvedConfig.FromString(content)
-                link.send(nodelink_pb2.ConnectResponse(upcoming=upcoming))
+                upcoming_config = action_pb2.ResolvedConfig.FromString(content)
+                link.send(nodelink_pb2.ConnectResponse(upcoming=upcoming_config))
             (self._notified_nodes.add if content else self._notified_nodes.discard)(node)
 
 

@@ -176,31 +176,39 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             self.state.authority.children_of(domain),
             current_freshness(self.replica),
         )
-        disconnected = filter(freshness.is_disconnected, children)
-        unreachable = [child for child in disconnected if not freshness.schedules(child)]
-        if unreachable != self._unreachable.get(domain, []):
-            self._unreachable[domain] = unreachable
+        disconnected_children = filter(freshness.is_disconnected, children)
+        unreachable_children = [
+            child for child in disconnected_children if not freshness.schedules(child)
+        ]
+        if unreachable_children != self._unreachable.get(domain, []):
+            self._unreachable[domain] = unreachable_children
             self.queue.add_all(self._engine.active_runs_in(domain))
-        return unreachable
+        return unreachable_children
 
     def _write(self, proposal: Proposal, decision: RolloutDecision) -> PendingWrite | None:
         """Adds a decision's writes to the proposed commit, with an audit entry if the rollout changes state or starts a
         wave.
         """
         run = decision.rollout.run
-        before = read_run_record(proposal, run, run.domain)
+        old_record = read_run_record(proposal, run, run.domain)
         remainder = self._engine.write(proposal, decision)
-        after = read_run_record(proposal, run, run.domain)
-        if (after.state, after.released_waves) != (before.state, before.released_waves):
+        new_record = read_run_record(proposal, run, run.domain)
+        if (new_record.state, new_record.released_waves) != (
+            old_record.state,
+            old_record.released_waves,
+        ):
             record = audit_pb2.AuditRecord(
                 action="rollout.progressed",
                 resource=run.name,
-                reason=rollout_pb2.RolloutState.Name(after.state),
-                message=after.reason,
+                reason=rollout_pb2.RolloutState.Name(new_record.state),
+                message=new_record.reason,
                 origin=audit_pb2.AUDIT_ORIGIN_ROLLOUT,
-                details={"revision": after.revision, "released_waves": str(after.released_waves)},
+                details={
+                    "revision": new_record.revision,
+                    "released_waves": str(new_record.released_waves),
+                },
             )
-            add_changes(record, changes_between("rollout_run", before, after))
+            add_changes(record, changes_between("rollout_run", old_record, new_record))
             self.audit(proposal, run.domain, record)
         return None if remainder is None else partial(self._write, decision=remainder)
 

@@ -11,8 +11,8 @@ from souverix.v1.advisory_feed_pb2 import Feed, ImportAdvisoriesResponse
 def audit_fields(
     sha256: str,
     reply: ImportAdvisoriesResponse,
-    before: Mapping[str, Feed],
-    after: Mapping[str, Feed],
+    old_feeds: Mapping[str, Feed],
+    new_feeds: Mapping[str, Feed],
 ) -> dict[str, Any]:
     """Returns the `AuditRecord` fields that describe an import.
 
@@ -28,11 +28,11 @@ def audit_fields(
         "changes": [
             {
                 "field": name,
-                "old_value": _format_feed(before.get(name)),
+                "old_value": _format_feed(old_feeds.get(name)),
                 "new_value": _format_feed(feed),
             }
-            for name, feed in after.items()
-            if feed != before.get(name)
+            for name, feed in new_feeds.items()
+            if feed != old_feeds.get(name)
         ],
     }
 

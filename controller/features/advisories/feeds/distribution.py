@@ -125,9 +125,9 @@ class FeedDistributor:
         await self._load_child_requests()
         return (await self._build_parent_request()).wanted
 
-    def record_child_request(self, child: str, wanted: WantedFeeds) -> None:
+    def record_child_request(self, child: str, wanted_feeds: WantedFeeds) -> None:
         """Records the feed request from a child's newest bundle."""
-        self._pack_service.record_child_request(child, wanted)
+        self._pack_service.record_child_request(child, wanted_feeds)
 
     async def packs_for(
         self, child: str, domain: str, sboms: Collection[DeclaredSbom], *, full: bool
@@ -147,15 +147,16 @@ class FeedDistributor:
         if not self._exchange.in_use.is_set():
             return []
         await self._load_child_requests()
-        requested = self._pack_service.child_requests.setdefault(child, {})
+        requested_feeds = self._pack_service.child_requests.setdefault(child, {})
         for ecosystem in await self._ecosystem_tracker.find_in_subtree(
-            domain, sboms, ECOSYSTEMS.keys() - requested
+            domain, sboms, ECOSYSTEMS.keys() - requested_feeds
         ):
-            requested[ecosystem] = FeedState(ecosystem=ecosystem)
+            requested_feeds[ecosystem] = FeedState(ecosystem=ecosystem)
         with suppress(TimeoutError):
             await asyncio.wait_for(self._update_from_parent(), WAIT_S)
         child_states = [
-            FeedState(ecosystem=name) if full else requested[name] for name in sorted(requested)
+            FeedState(ecosystem=name) if full else requested_feeds[name]
+            for name in sorted(requested_feeds)
         ]
         try:
             return await self._pack_service.build_packs(child_states)
@@ -187,17 +188,17 @@ class FeedDistributor:
         """Loads the feed requests that children sent in bundles before this replica started."""
         ledger = BundleLedger(self._host.config.controller.data_dir / BUNDLES_DIRECTORY)
         with suppress(OSError):  # The next export reports the error.
-            for child, wanted in (await asyncio.to_thread(ledger.wanted_feeds)).items():
+            for child, wanted_feeds in (await asyncio.to_thread(ledger.wanted_feeds)).items():
                 if child not in self._pack_service.child_requests:
-                    self._pack_service.record_child_request(child, wanted)
+                    self._pack_service.record_child_request(child, wanted_feeds)
 
     def _build_request(self, ecosystems: Iterable[str]) -> Request:
         """Builds a feed update request that contains the local state of each ecosystem's feed."""
         request = Request(controller=self._host.config.controller.id)
         for ecosystem in sorted(ecosystems):
-            wanted = request.wanted.feeds.add(ecosystem=ecosystem)
-            wanted.MergeFrom(self._feeds.states.get(ecosystem, FeedState()))
-            wanted.ClearField("archive")
+            wanted_feed = request.wanted.feeds.add(ecosystem=ecosystem)
+            wanted_feed.MergeFrom(self._feeds.states.get(ecosystem, FeedState()))
+            wanted_feed.ClearField("archive")
         return request
 
     async def _build_parent_request(self) -> Request:

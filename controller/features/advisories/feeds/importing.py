@@ -106,18 +106,18 @@ class _Importer:
             return
         ecosystems = advisory.ecosystems
         self._with_ecosystem_count += bool(ecosystems)
-        supported = ecosystems & ECOSYSTEMS.keys()
-        for ecosystem in supported:
+        supported_ecosystems = ecosystems & ECOSYSTEMS.keys()
+        for ecosystem in supported_ecosystems:
             tally = self.tallies[ecosystem]
             tally.count += 1
             tally.content_ms = max(tally.content_ms, advisory.modified_ms)
             tally.has_exclusive_record |= len(ecosystems) == 1
         for key, entries in advisory.entries.items():
-            if key.ecosystem in supported and not advisory.is_withdrawn:
+            if key.ecosystem in supported_ecosystems and not advisory.is_withdrawn:
                 self.tallies[key.ecosystem].releases.update(
                     entry.stream.release for entry in entries
                 )
-        if not self._put(advisory, content, supported):
+        if not self._put(advisory, content, supported_ecosystems):
             self.reply.skipped_count += 1
             if advisory.is_withdrawn and not ecosystems:
                 self._withdrawals.add(name)
@@ -131,17 +131,17 @@ class _Importer:
             )
         if not self.reply.unreadable:
             raise InvalidFeedFile("the archive contains no .json files")
-        first = self.reply.unreadable[0]
-        if first.file:
+        first_unreadable = self.reply.unreadable[0]
+        if first_unreadable.file:
             raise InvalidFeedFile(
-                f"the archive has no readable records; {first.file}: {first.reason}"
+                f"the archive has no readable records; {first_unreadable.file}: {first_unreadable.reason}"
             )
         raise InvalidFeedFile(
-            f"the file is neither a zip archive nor an OSV record: {first.reason}"
+            f"the file is neither a zip archive nor an OSV record: {first_unreadable.reason}"
         )
 
-    def record_archive(self, complete: bool) -> None:
-        """Records the archive's statistics in each feed that it covers. `complete` skips the minimum size check."""
+    def record_archive(self, is_complete: bool) -> None:
+        """Records the archive's statistics in each feed that it covers. `is_complete` skips the minimum size check."""
         for ecosystem in self._archive_ecosystems():
             state, tally = self._transaction.state(ecosystem), self.tallies[ecosystem]
             previous_archive = state.archive.SerializeToString()
@@ -149,7 +149,7 @@ class _Importer:
                 content_ms=tally.content_ms,
                 advisory_count=tally.count,
                 unreadable_count=self.reply.unreadable_count,
-                peak_count=max(tally.count, state.archive.peak_count if complete else 0),
+                peak_count=max(tally.count, state.archive.peak_count if is_complete else 0),
                 releases=sorted(tally.releases)[:MAX_RELEASES],
             )
             merge_archive(state, archive)
@@ -210,10 +210,10 @@ class _Importer:
             feed for feed in feeds if stored_times_ms.get(feed, -1) < advisory.modified_ms
         ]
         for ecosystem in outdated_feeds:
-            packed = PackedAdvisory(
+            packed_advisory = PackedAdvisory(
                 origin=transaction.origin, number=self._import_number, content=content
             )
-            transaction.put(ecosystem, advisory, packed, ecosystem not in stored_times_ms)
+            transaction.put(ecosystem, advisory, packed_advisory, ecosystem not in stored_times_ms)
             transaction.state(ecosystem).imports[transaction.origin] = self._import_number
         if outdated_feeds:
             self.reply.changed_count += 1

@@ -132,8 +132,8 @@ class LiveFeeds:
 
         def work() -> tuple[PackMergeResult, frozenset[str]]:
             with payloads.open(digest) as file:
-                merged = merge_pack(self.store, file)
-            return merged, merged.changed
+                merge_result = merge_pack(self.store, file)
+            return merge_result, merge_result.changed
 
         ecosystem, has_base, _ = await self._apply_change(work)
         problem = (
@@ -148,8 +148,8 @@ class LiveFeeds:
         async def run() -> T:
             async with self._write_lock:
                 try:
-                    result, changed = await asyncio.to_thread(work)
-                    self._publish(await asyncio.to_thread(self.store.states), changed)
+                    result, changed_ids = await asyncio.to_thread(work)
+                    self._publish(await asyncio.to_thread(self.store.states), changed_ids)
                 except sqlite3.Error as error:
                     raise OSError(f"{self.store.path.name}: {error}") from error
                 return result
@@ -159,13 +159,13 @@ class LiveFeeds:
         return await asyncio.shield(run())
 
     def _load(self) -> dict[str, FeedState]:
-        for leftover in self._directory.glob("advisories.*.part"):
-            leftover.unlink()
+        for partial_file in self._directory.glob("advisories.*.part"):
+            partial_file.unlink()
         return self.store.states()
 
-    def _publish(self, states: Mapping[str, FeedState], changed: frozenset[str]) -> None:
-        if changed or states != self.states:
+    def _publish(self, states: Mapping[str, FeedState], changed_ids: frozenset[str]) -> None:
+        if changed_ids or states != self.states:
             self.states = states
             self.current = {ecosystem: feed_message(state) for ecosystem, state in states.items()}
             for listener in list(self._listeners):
-                listener(changed)
+                listener(changed_ids)

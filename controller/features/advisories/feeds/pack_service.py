@@ -63,26 +63,26 @@ class FeedPackService(ServicePart):
             digests = await self.build_packs(_by_ecosystem(request.wanted).values())
         return feeds_pb2.FindFeedPacksResponse(digests=digests)
 
-    def record_child_request(self, child: str, wanted: feeds_pb2.WantedFeeds) -> None:
+    def record_child_request(self, child: str, wanted_feeds: feeds_pb2.WantedFeeds) -> None:
         """Records which feeds a child wants, and its current state of each feed."""
-        self.child_requests[child] = _by_ecosystem(wanted)
+        self.child_requests[child] = _by_ecosystem(wanted_feeds)
 
     async def build_packs(self, peer_states: Iterable[FeedState]) -> list[str]:
         """Builds the packs that a peer with the given feed states is missing. Returns their digests, smallest first."""
         digests = []
-        for remote in peer_states:
-            local = self._feeds.states.get(remote.ecosystem)
-            if local is not None and (
-                not covers(remote.imports, local.imports)
-                or remote.advisory_count < local.advisory_count
+        for peer_state in peer_states:
+            local_state = self._feeds.states.get(peer_state.ecosystem)
+            if local_state is not None and (
+                not covers(peer_state.imports, local_state.imports)
+                or peer_state.advisory_count < local_state.advisory_count
             ):
-                shared_origins = local.imports.keys() & remote.imports.keys()
-                base = {
-                    origin: min(local.imports[origin], remote.imports[origin])
+                shared_origins = local_state.imports.keys() & peer_state.imports.keys()
+                base_imports = {
+                    origin: min(local_state.imports[origin], peer_state.imports[origin])
                     for origin in shared_origins
                 }
                 async with self._build_lock:
-                    digests.append(await self._get_or_build_pack(local, base))
+                    digests.append(await self._get_or_build_pack(local_state, base_imports))
         return sorted(digests, key=lambda digest: self._sizes.get(digest, 0))
 
     async def mark_used(self, digest: str) -> None:
@@ -91,13 +91,15 @@ class FeedPackService(ServicePart):
         sizes[digest] = (await self._payloads.stat(digest)).stored_bytes
         sizes.move_to_end(digest)
         while len(sizes) > (MAX_PACKS if sum(sizes.values()) <= MAX_PACK_BYTES else MIN_PACKS):
-            oldest, _ = sizes.popitem(last=False)
-            self._public_digests.discard(oldest)
+            oldest_digest, _ = sizes.popitem(last=False)
+            self._public_digests.discard(oldest_digest)
             self._digests = {
-                key: cached for key, cached in self._digests.items() if cached != oldest
+                key: cached_digest
+                for key, cached_digest in self._digests.items()
+                if cached_digest != oldest_digest
             }
-            if not (await self._payloads.stat(oldest)).uploaded:
-                await run_disk_io(self._payloads.store.delete, oldest)
+            if not (await self._payloads.stat(oldest_digest)).uploaded:
+                await run_disk_io(self._payloads.store.delete, oldest_digest)
 
     async def _get_or_build_pack(self, state: FeedState, base: dict[str, int]) -> str:
         """Returns the digest of a pack with the advisories imported since the version vector `base`."""
@@ -134,5 +136,5 @@ class FeedPackService(ServicePart):
             )
 
 
-def _by_ecosystem(wanted: feeds_pb2.WantedFeeds) -> dict[str, FeedState]:
-    return {state.ecosystem: state for state in wanted.feeds if state.ecosystem in ECOSYSTEMS}
+def _by_ecosystem(wanted_feeds: feeds_pb2.WantedFeeds) -> dict[str, FeedState]:
+    return {state.ecosystem: state for state in wanted_feeds.feeds if state.ecosystem in ECOSYSTEMS}

@@ -79,15 +79,17 @@ def merge_pack(store: FeedStore, file: IO[bytes]) -> PackMergeResult:
     return PackMergeResult(ecosystem, has_base, frozenset(transaction.changed))
 
 
-def _merge_advisory(transaction: FeedTransaction, ecosystem: str, packed: PackedAdvisory) -> None:
-    advisory = read_advisory(packed.content)
+def _merge_advisory(
+    transaction: FeedTransaction, ecosystem: str, packed_advisory: PackedAdvisory
+) -> None:
+    advisory = read_advisory(packed_advisory.content)
     stored_ms = transaction.modified_ms(advisory.id).get(ecosystem, -1)
     # Break ties by content, so that all replicas choose the same record.
     if advisory.modified_ms > stored_ms or (
         advisory.modified_ms == stored_ms
-        and packed.content > transaction.content(ecosystem, advisory.id)
+        and packed_advisory.content > transaction.content(ecosystem, advisory.id)
     ):
-        transaction.put(ecosystem, advisory, packed, stored_ms < 0)
+        transaction.put(ecosystem, advisory, packed_advisory, stored_ms < 0)
 
 
 def _read_messages(file: IO[bytes]) -> Iterator[bytes]:

@@ -99,8 +99,10 @@ class ScheduledSource:
             self._settings.url,
             {b"Accept-Encoding": b"identity", **self._conditional_headers},
         )
-        proxy = httpx_options(url, os.environ)
-        async with httpx.AsyncClient(verify=self._tls, timeout=IDLE_TIMEOUT_S, **proxy) as http:
+        proxy_options = httpx_options(url, os.environ)
+        async with httpx.AsyncClient(
+            verify=self._tls, timeout=IDLE_TIMEOUT_S, **proxy_options
+        ) as http:
             request = http.build_request("GET", url, headers=headers)
             for _ in range(MAX_REDIRECTS + 1):
                 async with aclosing(await http.send(request, stream=True)) as response:

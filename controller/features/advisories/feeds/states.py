@@ -23,15 +23,15 @@ from souverix.v1.advisory_feed_pb2 import Feed
 MIN_COMPLETE_FRACTION: Final = 0.9
 
 
-def covers(stored: Mapping[str, int], imports: Mapping[str, int]) -> bool:
-    """Returns whether the version vector `stored` includes all of `imports`."""
-    return all(stored.get(origin, 0) >= number for origin, number in imports.items())
+def covers(stored_imports: Mapping[str, int], imports: Mapping[str, int]) -> bool:
+    """Returns whether the version vector `stored_imports` includes all of `imports`."""
+    return all(stored_imports.get(origin, 0) >= number for origin, number in imports.items())
 
 
 def merge(state: FeedState, other: FeedState) -> None:
     """Merges `other` into `state`. The caller must already have stored the corresponding advisories."""
-    for origin, number in other.imports.items():
-        state.imports[origin] = max(number, state.imports[origin])
+    for origin, import_number in other.imports.items():
+        state.imports[origin] = max(import_number, state.imports[origin])
     if other.HasField("archive"):
         merge_archive(state, other.archive)
 
@@ -39,19 +39,23 @@ def merge(state: FeedState, other: FeedState) -> None:
 def merge_archive(state: FeedState, archive: WholeArchive) -> None:
     """Records an archive in `state`. The newer archive wins, unless it is too small to be complete."""
     candidates = (state.archive, archive)
-    older, newer = sorted(
+    older_archive, newer_archive = sorted(
         candidates,
         key=lambda entry: (entry.content_ms, entry.advisory_count, -entry.unreadable_count),
     )
-    chosen = newer if newer.peak_count >= MIN_COMPLETE_FRACTION * older.advisory_count else older
+    chosen_archive = (
+        newer_archive
+        if newer_archive.peak_count >= MIN_COMPLETE_FRACTION * older_archive.advisory_count
+        else older_archive
+    )
     releases = {
         release
         for candidate in candidates
-        if candidate.content_ms == chosen.content_ms
+        if candidate.content_ms == chosen_archive.content_ms
         for release in candidate.releases
     }
-    peak_count = max(older.peak_count, newer.peak_count)
-    state.archive.CopyFrom(chosen)
+    peak_count = max(older_archive.peak_count, newer_archive.peak_count)
+    state.archive.CopyFrom(chosen_archive)
     state.archive.releases[:], state.archive.peak_count = sorted(releases), peak_count
 
 

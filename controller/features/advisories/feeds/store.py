@@ -34,7 +34,7 @@ CACHE_KIB: Final = 32 * 1024
 #: The number of record bytes written between checks of the free disk space.
 CHECK_EVERY_BYTES: Final = 2**20
 
-_TABLES: Final = """
+_SCHEMA_SQL: Final = """
 PRAGMA journal_mode = WAL;
 BEGIN;
 CREATE TABLE origin (id TEXT NOT NULL);
@@ -92,7 +92,9 @@ class FeedTransaction:
             zstandard.ZstdDecompressor(), self._db.execute(query, (id_, ecosystem)).fetchone()[0]
         )
 
-    def put(self, ecosystem: str, advisory: Advisory, packed: PackedAdvisory, is_new: bool) -> None:
+    def put(
+        self, ecosystem: str, advisory: Advisory, packed_advisory: PackedAdvisory, is_new: bool
+    ) -> None:
         """Adds or replaces an advisory. Obsolete package and alias index rows remain, and readers filter them out.
 
         Args:
@@ -101,13 +103,20 @@ class FeedTransaction:
             packed: The raw record, with its origin and import number.
             is_new: Whether the feed does not contain the advisory yet.
         """
-        id_, content = advisory.id, self._compressor.compress(packed.content)
+        id_, content = advisory.id, self._compressor.compress(packed_advisory.content)
         self._written_bytes += len(content)
         if self._written_bytes > self._checked_bytes:
             self._checked_bytes = self._written_bytes + CHECK_EVERY_BYTES
             # The WAL is eventually copied into the database, and indexes are about as large as the rows.
             require_free_space(self._directory, 2 * self._checked_bytes)
-        row = (id_, ecosystem, advisory.modified_ms, packed.origin, packed.number, content)
+        row = (
+            id_,
+            ecosystem,
+            advisory.modified_ms,
+            packed_advisory.origin,
+            packed_advisory.number,
+            content,
+        )
         self._db.execute("INSERT OR REPLACE INTO advisory VALUES (?, ?, ?, ?, ?, ?)", row)
         packages = [(*key, id_) for key in advisory.entries]
         self._db.executemany("INSERT OR IGNORE INTO package VALUES (?, ?, ?)", packages)
@@ -123,14 +132,14 @@ class FeedTransaction:
         decompressor = zstandard.ZstdDecompressor()
         query = "SELECT DISTINCT origin FROM advisory WHERE ecosystem = ? ORDER BY origin"
         for (origin,) in self._db.execute(query, (ecosystem,)):
-            for number, stored in self._db.execute(
+            for import_number, compressed_content in self._db.execute(
                 "SELECT number, content FROM advisory WHERE ecosystem = ? AND origin = ? AND number > ?"
                 " ORDER BY number, id",
                 (ecosystem, origin, imports.get(origin, 0)),
             ):
                 self._check_open()
-                content = _decompress(decompressor, stored)
-                yield PackedAdvisory(origin=origin, number=number, content=content)
+                content = _decompress(decompressor, compressed_content)
+                yield PackedAdvisory(origin=origin, number=import_number, content=content)
 
     def _check_open(self) -> None:
         if self._closed.is_set():
@@ -270,16 +279,16 @@ class FeedStore:
     def _open(self) -> sqlite3.Connection:
         with close_on_error(sqlite3.connect(self.path, check_same_thread=False)) as db:
             if not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-                db.executescript(_TABLES)
+                db.executescript(_SCHEMA_SQL)
                 db.execute("INSERT INTO origin VALUES (?)", (secrets.token_hex(8),))
                 db.commit()
             db.execute("SELECT * FROM feed, origin").fetchall()
         return db
 
 
-def _decompress(decompressor: zstandard.ZstdDecompressor, stored: bytes) -> bytes:
+def _decompress(decompressor: zstandard.ZstdDecompressor, compressed_content: bytes) -> bytes:
     try:
-        return decompressor.decompress(stored)
+        return decompressor.decompress(compressed_content)
     except zstandard.ZstdError as error:
         raise sqlite3.DatabaseError(str(error)) from error
 

@@ -28,7 +28,7 @@ MAX_ID_PREFIX_LENGTH: Final = 56
 
 #: The rollout strategy suggested for a policy that has none. Without a strategy, the fix would reach all nodes
 #: simultaneously, or no nodes if drift correction is off.
-_STRATEGY: Final = ("--wave", "10%")
+_STRATEGY_ARGS: Final = ("--wave", "10%")
 
 #: Arguments of `souverixctl`.
 Command = tuple[str, ...]
@@ -53,15 +53,17 @@ class Fix(NamedTuple):
 
     def is_declared_in(self, declaration: StateDeclaration) -> bool:
         """Returns whether a policy or desired state declares this version or a later one."""
-        declared = self.version_in(declaration)
-        return declared == self.version or is_downgrade(declared, self.version)
+        declared_version = self.version_in(declaration)
+        return declared_version == self.version or is_downgrade(declared_version, self.version)
 
 
 class FixCommands:
     """Chooses fix commands to run against the controller of domain `home`. Caches reads, so create one per pass."""
 
-    def __init__(self, state: FederationState, supply_policy: AdmissionPolicy, home: str) -> None:
-        self._state, self._supply_policy, self._home = state, supply_policy, home
+    def __init__(
+        self, state: FederationState, supply_policy: AdmissionPolicy, home_domain: str
+    ) -> None:
+        self._state, self._supply_policy, self._home = state, supply_policy, home_domain
         self._policies_on_path = functools.cache(functools.partial(policies_on_path, state))
         self._effective = functools.cache(self._effective_state)
 
@@ -99,11 +101,13 @@ class FixCommands:
             return "command", "apply-desired", node
         if policy and (is_desired or policy.spec.enforced or self._can_edit(fix, policy)):
             return self._edit_command(fix, policy)
-        override = ("set", "desired-state", node, *fix.option)
+        override_args = ("set", "desired-state", node, *fix.option)
         # A zone-level policy has no effect on a node that overrides the version or explicitly selects a policy.
         if (source and not policy) or effective.desired.policy:
-            return override
-        return self._zone_patch_command(fix, set(policy.spec.tags if policy else ())) or override
+            return override_args
+        return (
+            self._zone_patch_command(fix, set(policy.spec.tags if policy else ())) or override_args
+        )
 
     def _can_edit(self, fix: Fix, policy: PolicyAtRevision) -> bool:
         """Returns whether the policy is in this controller's subtree, and all of its nodes can get the release."""
@@ -115,10 +119,10 @@ class FixCommands:
         """Returns the command that adds the fix to a policy, or shows the rollout status if it is already included."""
         name = f"{policy.domain}/{policy.policy}"
         # The latest edit differs from `policy.spec` while it awaits approval.
-        latest = read_policy_history(self._state, policy.domain, policy.policy).spec
-        if latest is None or fix.is_declared_in(latest):
+        latest_spec = read_policy_history(self._state, policy.domain, policy.policy).spec
+        if latest_spec is None or fix.is_declared_in(latest_spec):
             return "rollout", "status", name
-        strategy = () if latest.HasField("strategy") else _STRATEGY
+        strategy = () if latest_spec.HasField("strategy") else _STRATEGY_ARGS
         return "set", "policy", name, *fix.option, *strategy
 
     def _could_downgrade(self, fix: Fix, tags: set[str]) -> bool:
@@ -131,8 +135,10 @@ class FixCommands:
             can_be_overridden = policy.domain != fix.domain and not policy.spec.enforced
             if can_be_overridden and is_downgrade(fix.version_in(policy.spec), fix.version):
                 node_tags = tags.union(policy.spec.tags)
-                selected = [other for other in policies if node_tags.issuperset(other.spec.tags)]
-                if merge_policies(selected).decided_by.get(str(field)) == policy.name:
+                matching_policies = [
+                    other for other in policies if node_tags.issuperset(other.spec.tags)
+                ]
+                if merge_policies(matching_policies).decided_by.get(str(field)) == policy.name:
                     return True
         return False
 
@@ -150,13 +156,20 @@ class FixCommands:
                 priority = min(priority, spec.priority - 1)
         if self._could_downgrade(fix, tags):
             return None
-        stem = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[
+        id_prefix = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[
             :MAX_ID_PREFIX_LENGTH
         ].rstrip("-")
-        policy_id, suffixes = stem, itertools.count(2)
+        policy_id, suffixes = id_prefix, itertools.count(2)
         while exists(self._state, fix.domain, f"policies/{policy_id}"):
-            policy_id = f"{stem}-{next(suffixes)}"
+            policy_id = f"{id_prefix}-{next(suffixes)}"
         options = [word for tag in sorted(tags) for word in ("--node-tag", tag)]
         if priority:
             options += ["--priority", str(priority)]
-        return "create", "policy", f"{fix.domain}/{policy_id}", *fix.option, *options, *_STRATEGY
+        return (
+            "create",
+            "policy",
+            f"{fix.domain}/{policy_id}",
+            *fix.option,
+            *options,
+            *_STRATEGY_ARGS,
+        )

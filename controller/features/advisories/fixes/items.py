@@ -127,15 +127,19 @@ class VulnerabilityItems:
             self._selection_revision = revision
         if (inputs := (revision, self._commit_count)) == self._suggestion_revision:
             return
-        home, columns = self._replica.config.controller.domain, self._replica.nodes.columns
-        fix_finder = FixFinder(state, home, self._load_findings, columns.ids.id_at, wall_clock_ms())
+        home_domain, columns = self._replica.config.controller.domain, self._replica.nodes.columns
+        fix_finder = FixFinder(
+            state, home_domain, self._load_findings, columns.ids.id_at, wall_clock_ms()
+        )
         items = [_build_overflow_item(*entry) for entry in self._selection.overflow.items()]
-        for affected in self._selection.affected:
-            can_suggest_fix = affected.component and affected.is_known
+        for affected_nodes in self._selection.affected:
+            can_suggest_fix = affected_nodes.component and affected_nodes.is_known
             items.append(
                 _build_item(
-                    affected,
-                    await fix_finder.suggest(affected) if can_suggest_fix else FixSuggestion(""),
+                    affected_nodes,
+                    await fix_finder.suggest(affected_nodes)
+                    if can_suggest_fix
+                    else FixSuggestion(""),
                 )
             )
             await asyncio.sleep(0)
@@ -143,27 +147,33 @@ class VulnerabilityItems:
         self._suggestion_revision = None if fix_finder.has_missing_sboms else inputs
 
 
-def _build_item(affected: AffectedNodes, suggestion: FixSuggestion) -> VulnerabilityItem:
-    (level, score), node_count = affected.severity, len(affected.rows)
+def _build_item(affected_nodes: AffectedNodes, suggestion: FixSuggestion) -> VulnerabilityItem:
+    (level, score), node_count = affected_nodes.severity, len(affected_nodes.rows)
     packages = sorted(
-        f"{installed.package.name} {installed.version} (fixed in {fixed})"
-        for installed, fixed in affected.packages
+        f"{installed_package.package.name} {installed_package.version} (fixed in {fixed_version})"
+        for installed_package, fixed_version in affected_nodes.packages
     )
     parts = (
         f"severity {level.name.lower()}{f' ({score:g})' if score else ''}",
         f"{format_list(packages, MAX_NAMES_PER_ITEM)} on {format_count(node_count, 'node')}",
         suggestion.text
-        if affected.is_known
+        if affected_nodes.is_known
         else "cannot determine whether the currently installed version is affected",
     )
-    search_command = ["get", "affected-nodes", affected.vulnerability, "--domain", affected.domain]
-    if not affected.is_known:
+    search_command = [
+        "get",
+        "affected-nodes",
+        affected_nodes.vulnerability,
+        "--domain",
+        affected_nodes.domain,
+    ]
+    if not affected_nodes.is_known:
         search_command.append("--unknown")
-    location = f"in {affected.component}" if affected.component else "on hosts"
+    location = f"in {affected_nodes.component}" if affected_nodes.component else "on hosts"
     return VulnerabilityItem(
-        affected.domain,
-        affected.subject,
-        f"{affected.vulnerability} {location}",
+        affected_nodes.domain,
+        affected_nodes.subject,
+        f"{affected_nodes.vulnerability} {location}",
         _SEVERITIES[level],
         "; ".join(filter(None, parts)),
         shlex.join(("souverixctl", *(suggestion.command or search_command))),

@@ -47,18 +47,20 @@ class ReleaseFindings:
         self.scan = scan
         #: Keyed by ID, most severe first. Excludes suppressed vulnerabilities.
         self.affected = {
-            matched.id: matched
-            for matched in vulnerabilities
-            if matched.status is MatchStatus.AFFECTED
+            vulnerability.id: vulnerability
+            for vulnerability in vulnerabilities
+            if vulnerability.status is MatchStatus.AFFECTED
         }
         self.undecided = [
-            matched.id for matched in vulnerabilities if matched.status is MatchStatus.UNKNOWN
+            vulnerability.id
+            for vulnerability in vulnerabilities
+            if vulnerability.status is MatchStatus.UNKNOWN
         ]
         self.gaps = [gap.reason for gap in scan.gaps()]
         self.has_pending_sbom = bool(scan.locations_with_pending_sbom())
         #: Whether a suppression may apply. If not, the findings are the same in all domains.
         self.depends_on_domain = any(
-            scan.suppressions.mentions(matched.ids) for matched in vulnerabilities
+            scan.suppressions.mentions(vulnerability.ids) for vulnerability in vulnerabilities
         )
         self._exposures: dict[str, int] = {}
 
@@ -110,8 +112,10 @@ async def find_severity_violation(
         policy = SUPPLY_POLICY.read(state, domain, f"domains/{domain}")
         if policy is None or not (limit := _LEVELS.get(policy.severity_limit)):
             continue
-        affected = (await load_findings(release._replace(domain=domain))).affected.values()
-        levels = ((matched.id, matched.severity.level) for matched in affected)
+        vulnerabilities = (await load_findings(release._replace(domain=domain))).affected.values()
+        levels = (
+            (vulnerability.id, vulnerability.severity.level) for vulnerability in vulnerabilities
+        )
         if violations := [
             f"{id_} ({level.name.lower()})" for id_, level in levels if level > limit
         ]:
@@ -191,15 +195,15 @@ class ReleaseReviewer:
         old_affected, new_affected = (
             findings.affected if findings else {} for findings in (old_findings, new_findings)
         )
-        fixed, unknown, suppressed = [], [], []
-        for id_, matched in old_affected.items():
+        fixed, unknown_ids, suppressed = [], [], []
+        for id_, old_vulnerability in old_affected.items():
             exposure = await new_findings.exposure(id_) if new_findings else None
             if exposure == artifact_pb2.EXPOSURE_NOT_AFFECTED:
-                fixed.append(matched)
+                fixed.append(old_vulnerability)
             elif exposure == artifact_pb2.EXPOSURE_SUPPRESSED:
                 suppressed.append(id_)
             elif id_ not in new_affected:
-                unknown.append(id_)
+                unknown_ids.append(id_)
         _fill_sample(result.fixed, fixed)
         _fill_sample(
             result.introduced,
@@ -213,10 +217,10 @@ class ReleaseReviewer:
             result.remaining,
             [vulnerability for id_, vulnerability in new_affected.items() if id_ in old_affected],
         )
-        unknown += new_findings.undecided if new_findings else ()
+        unknown_ids += new_findings.undecided if new_findings else ()
         reasons = (
-            [f"whether version {new_version} is affected by {format_list(unknown)}"]
-            if unknown
+            [f"whether version {new_version} is affected by {format_list(unknown_ids)}"]
+            if unknown_ids
             else []
         )
         if suppressed:
@@ -246,9 +250,9 @@ class ReleaseReviewer:
 
 def format_list(names: Iterable[str], limit: int = MAX_LISTED_VULNERABILITIES) -> str:
     """Joins up to `limit` distinct names and counts the rest, as in "a, b and 3 more"."""
-    distinct = list(dict.fromkeys(names))
-    more = f" and {len(distinct) - limit} more" if len(distinct) > limit else ""
-    return ", ".join(distinct[:limit]) + more
+    unique_names = list(dict.fromkeys(names))
+    more = f" and {len(unique_names) - limit} more" if len(unique_names) > limit else ""
+    return ", ".join(unique_names[:limit]) + more
 
 
 def _fill_sample(
@@ -256,5 +260,5 @@ def _fill_sample(
 ) -> None:
     if vulnerabilities:
         sample.count = len(vulnerabilities)
-    for matched in vulnerabilities[:MAX_LISTED_VULNERABILITIES]:
-        sample.worst.add(id=matched.id, severity=SEVERITIES[matched.severity.level])
+    for vulnerability in vulnerabilities[:MAX_LISTED_VULNERABILITIES]:
+        sample.worst.add(id=vulnerability.id, severity=SEVERITIES[vulnerability.severity.level])

@@ -34,7 +34,7 @@ OVERFLOW_SUBJECT: Final = "vulnerabilities/others"
 
 #: The number of ranks per severity level, and the rank of a vulnerability that is absent from a domain.
 _RANKS_PER_LEVEL: Final = 256
-_ABSENT: Final = _RANKS_PER_LEVEL * len(WORST_FIRST)
+_ABSENT_RANK: Final = _RANKS_PER_LEVEL * len(WORST_FIRST)
 
 
 class AffectedNodes(NamedTuple):
@@ -72,11 +72,13 @@ def item_subject(vulnerability: str, component: str) -> str:
     return f"vulnerabilities/{quote(vulnerability, safe=':')}/{location}"
 
 
-def needs_attention(matched: MatchedVulnerability) -> bool:
+def needs_attention(vulnerability: MatchedVulnerability) -> bool:
     """Returns whether a vulnerability is present, has a fix, and is not rated unimportant."""
-    is_present = matched.status is MatchStatus.AFFECTED
+    is_present = vulnerability.status is MatchStatus.AFFECTED
     return (
-        is_present and matched.has_fix and matched.severity.level is not SeverityLevel.UNIMPORTANT
+        is_present
+        and vulnerability.has_fix
+        and vulnerability.severity.level is not SeverityLevel.UNIMPORTANT
     )
 
 
@@ -122,7 +124,7 @@ class VulnerabilitySelection:
     def _is_present(self, domain: str, subject: str) -> bool:
         """Returns whether the vulnerability identified by an attention item's subject affects the domain."""
         ranks, code = self._ranks.get(subject), self._domain_codes.get(domain)
-        return ranks is not None and code is not None and bool(ranks[code] < _ABSENT)
+        return ranks is not None and code is not None and bool(ranks[code] < _ABSENT_RANK)
 
     def _is_pending(self, domain: str, subject: str) -> bool:
         """Returns whether the SBOM or feed needed to evaluate an attention item has been missing since startup."""
@@ -135,20 +137,20 @@ class VulnerabilitySelection:
     def _select_most_severe(self) -> Iterator[AffectedNodes]:
         """Yields each domain's `MAX_ITEMS` most severe vulnerabilities, and summarizes the rest in `overflow`."""
         causes = []
-        for matched in filter(needs_attention, self._scan.vulnerabilities()):
-            for component, findings in self._fixable_by_component(matched).items():
-                ranks = np.full(len(self._domain_codes), _ABSENT, np.int16)
+        for vulnerability in filter(needs_attention, self._scan.vulnerabilities()):
+            for component, findings in self._fixable_by_component(vulnerability).items():
+                ranks = np.full(len(self._domain_codes), _ABSENT_RANK, np.int16)
                 for finding in sorted(findings, key=_finding_rank, reverse=True):
                     ranks[self._domain_of_use[finding.uses]] = _finding_rank(finding)
-                self._ranks[subject := item_subject(matched.id, component)] = ranks
-                causes.append((subject, matched, component))
+                self._ranks[subject := item_subject(vulnerability.id, component)] = ranks
+                causes.append((subject, vulnerability, component))
         # Break ties independently of other domains, so that all controllers select the same items.
         causes.sort(key=lambda cause: cause[0], reverse=True)
-        table = np.array([self._ranks[subject] for subject, _, _ in causes])
+        rank_matrix = np.array([self._ranks[subject] for subject, _, _ in causes])
         domains_by_cause = defaultdict(list)
         for domain, code in self._domain_codes.items() if causes else ():
-            ranks = table[:, code]
-            order = ranks.argsort(kind="stable")[: np.count_nonzero(ranks < _ABSENT)]
+            ranks = rank_matrix[:, code]
+            order = ranks.argsort(kind="stable")[: np.count_nonzero(ranks < _ABSENT_RANK)]
             for index in order[:MAX_ITEMS].tolist():
                 domains_by_cause[index].append(domain)
             if len(overflow := order[MAX_ITEMS:]):
@@ -156,14 +158,14 @@ class VulnerabilitySelection:
                     len(overflow), WORST_FIRST[ranks[overflow[0]] // _RANKS_PER_LEVEL]
                 )
         for index, domains in domains_by_cause.items():
-            _, matched, component = causes[index]
-            yield from self._collect_affected_nodes(matched, component, domains)
+            _, vulnerability, component = causes[index]
+            yield from self._collect_affected_nodes(vulnerability, component, domains)
 
     def _fixable_by_component(
-        self, matched: MatchedVulnerability
+        self, vulnerability: MatchedVulnerability
     ) -> dict[str, list[VulnerabilityFinding]]:
         by_component = defaultdict(list)
-        for finding in self._scan.findings(matched):
+        for finding in self._scan.findings(vulnerability):
             is_active = finding.is_affected and finding.suppression is None
             if (
                 is_active
@@ -174,11 +176,11 @@ class VulnerabilitySelection:
         return by_component
 
     def _collect_affected_nodes(
-        self, matched: MatchedVulnerability, component: str, domains: Iterable[str]
+        self, vulnerability: MatchedVulnerability, component: str, domains: Iterable[str]
     ) -> Iterator[AffectedNodes]:
         """Yields, for each domain, the nodes that have the vulnerability in `component`."""
         rows: dict[int, dict[VulnerabilityFinding, IntArray]] = defaultdict(dict)
-        for finding in self._fixable_by_component(matched)[component]:
+        for finding in self._fixable_by_component(vulnerability)[component]:
             uses = finding.uses[self._domain_of_use[finding.uses].argsort()]
             codes, starts = np.unique(self._domain_of_use[uses], return_index=True)
             parts = np.split(self._scan.uses.rows[uses], starts[1:])
@@ -188,7 +190,7 @@ class VulnerabilitySelection:
             rows_by_finding = rows[self._domain_codes[domain]]
             yield AffectedNodes(
                 domain,
-                matched.id,
+                vulnerability.id,
                 component,
                 min(rows_by_finding, key=_finding_rank).severity,
                 np.unique(np.concatenate(list(rows_by_finding.values()))),
@@ -196,7 +198,9 @@ class VulnerabilitySelection:
                 frozenset((match.package, match.fixed_version) for match in rows_by_finding),
             )
 
-    def _carry_over_unknown(self, previous: VulnerabilitySelection) -> list[AffectedNodes]:
+    def _carry_over_unknown(
+        self, previous_selection: VulnerabilitySelection
+    ) -> list[AffectedNodes]:
         """Records the previously affected nodes whose status is now unknown.
 
         Returns the previous items that remain open only because of such nodes.
@@ -204,31 +208,42 @@ class VulnerabilitySelection:
         uses, matches = self._scan.uses, self._scan.matches
         is_sbom_missing = (uses.documents < 0) | (uses.documents >= matches.documents)
         without_sbom = self._group_by_location([np.flatnonzero(is_sbom_missing)])
-        undecided = functools.cache(self._find_undecided_uses)
+        find_undecided = functools.cache(self._find_undecided_uses)
         inconclusive = functools.cache(
             lambda package: self._group_by_location([self._scan.inconclusive_uses(package)])
         )
-        retained: dict[str, list[AffectedNodes]] = defaultdict(list)
-        for item in previous.affected:
-            if (matched := matches.vulnerabilities.get(item.vulnerability)) is None:
+        retained_items: dict[str, list[AffectedNodes]] = defaultdict(list)
+        for item in previous_selection.affected:
+            if (vulnerability := matches.vulnerabilities.get(item.vulnerability)) is None:
                 continue  # The advisories were withdrawn or corrected.
             location, key = (item.domain, item.component), (item.domain, item.subject)
-            unknown = [*without_sbom.get(location, ()), *undecided(matched.id).get(location, ())]
+            unknown_uses = [
+                *without_sbom.get(location, ()),
+                *find_undecided(vulnerability.id).get(location, ()),
+            ]
             for package in {was_affected.package for was_affected, _ in item.packages}:
-                unknown += inconclusive(package).get(location, ())
+                unknown_uses += inconclusive(package).get(location, ())
             rows = [
                 uses.rows[use_indices]
-                for use_indices in unknown
-                if not self._is_suppressed(item, matched, use_indices[0])
+                for use_indices in unknown_uses
+                if not self._is_suppressed(item, vulnerability, use_indices[0])
             ]
             if not rows:
                 continue
-            was_affected = np.append(item.rows, previous._unknown_rows.get(key, item.rows))
+            was_affected = np.append(
+                item.rows, previous_selection._unknown_rows.get(key, item.rows)
+            )
             if len(remaining_rows := np.intersect1d(was_affected, np.concatenate(rows))):
                 self._unknown_rows[key] = remaining_rows
                 if not self._is_present(*key):
-                    retained[item.domain].append(item._replace(rows=remaining_rows, is_known=False))
-        return [retained_item for items in retained.values() for retained_item in items[:MAX_ITEMS]]
+                    retained_items[item.domain].append(
+                        item._replace(rows=remaining_rows, is_known=False)
+                    )
+        return [
+            retained_item
+            for items in retained_items.values()
+            for retained_item in items[:MAX_ITEMS]
+        ]
 
     def _find_undecided_uses(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:
         """Returns the (node, SBOM) pairs whose exposure is unknown, as indices grouped by (domain, component)."""
@@ -248,22 +263,23 @@ class VulnerabilitySelection:
     ) -> dict[tuple[str, str], list[IntArray]]:
         """Groups indices into the `SbomUses` table by (domain, component). Each array covers a single location."""
         uses, groups = self._scan.uses, defaultdict(list)
-        for selected in selections:
-            ordered = selected[uses.location_codes[selected].argsort()]
-            codes, starts = np.unique(uses.location_codes[ordered], return_index=True)
-            for code, part in zip(codes.tolist(), np.split(ordered, starts)[1:], strict=True):
+        for use_indexes in selections:
+            sorted_uses = use_indexes[uses.location_codes[use_indexes].argsort()]
+            codes, starts = np.unique(uses.location_codes[sorted_uses], return_index=True)
+            for code, part in zip(codes.tolist(), np.split(sorted_uses, starts)[1:], strict=True):
                 groups[uses.locations[code].domain, uses.locations[code].component].append(part)
         return groups
 
     def _is_suppressed(
-        self, affected: AffectedNodes, matched: MatchedVulnerability, use: int
+        self, affected_nodes: AffectedNodes, vulnerability: MatchedVulnerability, use_index: int
     ) -> bool:
-        """Returns whether the vulnerability is suppressed for all affected packages in row `use` of `SbomUses`."""
+        """Returns whether the vulnerability is suppressed for all affected packages in row `use_index` of `SbomUses`."""
         uses, suppressions = self._scan.uses, self._scan.suppressions
-        product = uses.locations[uses.location_codes[use]].product
+        product = uses.locations[uses.location_codes[use_index]].product
         return all(
-            suppressions.find(affected.domain, matched.ids, package, product) is not None
-            for package, _ in affected.packages
+            suppressions.find(affected_nodes.domain, vulnerability.ids, package, product)
+            is not None
+            for package, _ in affected_nodes.packages
         )
 
 

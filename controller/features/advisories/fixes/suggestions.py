@@ -51,7 +51,7 @@ class FixFinder:
     def __init__(
         self,
         state: FederationState,
-        home: str,
+        home_domain: str,
         load_findings: FindingsLoader,
         node_id_at_row: Callable[[int], str],
         now_ms: int,
@@ -63,25 +63,25 @@ class FixFinder:
         )
         self._platform = functools.cache(self._read_platform)
         self._supply_policy = AdmissionPolicy(state, now_ms)
-        self._commands = FixCommands(state, self._supply_policy, home)
+        self._commands = FixCommands(state, self._supply_policy, home_domain)
         self._findings_cache: dict[ReviewedRelease, ReleaseFindings] = {}
         self._cached_later_releases = functools.cache(self._later_releases)
         #: Whether an SBOM was missing. Its arrival produces no event, so the caller must poll.
         self.has_missing_sboms = False
 
-    async def suggest(self, affected: AffectedNodes) -> FixSuggestion:
+    async def suggest(self, affected_nodes: AffectedNodes) -> FixSuggestion:
         """Suggests the lowest release that fixes a vulnerability, preferring releases that raise no other items.
 
         A candidate must be verified, be newer than every affected version, support the nodes' platforms, and satisfy
         the severity limits. Raises `OSError`.
         """
-        domain, component = affected.domain, affected.component
+        domain, component = affected_nodes.domain, affected_nodes.component
         fallback, blocker = None, ""
         for version, release, is_verified in self._cached_later_releases(
-            domain, component, affected.versions
+            domain, component, affected_nodes.versions
         ):
             findings, name = await self._get_findings(release), f"{component} {version}"
-            exposure = await findings.exposure(affected.vulnerability)
+            exposure = await findings.exposure(affected_nodes.vulnerability)
             if exposure == artifact_pb2.EXPOSURE_AFFECTED:
                 continue
             if exposure not in _SAFE_EXPOSURES:
@@ -94,10 +94,12 @@ class FixFinder:
                     )
             elif not is_verified:
                 blocker = f"{name} would fix the vulnerability, but is not verified"
-            elif unsupported := await self._unsupported_platforms(release.spec, affected):
+            elif unsupported_platforms := await self._unsupported_platforms(
+                release.spec, affected_nodes
+            ):
                 blocker = (
                     f"{name} would fix the vulnerability, but is not available for "
-                    f"{format_list(unsupported, MAX_NAMES_PER_ITEM)}"
+                    f"{format_list(unsupported_platforms, MAX_NAMES_PER_ITEM)}"
                 )
             elif reason := await find_severity_violation(self._state, release, self._get_findings):
                 blocker = reason
@@ -106,7 +108,9 @@ class FixFinder:
                 text = f"{name} fixes it" if is_fixed else f"suppressed in {name}"
                 if findings.gaps:
                     text += f" based on incomplete data ({format_list(findings.gaps, MAX_NAMES_PER_ITEM)})"
-                sample = affected.rows[:: math.ceil(len(affected.rows) / SAMPLE_SIZE)].tolist()
+                sample = affected_nodes.rows[
+                    :: math.ceil(len(affected_nodes.rows) / SAMPLE_SIZE)
+                ].tolist()
                 command = self._commands.command_for(
                     Fix(domain, component, version), map(self._node_id_at_row, sample)
                 )
@@ -137,7 +141,7 @@ class FixFinder:
         newer_versions = sorted(
             candidate
             for candidate in versions
-            if all(is_downgrade(candidate, old) for old in running_versions)
+            if all(is_downgrade(candidate, running_version) for running_version in running_versions)
         )
         releases = []
         for version in sorted(newer_versions, key=functools.cmp_to_key(_compare_versions)):
@@ -148,17 +152,17 @@ class FixFinder:
         return releases
 
     async def _unsupported_platforms(
-        self, spec: artifact_pb2.ArtifactSpec, affected: AffectedNodes
+        self, spec: artifact_pb2.ArtifactSpec, affected_nodes: AffectedNodes
     ) -> list[str]:
         """Returns the affected nodes' platforms that a release does not support. Unknown platforms are ignored."""
-        distinct = set[tuple[str, str]]()
-        for start in range(0, len(affected.rows), NODES_PER_SLICE) if spec.platforms else ():
-            rows = affected.rows[start : start + NODES_PER_SLICE].tolist()
-            distinct.update(self._platform(affected.domain, row) for row in rows)
+        platform_pairs = set[tuple[str, str]]()
+        for start in range(0, len(affected_nodes.rows), NODES_PER_SLICE) if spec.platforms else ():
+            rows = affected_nodes.rows[start : start + NODES_PER_SLICE].tolist()
+            platform_pairs.update(self._platform(affected_nodes.domain, row) for row in rows)
             await asyncio.sleep(0)
         platforms = (
             release_pb2.Platform(architecture=architecture, hardware_model=model)
-            for architecture, model in distinct
+            for architecture, model in platform_pairs
             if architecture
         )
         return sorted(

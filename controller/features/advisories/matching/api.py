@@ -54,7 +54,7 @@ MAX_CONCURRENT_QUERIES: Final = 2
 #: Maximum number of vulnerabilities returned for one ID. A kernel advisory can cover hundreds.
 MAX_VULNERABILITIES_PER_ID: Final = 16
 
-_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
+_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
 
 
 def install(host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions) -> LiveMatches:
@@ -111,20 +111,20 @@ class VulnerabilityQueries(ServicePart):
         self, request: vulnerability_pb2.FindVulnerableNodesRequest, caller: Caller
     ) -> vulnerability_pb2.FindVulnerableNodesResponse:
         """Finds the nodes affected by a vulnerability. Raises `InvalidWrite` if the ID is malformed."""
-        if not _ID.fullmatch(id_ := request.vulnerability):
+        if not _ID_PATTERN.fullmatch(vulnerability_id := request.vulnerability):
             raise InvalidField(
                 "vulnerability",
-                f"{id_[:80]!r} is not a valid vulnerability ID; expected an ID such as CVE-2021-44228",
+                f"{vulnerability_id[:80]!r} is not a valid vulnerability ID; expected an ID such as CVE-2021-44228",
             )
         page, domains = parse_page(request), DomainScope(self._replica, request).domains()
         async with self._query_slots:
             scan = await self._scan(request, domains)
             result = await asyncio.to_thread(find_exposure, request, scan)
-            ids = self._replica.nodes.columns.ids
-            mask = np.zeros(len(ids), np.bool_)
+            node_ids = self._replica.nodes.columns.ids
+            mask = np.zeros(len(node_ids), np.bool_)
             mask[result.listed_rows] = True
-            rows = ids.next_rows(mask, page.after, page.size + 1).tolist()
-            page_ids = {row: ids.id_at(row) for row in rows[: page.size]}
+            rows = node_ids.next_rows(mask, page.after, page.size + 1).tolist()
+            page_ids = {row: node_ids.id_at(row) for row in rows[: page.size]}
             nodes = await asyncio.to_thread(_build_node_exposures, scan, result, page_ids)
         reply = result.reply
         reply.nodes.extend(takewhile(PageBudget().try_add, map(self._with_sbom, nodes)))
@@ -197,11 +197,11 @@ def find_exposure(
     lookup = scan.look_up(request.vulnerability)
     reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_message(scan))
     findings, messages = [], reply.vulnerabilities
-    for matched in lookup.matched:
-        findings += (new_findings := scan.findings(matched))
+    for vulnerability in lookup.matched:
+        findings += (new_findings := scan.findings(vulnerability))
         if new_findings and len(messages) < MAX_VULNERABILITIES_PER_ID:
             messages.append(
-                vulnerability_message(scan, matched, new_findings, include_suppressed=True)
+                vulnerability_message(scan, vulnerability, new_findings, include_suppressed=True)
             )
     absent_ids = sorted(set(lookup.names) - {message.id for message in messages})[
         : MAX_VULNERABILITIES_PER_ID - len(messages)
@@ -240,29 +240,32 @@ def _listed_rows(
 
 
 def _build_node_exposures(
-    scan: VulnerabilityScan, result: ExposureResult, ids: dict[int, str]
+    scan: VulnerabilityScan, result: ExposureResult, node_ids_by_row: dict[int, str]
 ) -> list[artifact_pb2.NodeExposure]:
-    """Builds the exposure messages for a page of nodes. `ids` maps node table rows to node IDs."""
+    """Builds the exposure messages for a page of nodes. `node_ids_by_row` maps node table rows to node IDs."""
     uses, purls = scan.uses, defaultdict(set)
-    is_on_page = np.isin(uses.rows, list(ids))
+    is_on_page = np.isin(uses.rows, list(node_ids_by_row))
     for finding in result.findings:
         purl = finding.purl
-        for use in finding.uses[is_on_page[finding.uses]].tolist():
-            purls[use].add(purl)
+        for use_index in finding.uses[is_on_page[finding.uses]].tolist():
+            purls[use_index].add(purl)
     nodes = {
         row: artifact_pb2.NodeExposure(
-            node=id_, exposure=EXPOSURES_BY_RANK[result.by_row.item(row)]
+            node=node_id, exposure=EXPOSURES_BY_RANK[result.by_row.item(row)]
         )
-        for row, id_ in ids.items()
+        for row, node_id in node_ids_by_row.items()
     }
-    for use in np.flatnonzero(is_on_page).tolist():
-        node, location = nodes[uses.rows.item(use)], uses.locations[uses.location_codes.item(use)]
+    for use_index in np.flatnonzero(is_on_page).tolist():
+        node, location = (
+            nodes[uses.rows.item(use_index)],
+            uses.locations[uses.location_codes.item(use_index)],
+        )
         node.domain = location.domain
-        node.purls[:] = sorted(purls[use].union(node.purls))[:MAX_PURLS]
+        node.purls[:] = sorted(purls[use_index].union(node.purls))[:MAX_PURLS]
         node.components.add(
             component=location.component if node.components else "",
-            exposure=EXPOSURES_BY_RANK[result.by_use.item(use)],
-            purls=sorted(purls[use])[:MAX_PURLS],
+            exposure=EXPOSURES_BY_RANK[result.by_use.item(use_index)],
+            purls=sorted(purls[use_index])[:MAX_PURLS],
             sbom_digest=location.sbom_digest,
             artifact=location.artifact,
         )

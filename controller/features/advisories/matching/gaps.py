@@ -18,7 +18,7 @@ from souverix.formatting import format_count
 from souverix.v1 import advisory_feed_pb2, artifact_pb2
 from souverix.v1.artifact_pb2 import EXPOSURE_UNKNOWN_NO_FEED, EXPOSURE_UNKNOWN_NOT_COVERED
 
-_Documents = npt.NDArray[np.bool_]
+_DocumentMask = npt.NDArray[np.bool_]
 
 
 class Gap(NamedTuple):
@@ -30,26 +30,28 @@ class Gap(NamedTuple):
 
 
 NO_FEEDS: Final = Gap(EXPOSURE_UNKNOWN_NO_FEED, "this controller has no advisory feeds")
-_INCOMPLETE: Final = Gap(EXPOSURE_UNKNOWN_NOT_COVERED, "the SBOM does not list all packages")
+_INCOMPLETE_SBOM_GAP: Final = Gap(
+    EXPOSURE_UNKNOWN_NOT_COVERED, "the SBOM does not list all packages"
+)
 
 
 def general_gaps(
     matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed]
-) -> Iterator[tuple[Gap, _Documents]]:
+) -> Iterator[tuple[Gap, _DocumentMask]]:
     """Yields each coverage gap with a mask of the SBOMs that it affects. A gap can be yielded more than once."""
-    unreadable = {feed.ecosystem: feed.unreadable_count for feed in feeds}
+    unreadable_counts = {feed.ecosystem: feed.unreadable_count for feed in feeds}
     for origin, documents in matches.origins.items():
         if gap := _feed_gap(origin, feeds) or _release_gap(origin, feeds) or _metadata_gap(origin):
             yield gap, documents
-        if count := unreadable.get(name := origin.ecosystem):
+        if count := unreadable_counts.get(name := origin.ecosystem):
             reason = f"{format_count(count, 'unreadable record')} in the {name} archive"
             yield Gap(EXPOSURE_UNKNOWN_NO_FEED, reason, name), documents
-    yield _INCOMPLETE, _sboms_without_coverage(matches, matches.covering)
+    yield _INCOMPLETE_SBOM_GAP, _sboms_without_coverage(matches, matches.covering)
 
 
 def vulnerability_gaps(
     matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed], ecosystems: Set[str]
-) -> Iterator[tuple[Gap, _Documents]]:
+) -> Iterator[tuple[Gap, _DocumentMask]]:
     """Yields the coverage gaps for a single vulnerability whose advisories cover `ecosystems`.
 
     Any missing feed is a gap, because it may contain another advisory for the vulnerability. Unreadable records are
@@ -65,13 +67,13 @@ def vulnerability_gaps(
         if gap := gap or _release_gap(origin, feeds):
             yield gap, documents
     for ecosystem in ecosystems & ECOSYSTEMS.keys():
-        yield _INCOMPLETE, incomplete_sboms(matches, ECOSYSTEMS[ecosystem].type)
+        yield _INCOMPLETE_SBOM_GAP, incomplete_sboms(matches, ECOSYSTEMS[ecosystem].type)
     if ecosystems and ecosystems.isdisjoint(ECOSYSTEMS):
         gap = Gap(EXPOSURE_UNKNOWN_NOT_COVERED, UnknownReason.NO_ECOSYSTEM.value)
         yield gap, np.ones(matches.documents, np.bool_)
 
 
-def incomplete_sboms(matches: Matches, type_: str) -> _Documents:
+def incomplete_sboms(matches: Matches, type_: str) -> _DocumentMask:
     """Returns a mask of the SBOMs that may omit packages of the given type."""
     # A system runs one distribution, so a complete package list for any distribution rules out the others.
     return _sboms_without_coverage(
@@ -98,10 +100,13 @@ def _release_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed])
     """
     name, release, _ = origin
     covered_releases = [
-        covered for feed in feeds if feed.ecosystem == name for covered in feed.releases
+        covered_release
+        for feed in feeds
+        if feed.ecosystem == name
+        for covered_release in feed.releases
     ]
     if covered_releases and all(
-        matches_release(release, covered) is False for covered in covered_releases
+        matches_release(release, covered_release) is False for covered_release in covered_releases
     ):
         return Gap(EXPOSURE_UNKNOWN_NO_FEED, f"no advisories for {name} {release}", name)
     return None
@@ -116,9 +121,9 @@ def _metadata_gap(origin: PackageOrigin) -> Gap | None:
     )
 
 
-def _sboms_without_coverage(matches: Matches, types: Iterable[str]) -> _Documents:
+def _sboms_without_coverage(matches: Matches, types: Iterable[str]) -> _DocumentMask:
     """Returns a mask of the SBOMs that have no complete package list for any of `types`."""
-    covering = np.zeros(matches.documents, np.bool_)
+    is_covered = np.zeros(matches.documents, np.bool_)
     for type_ in matches.covering.keys() & {ALL_TYPES, *types}:
-        covering |= matches.covering[type_]
-    return ~covering
+        is_covered |= matches.covering[type_]
+    return ~is_covered

@@ -106,13 +106,18 @@ class LiveMatches:
         def resolve_releases(
             domain: str, components: Sequence[InstalledComponent]
         ) -> Iterator[tuple[int, SbomLocation]]:
-            for installed in components:
-                running = self._sboms.resolve_component(domain, installed)
-                _, artifact, version, sbom = running.release
-                names = (installed.component, artifact, version, sbom.digest if sbom else "")
+            for installed_component in components:
+                running_component = self._sboms.resolve_component(domain, installed_component)
+                _, artifact, version, sbom = running_component.release
+                names = (
+                    installed_component.component,
+                    artifact,
+                    version,
+                    sbom.digest if sbom else "",
+                )
                 yield (
-                    running.number,
-                    SbomLocation(domain, product(artifact, installed.digest), *names),
+                    running_component.number,
+                    SbomLocation(domain, product(artifact, installed_component.digest), *names),
                 )
 
         uses = await node_uses(
@@ -194,10 +199,10 @@ class LiveMatches:
 
     async def _match(self) -> None:
         revision, feeds = self._input_revision, self._feeds.list_feeds()
-        changed, self._changed_ids = self._changed_ids, set()
+        changed_ids, self._changed_ids = self._changed_ids, set()
         matcher = self._matcher or Matcher(self._feeds.store, self._sboms.store)
         self._matcher = None  # Discard the matcher if the update fails partway.
-        self._matches = await asyncio.to_thread(matcher.update, changed)
+        self._matches = await asyncio.to_thread(matcher.update, changed_ids)
         self._matcher, self._matched_feeds, self._matched_revision = matcher, feeds, revision
         self._due_since_s = None
         async with self._pass_finished:

@@ -53,17 +53,21 @@ def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryL
     }
     names = case_variants
     if case_variants and not lowercase_id.startswith("cve-"):
-        equivalent = [
+        equivalent_advisories = [
             advisory
             for advisory in direct_hits
             if not case_variants.isdisjoint((advisory.id, *advisory.aliases))
         ]
         names = {
-            *(name for group in vulnerability_names(equivalent).values() for name in group),
             *(
-                matched.id
-                for matched in matches.vulnerabilities.values()
-                if not case_variants.isdisjoint(matched.ids)
+                name
+                for group in vulnerability_names(equivalent_advisories).values()
+                for name in group
+            ),
+            *(
+                vulnerability.id
+                for vulnerability in matches.vulnerabilities.values()
+                if not case_variants.isdisjoint(vulnerability.ids)
             ),
         } or case_variants
     ids = names | case_variants
@@ -72,15 +76,15 @@ def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryL
         for advisory in feeds.find_by_any_id(sorted(ids))
         if not ids.isdisjoint(advisory.ids)
     ]
-    active = [advisory for advisory in advisories if not advisory.is_withdrawn]
+    active_advisories = [advisory for advisory in advisories if not advisory.is_withdrawn]
     return AdvisoryLookup(
         sorted(names),
         advisories,
         sorted(filter(None, map(matches.vulnerabilities.get, names))),
-        {key for advisory in active for key in advisory.entries},
+        {key for advisory in active_advisories for key in advisory.entries},
         all(
             matches.modified_ms.get(advisory.id) == advisory.modified_ms
             or matches.packages.isdisjoint(advisory.entries)
-            for advisory in active
+            for advisory in active_advisories
         ),
     )

@@ -50,7 +50,7 @@ READ_BATCH_SIZE: Final = 100
 MAX_ORIGINS: Final = 256
 
 #: A feed for release "9" also covers "9.0" to "9.10", the last minor release of Red Hat and AlmaLinux.
-_MINORS: Final = tuple(f".{number}" for number in range(11))
+_MINOR_SUFFIXES: Final = tuple(f".{number}" for number in range(11))
 
 #: Represents all origins beyond the limit. It matches no feed, so the exposure of their SBOMs is unknown.
 OTHER_ORIGINS: Final = PackageOrigin("other distributions and releases", "", None)
@@ -101,12 +101,12 @@ class Matcher:
         #: The advisories whose verdicts changed during the current update.
         self._touched: defaultdict[PackageKey, set[str]] = defaultdict(set)
 
-    def update(self, changed: Collection[str] = ()) -> Matches:
-        """Matches new SBOMs and the advisories whose IDs are in `changed`. The first call matches everything.
+    def update(self, changed_ids: Collection[str] = ()) -> Matches:
+        """Matches new SBOMs and the advisories whose IDs are in `changed_ids`. The first call matches everything.
 
         Blocks. Store errors propagate, and leave the matcher unusable.
         """
-        for ids in _batches(sorted(changed) if self._packages else ()):
+        for ids in _batches(sorted(changed_ids) if self._packages else ()):
             for id_ in ids:
                 self._forget(id_)
             for advisory in self._feeds.get(ids):
@@ -117,13 +117,15 @@ class Matcher:
             self._add_components(components)
         if self._touched:
             self._rebuild_vulnerabilities()
-        if document_count > (previous := self._matches).documents:
+        if document_count > (previous_matches := self._matches).documents:
             self._matches = dataclasses.replace(
-                previous,
+                previous_matches,
                 documents=document_count,
-                origins=self._extend_masks(previous.origins, self._by_origin, document_count),
+                origins=self._extend_masks(
+                    previous_matches.origins, self._by_origin, document_count
+                ),
                 covering=self._extend_masks(
-                    previous.covering, self._coverage_markers, document_count
+                    previous_matches.covering, self._coverage_markers, document_count
                 ),
             )
         return self._matches
@@ -142,12 +144,12 @@ class Matcher:
         if advisory.is_withdrawn:
             return
         package, advisory_id = self._packages[key], advisory.id
-        previous = package.evaluated.get(advisory_id)
-        verdicts, interned = {}, dict[MatchVerdict, MatchVerdict]()
-        to_evaluate = components if previous else package.components
+        previous_result = package.evaluated.get(advisory_id)
+        verdicts, interned_verdicts = {}, dict[MatchVerdict, MatchVerdict]()
+        to_evaluate = components if previous_result else package.components
         for component_id, component in to_evaluate.items():
             if (verdict := evaluate(advisory, component)).status:
-                verdicts[component_id] = interned.setdefault(verdict, verdict)
+                verdicts[component_id] = interned_verdicts.setdefault(verdict, verdict)
         stream_components: tuple[int, ...] = ()
         if any(entry.stream.marker for entry in advisory.entries[key]):
             stream_components = tuple(
@@ -155,7 +157,7 @@ class Matcher:
                 for candidate_id, candidate in to_evaluate.items()
                 if covers_update_stream(advisory, candidate)
             )
-        if previous is None:
+        if previous_result is None:
             package.evaluated[advisory_id] = _AdvisoryResult(
                 advisory._replace(entries={}), verdicts, stream_components
             )
@@ -167,15 +169,15 @@ class Matcher:
             self._touched[key].add(advisory_id)
         elif verdicts or stream_components:
             package.evaluated[advisory_id] = _AdvisoryResult(
-                previous.advisory,
-                {**previous.verdicts, **verdicts},
-                previous.stream_components + stream_components,
+                previous_result.advisory,
+                {**previous_result.verdicts, **verdicts},
+                previous_result.stream_components + stream_components,
             )
             self._touched[key].add(advisory_id)
 
     def _add_components(self, components: Mapping[int, SbomComponent]) -> None:
         """Indexes newly seen package versions and evaluates the relevant advisories against them."""
-        added = defaultdict[PackageKey, dict[int, SbomComponent]](dict)
+        added_by_package = defaultdict[PackageKey, dict[int, SbomComponent]](dict)
         unidentified, known_releases = defaultdict(list), functools.cache(self._known_releases)
         for id_, component in components.items():
             package = component.package
@@ -191,18 +193,20 @@ class Matcher:
                 )
                 self._by_origin[origin if is_tracked else OTHER_ORIGINS].append(id_)
                 if key is not None:
-                    added[key][id_] = component
+                    added_by_package[key][id_] = component
                 if not origin.ecosystem or origin.unknown_reason is UnknownReason.NO_NAMESPACE:
                     unidentified[package.name.lower()].append(id_)
-        self._evaluate_added(added)
+        self._evaluate_added(added_by_package)
         self._last_component = max(components)
-        previous = self._matches.unidentified
-        updated = {name: (*previous.get(name, ()), *ids) for name, ids in unidentified.items()}
+        old_unidentified = self._matches.unidentified
+        merged_unidentified = {
+            name: (*old_unidentified.get(name, ()), *ids) for name, ids in unidentified.items()
+        }
         self._matches = dataclasses.replace(
             self._matches,
             components={**self._matches.components, **components},
             packages=frozenset(self._packages),
-            unidentified={**previous, **updated},
+            unidentified={**old_unidentified, **merged_unidentified},
         )
 
     def _known_releases(self) -> set[tuple[str, str]]:
@@ -211,12 +215,14 @@ class Matcher:
             (name, release + minor)
             for name, feed in self._feeds.feeds().items()
             for release in feed.releases
-            for minor in ("", *_MINORS)
+            for minor in ("", *_MINOR_SUFFIXES)
         }
 
-    def _evaluate_added(self, added: Mapping[PackageKey, Mapping[int, SbomComponent]]) -> None:
+    def _evaluate_added(
+        self, added_by_package: Mapping[PackageKey, Mapping[int, SbomComponent]]
+    ) -> None:
         by_ecosystem = defaultdict(list)
-        for key, components in added.items():
+        for key, components in added_by_package.items():
             self._packages.setdefault(key, _Package()).components.update(components)
             by_ecosystem[key.ecosystem].append(key.name)
         for ecosystem, all_names in by_ecosystem.items():
@@ -224,27 +230,27 @@ class Matcher:
                 keys = {PackageKey(ecosystem, name) for name in names}
                 for advisory in self._feeds.find_by_packages(ecosystem, names):
                     for key in keys.intersection(advisory.entries):
-                        self._evaluate(advisory, key, added[key])
+                        self._evaluate(advisory, key, added_by_package[key])
 
     def _rebuild_vulnerabilities(self) -> None:
         """Rebuilds the vulnerabilities of changed advisories, and of advisories that were regrouped as a result."""
-        stale = set[str]()
+        stale_names = set[str]()
         while self._touched:
-            key, touched = self._touched.popitem()
+            key, touched_ids = self._touched.popitem()
             package = self._packages[key]
             names = vulnerability_names([result.advisory for result in package.evaluated.values()])
-            for id_ in touched.union(id_ for id_, _ in names.items() - package.names.items()):
+            for id_ in touched_ids.union(id_ for id_, _ in names.items() - package.names.items()):
                 for name in package.names.get(id_, ()):
                     self._sources[name].remove((id_, key))
-                    stale.add(name)
+                    stale_names.add(name)
                 for name in names.get(id_, ()):
                     self._sources[name].add((id_, key))
-                    stale.add(name)
+                    stale_names.add(name)
             package.names = names
         vulnerabilities = dict(self._matches.vulnerabilities)
-        for name in stale:
-            if matched := self._build_vulnerability(name):
-                vulnerabilities[name] = matched
+        for name in stale_names:
+            if vulnerability := self._build_vulnerability(name):
+                vulnerabilities[name] = vulnerability
             else:
                 vulnerabilities.pop(name, None)
                 if not self._sources[name]:
@@ -270,7 +276,7 @@ class Matcher:
             advisory, new_verdicts, stream_components = package.evaluated[id_]
             # Red Hat publishes one advisory per stream. The main stream's advisory omits fixes backported to other
             # streams, so its verdict is unreliable for their builds.
-            if uncertain := {
+            if uncertain_verdicts := {
                 component: MatchVerdict(
                     MatchStatus.UNKNOWN,
                     "",
@@ -280,19 +286,19 @@ class Matcher:
                 for component in all_stream_components.difference(stream_components)
                 if component in new_verdicts
             }:
-                new_verdicts = {**new_verdicts, **uncertain}
+                new_verdicts = {**new_verdicts, **uncertain_verdicts}
             # If an advisory covers several CVEs, they are not aliases, and its summary is not specific to this CVE.
             is_shared = len(package.names[id_]) > 1
             ids.update((id_,) if is_shared else advisory.ids)
             summaries.append((not advisory.summary, is_shared, id_, advisory.summary))
             if verdicts:
                 scheme = ECOSYSTEMS[key.ecosystem].type
-                merged = {
+                merged_verdicts = {
                     component: merge_verdicts(verdicts[component], new_verdicts[component], scheme)
                     for component in new_verdicts
                     if component in verdicts
                 }
-                new_verdicts = {**verdicts, **new_verdicts, **merged}
+                new_verdicts = {**verdicts, **new_verdicts, **merged_verdicts}
             verdicts = new_verdicts
         if not verdicts:
             return None

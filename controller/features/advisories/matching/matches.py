@@ -49,7 +49,7 @@ def rate_vulnerability(
     ids: tuple[str, ...],
     summary: str,
     verdicts: Mapping[int, MatchVerdict],
-    unsuppressed: Iterable[MatchVerdict],
+    unsuppressed_verdicts: Iterable[MatchVerdict],
 ) -> MatchedVulnerability:
     """Builds a matched vulnerability, deriving its status, severity and sort key from its verdicts.
 
@@ -59,13 +59,17 @@ def rate_vulnerability(
         verdicts: All verdicts, keyed by component ID. Must not be empty.
         unsuppressed: The verdicts to which no suppression applies.
     """
-    distinct = set(unsuppressed)
-    status = max([verdict.status for verdict in distinct], default=MatchStatus.NOT_AFFECTED)
-    worst = [verdict for verdict in distinct if verdict.status is status] or verdicts.values()
-    severity = min([verdict.severity for verdict in worst], key=_severity_sort_key)
+    distinct_verdicts = set(unsuppressed_verdicts)
+    status = max(
+        [verdict.status for verdict in distinct_verdicts], default=MatchStatus.NOT_AFFECTED
+    )
+    worst_verdicts = [
+        verdict for verdict in distinct_verdicts if verdict.status is status
+    ] or verdicts.values()
+    severity = min([verdict.severity for verdict in worst_verdicts], key=_severity_sort_key)
     level, score = _severity_sort_key(severity)
     sort_key = f"{MatchStatus.AFFECTED - status}{level}{score:03}{ids[0]}"
-    has_fix = any(verdict.fixed_version for verdict in worst)
+    has_fix = any(verdict.fixed_version for verdict in worst_verdicts)
     return MatchedVulnerability(sort_key, ids[0], ids, summary, verdicts, status, severity, has_fix)
 
 
@@ -75,11 +79,14 @@ def _severity_sort_key(severity: SeverityRating) -> tuple[int, int]:
 
 def merge_verdicts(first: MatchVerdict, second: MatchVerdict, scheme: str) -> MatchVerdict:
     """Merges two advisories' verdicts on a component, keeping the worse status and the higher fixed version."""
-    worse = max(first, second, key=lambda verdict: verdict.status)
+    worse_verdict = max(first, second, key=lambda verdict: verdict.status)
     fixes = [verdict.fixed_version for verdict in (first, second) if verdict.fixed_version]
-    fixed = max(fixes, key=lambda version: version_key(scheme, version), default="")
+    fixed_version = max(fixes, key=lambda version: version_key(scheme, version), default="")
     return MatchVerdict(
-        worse.status, fixed, max(first.severity, second.severity), worse.unknown_reason
+        worse_verdict.status,
+        fixed_version,
+        max(first.severity, second.severity),
+        worse_verdict.unknown_reason,
     )
 
 

@@ -32,8 +32,10 @@ def count_vulnerabilities(
 ) -> vulnerability_pb2.VulnerabilityCounts:
     """Counts vulnerabilities by severity. Undecided and suppressed vulnerabilities are counted separately."""
     counts = Counter[str]()
-    pairs = Counter((matched.status, matched.severity.level) for matched in vulnerabilities)
-    for (status, level), count in pairs.items():
+    counts_by_rating = Counter(
+        (vulnerability.status, vulnerability.severity.level) for vulnerability in vulnerabilities
+    )
+    for (status, level), count in counts_by_rating.items():
         if status is MatchStatus.AFFECTED:
             counts[level.name.lower() if level else "unknown_severity"] += count
         else:
@@ -55,7 +57,7 @@ def coverage_message(scan: VulnerabilityScan) -> vulnerability_pb2.AdvisoryCover
 
 def vulnerability_message(
     scan: VulnerabilityScan,
-    matched: MatchedVulnerability,
+    vulnerability: MatchedVulnerability,
     findings: Sequence[VulnerabilityFinding],
     *,
     include_suppressed: bool,
@@ -68,23 +70,23 @@ def vulnerability_message(
         findings: The vulnerability's findings in the scan. Must not be empty.
         include_suppressed: Whether to list suppressed findings. Their nodes are counted either way.
     """
-    unsuppressed = [finding for finding in findings if finding.suppression is None]
+    unsuppressed_findings = [finding for finding in findings if finding.suppression is None]
     verdicts = dict(enumerate(finding.verdict for finding in findings))
     severity = rate_vulnerability(
-        matched.ids, "", verdicts, (finding.verdict for finding in unsuppressed)
+        vulnerability.ids, "", verdicts, (finding.verdict for finding in unsuppressed_findings)
     ).severity
-    message = _base_message(matched.ids, matched.summary, severity)
+    message = _base_message(vulnerability.ids, vulnerability.summary, severity)
     message.exposure = max(
         (finding.exposure for finding in findings), key=lambda exposure: int(RANK[exposure])
     )
     message.affected_nodes = scan.count_nodes(
-        finding for finding in unsuppressed if finding.is_affected
+        finding for finding in unsuppressed_findings if finding.is_affected
     )
-    unsuppressed_nodes = scan.count_nodes(unsuppressed)
+    unsuppressed_nodes = scan.count_nodes(unsuppressed_findings)
     message.unknown_nodes = unsuppressed_nodes - message.affected_nodes
     message.suppressed_nodes = scan.count_nodes(findings) - unsuppressed_nodes
     sorted_findings = sorted(
-        findings if include_suppressed else unsuppressed,
+        findings if include_suppressed else unsuppressed_findings,
         key=lambda finding: (
             -RANK[finding.exposure],
             -len(finding.uses),

@@ -147,27 +147,31 @@ class VulnerabilityScan:
             verdicts = {
                 id_: verdict for id_, verdict in matched.verdicts.items() if id_ in present_ids
             }
-            unsuppressed: Iterable[MatchVerdict] = verdicts.values()
+            unsuppressed_verdicts: Iterable[MatchVerdict] = verdicts.values()
             if may_be_suppressed:
                 findings = self.findings(matched._replace(verdicts=verdicts))
-                unsuppressed = [
+                unsuppressed_verdicts = [
                     finding.verdict for finding in findings if finding.suppression is None
                 ]
-            results.append(rate_vulnerability(matched.ids, matched.summary, verdicts, unsuppressed))
+            results.append(
+                rate_vulnerability(matched.ids, matched.summary, verdicts, unsuppressed_verdicts)
+            )
         return sorted(results, key=lambda vulnerability: vulnerability.order)
 
-    def findings(self, matched: MatchedVulnerability) -> list[VulnerabilityFinding]:
+    def findings(self, vulnerability: MatchedVulnerability) -> list[VulnerabilityFinding]:
         """Returns a vulnerability's findings in this scan, including suppressed findings."""
-        findings, may_be_suppressed = [], self.suppressions.mentions(matched.ids)
-        for id_, verdict in matched.verdicts.items():
-            package, uses = self.matches.components[id_], self._uses_with([id_])
+        findings, may_be_suppressed = [], self.suppressions.mentions(vulnerability.ids)
+        for component_id, verdict in vulnerability.verdicts.items():
+            package, uses = self.matches.components[component_id], self._uses_with([component_id])
             codes = self.uses.location_codes[uses]
             groups, suppressions = defaultdict(list), {}
             for code in np.flatnonzero(np.bincount(codes)).tolist():
                 domain, product, component, artifact, version, _ = self.uses.locations[code]
                 suppression = None
                 if may_be_suppressed:
-                    suppression = self.suppressions.find(domain, matched.ids, package, product)
+                    suppression = self.suppressions.find(
+                        domain, vulnerability.ids, package, product
+                    )
                 key = (component, artifact, version, suppression.source if suppression else "")
                 groups[key].append(code)
                 suppressions[key] = suppression
@@ -217,8 +221,10 @@ class VulnerabilityScan:
     def locations_without_feed(self) -> set[tuple[str, str]]:
         """Returns the (domain, component) pairs that use a supported ecosystem without a complete feed."""
         complete_feeds = {feed.ecosystem for feed in self.feeds if feed.HasField("content_time")}
-        missing = ECOSYSTEMS.keys() - complete_feeds
-        uncovered_uses = (uses for gap, uses in self._gaps.items() if gap.ecosystem in missing)
+        missing_ecosystems = ECOSYSTEMS.keys() - complete_feeds
+        uncovered_uses = (
+            uses for gap, uses in self._gaps.items() if gap.ecosystem in missing_ecosystems
+        )
         return {location for uses in uncovered_uses for location in self._distinct_locations(uses)}
 
     def inconclusive_uses(self, package: Package) -> IntArray:
@@ -233,10 +239,12 @@ class VulnerabilityScan:
         """Resolves a vulnerability or advisory ID."""
         return look_up(self.stores.feeds, self.matches, id_) if self.stores else AdvisoryLookup()
 
-    def exposure(self, id_: str) -> artifact_pb2.Exposure:
+    def exposure(self, vulnerability_id: str) -> artifact_pb2.Exposure:
         """Returns the worst exposure to a vulnerability in this scan."""
-        lookup = self.look_up(id_)
-        findings = (finding for matched in lookup.matched for finding in self.findings(matched))
+        lookup = self.look_up(vulnerability_id)
+        findings = (
+            finding for vulnerability in lookup.matched for finding in self.findings(vulnerability)
+        )
         return EXPOSURES_BY_RANK[self.ranks(lookup, findings).max(initial=0)]
 
     def ranks(self, lookup: AdvisoryLookup, findings: Iterable[VulnerabilityFinding]) -> Ranks:
@@ -314,9 +322,11 @@ class VulnerabilityScan:
         for value, gap in _WITHOUT_DOCUMENT.items():
             yield gap, documents == value
         yield _NOT_MATCHED, documents >= count
-        clipped = documents.clip(-1, count)  # Both -1 and `count` index the appended False.
+        clipped_documents = documents.clip(
+            -1, count
+        )  # Both -1 and `count` index the appended False.
         for gap, document_mask in gaps:
-            yield gap, np.append(document_mask, False)[clipped]
+            yield gap, np.append(document_mask, False)[clipped_documents]
 
     def _distinct_locations(self, uses: BoolMask) -> set[tuple[str, str]]:
         locations, codes = self.uses.locations, np.unique(self.uses.location_codes[uses]).tolist()
@@ -328,12 +338,12 @@ class VulnerabilityScan:
 
     def _uses_with(self, components: Sequence[int]) -> IntArray:
         """Returns the indices of the (node, SBOM) pairs whose SBOM contains any of `components`."""
-        ordered, starts = self._by_document
-        if self.stores is None or not len(ordered):
-            return ordered
-        first, last = self.uses.documents[ordered[[0, -1]]].tolist()
-        documents = documents_with(self.stores.sboms, components, first, last + 1)
-        return ordered[concatenate_ranges(starts, first + np.flatnonzero(documents))]
+        sorted_uses, starts = self._by_document
+        if self.stores is None or not len(sorted_uses):
+            return sorted_uses
+        first_document, last_document = self.uses.documents[sorted_uses[[0, -1]]].tolist()
+        documents = documents_with(self.stores.sboms, components, first_document, last_document + 1)
+        return sorted_uses[concatenate_ranges(starts, first_document + np.flatnonzero(documents))]
 
     def _count_nodes(self, selections: Iterable[IntArray | BoolMask]) -> int:
         """Counts the distinct nodes in the selected rows of the `SbomUses` table."""

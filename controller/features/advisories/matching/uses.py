@@ -70,18 +70,27 @@ async def node_uses(
         resolve_releases: Returns (document number, location) for each installed component. Called once per distinct
             combination of domain and components.
     """
-    domains, installed = (list(columns.values[name].values) for name in ("domain", "installed"))
+    domains, installed_values = (
+        list(columns.values[name].values) for name in ("domain", "installed")
+    )
     domain_codes = columns.column("domain", rows).astype(np.int64)
     keys = columns.column("installed", rows).astype(np.int64) * len(domains) + domain_codes
     hosts, oldest_ms = documents.hosts(rows)
     groups, group_by_node = await asyncio.to_thread(lambda: np.unique(keys, return_inverse=True))
     locations = [SbomLocation(domain) for domain in domains]
-    codes: dict[SbomLocation, int] = {}
+    location_codes: dict[SbomLocation, int] = {}
     members, starts = [], [0]
     for key in groups.tolist():
         installed_code, domain_code = divmod(key, len(domains))
-        for document, location in resolve_releases(domains[domain_code], installed[installed_code]):
-            members.append((document, len(locations) + codes.setdefault(location, len(codes))))
+        for document, location in resolve_releases(
+            domains[domain_code], installed_values[installed_code]
+        ):
+            members.append(
+                (
+                    document,
+                    len(locations) + location_codes.setdefault(location, len(location_codes)),
+                )
+            )
         starts.append(len(members))
         if len(starts) % GROUPS_PER_SLICE == 0:
             await asyncio.sleep(0)
@@ -94,7 +103,7 @@ async def node_uses(
             np.append(hosts, releases[:, 0]),
             np.append(rows, rows.repeat(np.diff(starts)[group_by_node])),
             np.append(domain_codes, releases[:, 1]),
-            [*locations, *codes],
+            [*locations, *location_codes],
             len(rows),
             oldest_ms,
         )
@@ -104,7 +113,7 @@ async def node_uses(
 
 def concatenate_ranges(starts: IntArray, indices: IntArray) -> IntArray:
     """Concatenates `range(starts[i], starts[i + 1])` for every `i` in `indices`."""
-    first = starts[indices]
-    lengths = starts[indices + 1] - first
-    numbers: IntArray = (first - lengths.cumsum() + lengths).repeat(lengths)
-    return numbers + np.arange(len(numbers))
+    range_starts = starts[indices]
+    lengths = starts[indices + 1] - range_starts
+    offsets: IntArray = (range_starts - lengths.cumsum() + lengths).repeat(lengths)
+    return offsets + np.arange(len(offsets))

@@ -121,9 +121,9 @@ def _parse_red_hat_stream(cpe: str) -> ReleaseStream:
     """Parses a CPE suffix such as "enterprise_linux:9::baseos", "rhel_eus:9.2::baseos" or "openshift:4.14::el9"."""
     if built_for := _BUILT_FOR.search(cpe):
         return ReleaseStream(built_for[1], is_uncertain=True)
-    if (system := _RED_HAT.fullmatch(cpe)) is None:
+    if (cpe_match := _RED_HAT.fullmatch(cpe)) is None:
         return ReleaseStream(is_uncertain=True)
-    _, extended, major, minor = system.groups()
+    _, extended, major, minor = cpe_match.groups()
     if extended and minor:
         return ReleaseStream(f"{major}.{minor}", f".el{major}_{minor}")
     return ReleaseStream(major)

@@ -72,7 +72,7 @@ class MatchVerdict(NamedTuple):
 NOT_AFFECTED: Final = MatchVerdict(MatchStatus.NOT_AFFECTED)
 
 #: Matches the major and minor number of an RPM version. No module stream is more specific than that.
-_SERIES: Final = re.compile(r"(?:\d+:)?(\d+(?:\.\d+)?)")
+_SERIES_PATTERN: Final = re.compile(r"(?:\d+:)?(\d+(?:\.\d+)?)")
 
 
 def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
@@ -91,9 +91,11 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
         return NOT_AFFECTED
     if len(entries) == len(entries[0].ranges) == 1 and not entries[0].versions:
         return verdicts[0]  # With a single range, the fixed version cannot be affected.
-    worst = max(verdicts, key=lambda verdict: (verdict.status, verdict.severity))
-    fixed = _lowest_fix(entries, scheme, release, verdicts)
-    return MatchVerdict(worst.status, fixed, worst.severity, worst.unknown_reason)
+    worst_verdict = max(verdicts, key=lambda verdict: (verdict.status, verdict.severity))
+    fixed_version = _lowest_fix(entries, scheme, release, verdicts)
+    return MatchVerdict(
+        worst_verdict.status, fixed_version, worst_verdict.severity, worst_verdict.unknown_reason
+    )
 
 
 def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
@@ -195,7 +197,7 @@ def _module_series(version: str) -> str:
 
     This approximates the module stream, which advisories do not specify.
     """
-    series = _SERIES.match(version) if ".module" in version else None
+    series = _SERIES_PATTERN.match(version) if ".module" in version else None
     return series[1] if series else ""
 
 
@@ -203,11 +205,11 @@ def _lowest_fix(
     entries: Sequence[AffectedEntry], scheme: str, release: str, verdicts: list[MatchVerdict]
 ) -> str:
     """Returns the lowest fixed version that no overlapping entry affects, or an empty string if there is none."""
-    tried = {""}
-    while fixes := {verdict.fixed_version for verdict in verdicts} - tried:
-        fixed = min(sorted(fixes), key=lambda version: version_key(scheme, version))
-        tried.add(fixed)
-        verdicts = _evaluate_entries(entries, scheme, release, fixed)
+    tried_versions = {""}
+    while fixes := {verdict.fixed_version for verdict in verdicts} - tried_versions:
+        fixed_version = min(sorted(fixes), key=lambda version: version_key(scheme, version))
+        tried_versions.add(fixed_version)
+        verdicts = _evaluate_entries(entries, scheme, release, fixed_version)
         if all(verdict.status is not MatchStatus.AFFECTED for verdict in verdicts):
-            return fixed
+            return fixed_version
     return ""

@@ -30,13 +30,17 @@ class Interval(NamedTuple):
 
     def contains(self, scheme: str, key: Any) -> bool:
         """Returns whether the interval contains the version with sort key `key`."""
-        first, end, includes_end, _ = self
+        start_key, end_key, includes_end, _ = self
         aligned = SCHEMES[scheme].aligned
-        if first is not None and aligned(key, first) < first:
+        if start_key is not None and aligned(key, start_key) < start_key:
             return False
-        if end is None:
+        if end_key is None:
             return True
-        return not end < aligned(key, end) if includes_end else bool(aligned(key, end) < end)
+        return (
+            not end_key < aligned(key, end_key)
+            if includes_end
+            else bool(aligned(key, end_key) < end_key)
+        )
 
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
@@ -86,14 +90,14 @@ def _build_intervals(events: list[tuple[Any, str, str]], is_open: bool) -> list[
         if not steps or steps[-1][0] < key:
             steps.append((key, {}))
         steps[-1][1][kind] = version
-    intervals, first = [], None
+    intervals, start_key = [], None
     for key, kinds in steps:
         is_introduced = kinds.pop("introduced", None) is not None
         if is_introduced and is_open:
             continue  # If one interval ends here, the next follows without a gap.
         if is_introduced:
-            is_open, first = True, key
+            is_open, start_key = True, key
         if kinds and is_open:
             is_open = False
-            intervals.append(Interval(first, key, "fixed" not in kinds, kinds.get("fixed", "")))
-    return [*intervals, Interval(first)] if is_open else intervals
+            intervals.append(Interval(start_key, key, "fixed" not in kinds, kinds.get("fixed", "")))
+    return [*intervals, Interval(start_key)] if is_open else intervals

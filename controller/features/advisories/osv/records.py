@@ -33,8 +33,8 @@ MAX_SUMMARY_CHARACTERS: Final = 200
 #: Maximum number of range events per package in a record. Finding the fixed version is quadratic at worst.
 MAX_EVENTS: Final = 2000
 
-_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
-_EVENTS: Final = frozenset({"introduced", "fixed", "last_affected", "limit"})
+_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
+_RANGE_EVENT_TYPES: Final = frozenset({"introduced", "fixed", "last_affected", "limit"})
 _TYPE_NAMES: Final[dict[type, str]] = {dict: "an object", list: "a list", str: "a string"}
 
 _T = TypeVar("_T")
@@ -96,7 +96,7 @@ def read_advisory(content: bytes) -> Advisory:
     """Parses an OSV record from JSON. Raises `InvalidAdvisory`."""
     record = _parse_json(content)
     id_ = _get_field(record, "id", str)
-    if not _ID.fullmatch(id_):
+    if not _ID_PATTERN.fullmatch(id_):
         raise InvalidAdvisory(
             f"id: {id_[:40]!r} is not a valid advisory ID; expected an ID such as 'GHSA-jfh8-c2jp-5v3q'"
         )
@@ -104,11 +104,13 @@ def read_advisory(content: bytes) -> Advisory:
     if schema.partition(".")[0] not in ("", "1"):
         raise InvalidAdvisory(f"schema_version: {schema[:40]!r} is not supported; expected 1.x")
     entries = _parse_entries(record)
-    upstream = _parse_ids(record, "upstream")
-    if not upstream and any(key.ecosystem == "AlmaLinux" for key in entries):
-        # AlmaLinux lists fixed CVEs under `related`. Other databases use that field for distinct vulnerabilities.
-        upstream = tuple(
-            related for related in _parse_ids(record, "related") if related.startswith("CVE-")
+    upstream_ids = _parse_ids(record, "upstream")
+    if not upstream_ids and any(key.ecosystem == "AlmaLinux" for key in entries):
+        # AlmaLinux lists fixed CVEs under `related_id`. Other databases use that field for distinct vulnerabilities.
+        upstream_ids = tuple(
+            related_id
+            for related_id in _parse_ids(record, "related")
+            if related_id.startswith("CVE-")
         )
     return Advisory(
         id_,
@@ -116,7 +118,7 @@ def read_advisory(content: bytes) -> Advisory:
         bool(record.get("withdrawn")) and _parse_time_ms(record, "withdrawn") > 0,
         _parse_summary(record),
         _parse_ids(record, "aliases"),
-        upstream,
+        upstream_ids,
         entries,
     )
 
@@ -140,8 +142,8 @@ def _parse_entries(record: dict[str, Any]) -> dict[PackageKey, tuple[AffectedEnt
         _get_custom_string(record, "database_specific", "severity"),
     )
     default_severity = rate_severity(scores, "", label)
-    for affected in _get_list(record, "affected", dict):
-        package = _get_field(affected, "package", dict)
+    for affected_entry in _get_list(record, "affected", dict):
+        package = _get_field(affected_entry, "package", dict)
         if not package:
             continue  # The entry describes Git commits, not a package.
         ecosystem, stream = parse_ecosystem(
@@ -150,7 +152,7 @@ def _parse_entries(record: dict[str, Any]) -> dict[PackageKey, tuple[AffectedEnt
         key = normalized_key(
             sys.intern(ecosystem), _require_string(package.get("name"), "package.name")
         )
-        entries.setdefault(key, []).append(_parse_entry(affected, stream, default_severity))
+        entries.setdefault(key, []).append(_parse_entry(affected_entry, stream, default_severity))
     for key, package_entries in entries.items():
         if (
             sum(len(range_.events) for entry in package_entries for range_ in entry.ranges)
@@ -163,24 +165,24 @@ def _parse_entries(record: dict[str, Any]) -> dict[PackageKey, tuple[AffectedEnt
 
 
 def _parse_entry(
-    affected: dict[str, Any], stream: ReleaseStream, default_severity: SeverityRating
+    affected_entry: dict[str, Any], stream: ReleaseStream, default_severity: SeverityRating
 ) -> AffectedEntry:
-    ranges = _get_list(affected, "ranges", dict)
-    label = _get_custom_string(affected, "ecosystem_specific", "urgency")
-    label = label or _get_custom_string(affected, "ecosystem_specific", "ubuntu_priority")
+    ranges = _get_list(affected_entry, "ranges", dict)
+    label = _get_custom_string(affected_entry, "ecosystem_specific", "urgency")
+    label = label or _get_custom_string(affected_entry, "ecosystem_specific", "ubuntu_priority")
     severity = (
-        rate_severity(_parse_scores(affected), label, "")
-        if label or "severity" in affected
+        rate_severity(_parse_scores(affected_entry), label, "")
+        if label or "severity" in affected_entry
         else default_severity
     )
     return AffectedEntry(
         stream,
         tuple(_parse_range(range_) for range_ in ranges if range_.get("type") != "GIT"),
-        tuple(map(sys.intern, _get_list(affected, "versions", str))),
+        tuple(map(sys.intern, _get_list(affected_entry, "versions", str))),
         severity
         if severity.score or (severity.level and severity.level != default_severity.level)
         else default_severity,
-        bool(_get_field(affected, "ecosystem_specific", dict).get("custom_ranges")),
+        bool(_get_field(affected_entry, "ecosystem_specific", dict).get("custom_ranges")),
     )
 
 
@@ -188,9 +190,9 @@ def _parse_range(range_: dict[str, Any]) -> OsvRange:
     events = []
     for event in _get_list(range_, "events", dict):
         for kind, version in event.items():
-            if kind not in _EVENTS:
+            if kind not in _RANGE_EVENT_TYPES:
                 raise InvalidAdvisory(
-                    f"events: {kind[:40]!r} is not one of {', '.join(sorted(_EVENTS))}"
+                    f"events: {kind[:40]!r} is not one of {', '.join(sorted(_RANGE_EVENT_TYPES))}"
                 )
             events.append((sys.intern(kind), _require_string(version, f"events.{kind}")))
     return OsvRange(_require_string(range_.get("type"), "ranges.type"), tuple(events))
@@ -216,7 +218,7 @@ def _parse_summary(record: dict[str, Any]) -> str:
 
 
 def _parse_ids(record: dict[str, Any], name: str) -> tuple[str, ...]:
-    return tuple(filter(_ID.fullmatch, map(str.strip, _get_list(record, name, str))))
+    return tuple(filter(_ID_PATTERN.fullmatch, map(str.strip, _get_list(record, name, str))))
 
 
 def _parse_time_ms(record: dict[str, Any], name: str) -> int:

@@ -45,8 +45,8 @@ def _alias_groups(advisories: Iterable[Advisory]) -> Iterable[set[str]]:
         for alias in advisory.aliases:
             neighbours.setdefault(alias, []).append(advisory.id)
     while neighbours:
-        first, stack = neighbours.popitem()
-        group = {first}
+        start_id, stack = neighbours.popitem()
+        group = {start_id}
         while stack:
             group.add(id_ := stack.pop())
             stack += neighbours.pop(id_, ())

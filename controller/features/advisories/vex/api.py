@@ -56,10 +56,13 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
                 f"is {size_bytes} bytes, but the limit is {MAX_VALUE_BYTES} after gzip compression; "
                 "split the document and sign each part",
             )
-        others = set(self._state.subjects_of(request.domain, DOCUMENT.collection))
-        others.discard(DOCUMENT.subject(request.document_id))
+        existing_subjects = set(self._state.subjects_of(request.domain, DOCUMENT.collection))
+        existing_subjects.discard(DOCUMENT.subject(request.document_id))
         if (
-            sum(DOCUMENT.exists(self._state, request.domain, subject) for subject in others)
+            sum(
+                DOCUMENT.exists(self._state, request.domain, subject)
+                for subject in existing_subjects
+            )
             >= MAX_DOCUMENTS
         ):
             raise InvalidField(

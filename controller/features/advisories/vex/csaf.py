@@ -20,7 +20,7 @@ from controller.features.advisories.vex.statements import (
 from controller.features.supply.sboms.distributions import parse_distro_release
 
 #: Whether each status suppresses findings. "recommended" is omitted, because it does not imply either.
-_STATUSES: Final = {
+_SUPPRESSES_BY_STATUS: Final = {
     "known_not_affected": True,
     "fixed": True,
     "first_fixed": True,
@@ -31,7 +31,7 @@ _STATUSES: Final = {
 }
 
 #: Maps a CPE "vendor:product" to a distribution. These vendors' other products ship their own package builds.
-_SYSTEMS: Final = {
+_DISTRIBUTIONS_BY_CPE: Final = {
     "almalinux:almalinux": "almalinux",
     "canonical:ubuntu_linux": "ubuntu",
     "debian:debian_linux": "debian",
@@ -39,7 +39,7 @@ _SYSTEMS: Final = {
     "rocky:rocky": "rocky",
 }
 
-_CPE: Final = re.compile(r"cpe:(?:/|2\.3:)[oa]:([^:]+:[^:]+):([^:]+)")
+_CPE_PATTERN: Final = re.compile(r"cpe:(?:/|2\.3:)[oa]:([^:]+:[^:]+):([^:]+)")
 
 
 def read_csaf(document: Json) -> Iterator[VexStatement]:
@@ -50,14 +50,16 @@ def read_csaf(document: Json) -> Iterator[VexStatement]:
     time_ms = first_time_ms((tracking, "current_release_date"))
     products = _parse_product_tree(get_field(document, "product_tree", dict))
     for vulnerability in get_list(document, "vulnerabilities", dict):
-        aliases = (get_field(other, "text", str) for other in get_list(vulnerability, "ids", dict))
+        aliases = (
+            get_field(id_entry, "text", str) for id_entry in get_list(vulnerability, "ids", dict)
+        )
         ids = normalize_ids(get_field(vulnerability, "cve", str), aliases)
         labels = {
             product: get_field(flag, "label", str)
             for flag in get_list(vulnerability, "flags", dict)
             for product in get_list(flag, "product_ids", str)
         }
-        for status, suppresses in _STATUSES.items():
+        for status, suppresses in _SUPPRESSES_BY_STATUS.items():
             for product in get_list(get_field(vulnerability, "product_status", dict), status, str):
                 reason = format_reason(status.removeprefix("known_"), labels.get(product, ""), "")
                 target = products.get(product, (ProductIdentity(), None))
@@ -106,8 +108,10 @@ def _parse_product(product: Json, version: str) -> tuple[str, ProductIdentity]:
         # Red Hat uses the package name as the version to mean "all versions".
         if version.removesuffix(".src") != identity.purl.package.name:
             identity = identity.at_version(version)
-    elif (cpe := _CPE.match(get_field(helper, "cpe", str))) and cpe[1] in _SYSTEMS:
-        distribution = _SYSTEMS[cpe[1]]
-        if release := parse_distro_release(cpe[2], distribution):
+    elif (cpe_match := _CPE_PATTERN.match(get_field(helper, "cpe", str))) and cpe_match[
+        1
+    ] in _DISTRIBUTIONS_BY_CPE:
+        distribution = _DISTRIBUTIONS_BY_CPE[cpe_match[1]]
+        if release := parse_distro_release(cpe_match[2], distribution):
             identity = ProductIdentity(system=(distribution, release))
     return get_field(product, "product_id", str), identity

@@ -23,7 +23,7 @@ from controller.features.advisories.vex.statements import (
 from controller.features.supply.sboms.distributions import distribution_name, parse_distro_release
 from controller.features.supply.sboms.purls import Package, Purl
 
-_STATES: Final = {
+_SUPPRESSES_BY_STATE: Final = {
     "not_affected": True,
     "false_positive": True,
     "resolved": True,
@@ -49,11 +49,12 @@ def read_cyclonedx(document: Json) -> Iterator[VexStatement]:
         if not (state := get_field(analysis, "state", str)):
             continue
         aliases = (
-            get_field(other, "id", str) for other in get_list(vulnerability, "references", dict)
+            get_field(reference, "id", str)
+            for reference in get_list(vulnerability, "references", dict)
         )
         ids, is_harmless = (
             normalize_ids(get_field(vulnerability, "id", str), aliases),
-            is_suppressing(state, _STATES),
+            is_suppressing(state, _SUPPRESSES_BY_STATE),
         )
         time_ms = first_time_ms(
             (analysis, "lastUpdated"), (analysis, "firstIssued"), (metadata, "timestamp")
@@ -61,10 +62,10 @@ def read_cyclonedx(document: Json) -> Iterator[VexStatement]:
         reason = format_reason(
             state, get_field(analysis, "justification", str), get_field(analysis, "detail", str)
         )
-        for affected in get_list(vulnerability, "affects", dict) or [{}]:
-            ref = get_field(affected, "ref", str)
+        for affected_entry in get_list(vulnerability, "affects", dict) or [{}]:
+            ref = get_field(affected_entry, "ref", str)
             identity = by_ref.get(ref) or parse_identity(ref)
-            for versions in get_list(affected, "versions", dict) or [{}]:
+            for versions in get_list(affected_entry, "versions", dict) or [{}]:
                 status = get_field(versions, "status", str)
                 if status == "unaffected" and not is_harmless:
                     continue  # The analysis applies to the other versions.

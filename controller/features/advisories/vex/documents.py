@@ -70,14 +70,14 @@ def read_document(spec: vex_pb2.VexDocumentSpec) -> ParsedVexDocument:
     Raises `BadDocument` if any statement is invalid, because skipping it could leave a superseded statement in effect.
     """
     content = _decompress(spec.content)
-    parsed = read_json(content, max_bytes=MAX_CONTENT_BYTES, max_values=MAX_VALUES)
+    parsed_json = read_json(content, max_bytes=MAX_CONTENT_BYTES, max_values=MAX_VALUES)
     subjects: list[str] = []
     if spec.signature:
         envelope = Envelope(None, content, (spec.signature,))
-    elif isinstance(parsed, dict) and parsed.keys() & {"dsseEnvelope", "payloadType"}:
+    elif isinstance(parsed_json, dict) and parsed_json.keys() & {"dsseEnvelope", "payloadType"}:
         envelope = read_envelope(content, MAX_CONTENT_BYTES)
         attestation = read_statement(envelope)
-        parsed = attestation.predicate
+        parsed_json = attestation.predicate
         subjects = [f"sha256:{digest}" for digest in sorted(attestation.subjects)]
         if not subjects:
             raise malformed_error("the attestation has no subject with a SHA-256 digest")
@@ -85,7 +85,7 @@ def read_document(spec: vex_pb2.VexDocumentSpec) -> ParsedVexDocument:
         raise malformed_error(
             "the document is not signed; provide a detached signature or a signed attestation"
         )
-    format_name, statement_iter = _parse_statements(parsed, subjects)
+    format_name, statement_iter = _parse_statements(parsed_json, subjects)
     statements = list(islice(statement_iter, MAX_STATEMENTS + 1))
     if not statements:
         raise malformed_error("the document contains no vulnerability statements")
@@ -100,11 +100,13 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: i
         document = read_document(spec)
     except BadDocument as error:
         return VexVerdict(vex_pb2.VexDocument(problem=f"failed to parse the document: {error}"))
-    identified = [statement for statement in document.statements if statement.is_identified]
+    identified_statements = [
+        statement for statement in document.statements if statement.is_identified
+    ]
     status = vex_pb2.VexDocument(
         format=document.format,
         statement_count=len(document.statements),
-        unidentified_count=len(document.statements) - len(identified),
+        unidentified_count=len(document.statements) - len(identified_statements),
     )
     certificates = spec.certificates or document.envelope.certificates
     recheck_times_ms = list(_not_before_times_ms(certificates))
@@ -118,7 +120,7 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: i
         signature.expire_ms for signature in signers if signature.expire_ms is not None
     ]
     by_id: dict[str, list[VexStatement]] = {}
-    for statement in identified if signers else ():
+    for statement in identified_statements if signers else ():
         if statement.suppresses and statement.time_ms > now_ms:
             # Defer future-dated suppressions, which would otherwise override any correction issued today.
             recheck_times_ms.append(statement.time_ms)
@@ -142,12 +144,12 @@ def _trusted_signers(
         for signature in signatures
         if artifact_pb2.SIGNER_USE_VEX in signature.signer.uses
     ]
-    if unexpired := [
+    if unexpired_signatures := [
         signature
         for signature in vex_signatures
         if signature.expire_ms is None or now_ms < signature.expire_ms
     ]:
-        return unexpired
+        return unexpired_signatures
     if vex_signatures:
         problem = f"trust in signer {vex_signatures[0].signer.name} has expired"
     elif signatures:
@@ -165,14 +167,16 @@ def _not_before_times_ms(certificates: Sequence[bytes]) -> Iterator[int]:
             yield int(parse_der(certificate).not_valid_before_utc.timestamp() * 1000)
 
 
-def _parse_statements(parsed: Any, subjects: Sequence[str]) -> tuple[str, Iterator[VexStatement]]:
-    match parsed:
+def _parse_statements(
+    parsed_json: Any, subjects: Sequence[str]
+) -> tuple[str, Iterator[VexStatement]]:
+    match parsed_json:
         case {"@context": str(context)} if context.startswith("https://openvex.dev/ns"):
-            return "OpenVEX", read_openvex(parsed, subjects)
+            return "OpenVEX", read_openvex(parsed_json, subjects)
         case {"bomFormat": "CycloneDX"}:
-            return "CycloneDX", read_cyclonedx(parsed)
+            return "CycloneDX", read_cyclonedx(parsed_json)
         case {"document": {"csaf_version": "2.0"}}:
-            return "CSAF", read_csaf(parsed)
+            return "CSAF", read_csaf(parsed_json)
     raise malformed_error("the document is not OpenVEX, CycloneDX or CSAF 2.0")
 
 

@@ -70,16 +70,16 @@ class LiveSuppressions:
                     Suppressions(),
                 )
                 self._computed_ms = 0
-            documents, exemptions = declared = (
+            documents, exemptions = declarations = (
                 self._read_declarations(DOCUMENT),
                 self._read_declarations(EXEMPTION),
             )
-            if declared != self._declarations or _has_passed(self._current.expire_ms):
+            if declarations != self._declarations or _has_passed(self._current.expire_ms):
                 verdicts = []
                 for source, domain, write, _ in documents:
-                    verified = await self._verify(source.name, domain, write.body())
-                    self._verdict_cache[source.name] = verified  # Keep progress if cancelled.
-                    verdicts.append((source, verified.verdict))
+                    verification = await self._verify(source.name, domain, write.body())
+                    self._verdict_cache[source.name] = verification  # Keep progress if cancelled.
+                    verdicts.append((source, verification.verdict))
                 self._verdict_cache = {
                     source.name: self._verdict_cache[source.name] for source, _ in verdicts
                 }
@@ -87,26 +87,33 @@ class LiveSuppressions:
                 self._current = await asyncio.to_thread(
                     Suppressions, verdicts, specs, wall_clock_ms()
                 )
-                self._declarations, self._computed_ms = declared, wall_clock_ms()
+                self._declarations, self._computed_ms = declarations, wall_clock_ms()
             return self._current
 
     async def fill_status(self, document: vex_pb2.VexDocument) -> None:
         """Sets a document's verification status fields. The document does not have to be stored."""
-        verified = await self._verify(document.name, document.domain, document.spec)
-        document.MergeFrom(verified.verdict.status)
+        verification = await self._verify(document.name, document.domain, document.spec)
+        document.MergeFrom(verification.verdict.status)
 
     async def _verify(
         self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec
     ) -> _CachedVerdict:
-        policies, cached = policy_events_on_path(self._state, domain), self._verdict_cache.get(name)
-        if cached and cached[:2] == (spec, policies) and not _has_passed(cached.verdict.expire_ms):
-            return cached
+        policies, cached_verdict = (
+            policy_events_on_path(self._state, domain),
+            self._verdict_cache.get(name),
+        )
+        if (
+            cached_verdict
+            and cached_verdict[:2] == (spec, policies)
+            and not _has_passed(cached_verdict.verdict.expire_ms)
+        ):
+            return cached_verdict
         trust = load_supply_trust(self._state, domain)
         verdict = await asyncio.to_thread(verify_document, spec, trust, wall_clock_ms())
         return _CachedVerdict(spec, policies, verdict)
 
     def _read_declarations(self, kind: ResourceKind[Any]) -> list[_Declaration]:
-        state, declared = self._state, []
+        state, declarations = self._state, []
         by_domain: dict[str, tuple[frozenset[str], tuple[bytes, ...]]] = {}
         for domain, subject in sorted(state.subjects_in_all_domains(kind.collection)):
             write = state.winner(Key(domain, subject, kind.aspect))
@@ -117,8 +124,8 @@ class LiveSuppressions:
                 by_domain[domain] = subtree, policy_events_on_path(state, domain)
             subtree, policies = by_domain[domain]
             source = SuppressionSource(kind.name(domain, subject), subtree, write.principal)
-            declared.append(_Declaration(source, domain, write, policies))
-        return declared
+            declarations.append(_Declaration(source, domain, write, policies))
+        return declarations
 
 
 def _has_passed(time_ms: int | None) -> bool:

@@ -17,7 +17,7 @@ from controller.features.advisories.vex.statements import (
     normalize_ids,
 )
 
-_STATUSES: Final = {
+_SUPPRESSES_BY_STATUS: Final = {
     "not_affected": True,
     "fixed": True,
     "affected": False,
@@ -37,7 +37,7 @@ def read_openvex(document: Json, subjects: Sequence[str]) -> Iterator[VexStateme
             (statement, "last_updated"), (statement, "timestamp"), (document, "timestamp")
         )
         status = get_field(statement, "status", str)
-        suppresses = is_suppressing(status, _STATUSES)
+        suppresses = is_suppressing(status, _SUPPRESSES_BY_STATUS)
         reason = format_reason(
             status,
             get_field(statement, "justification", str),

@@ -27,7 +27,7 @@ from controller.fleet.supply.platforms import installed_digest
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
-_ORDER: Final = (False, None, True)
+_TRUTH_ORDER: Final = (False, None, True)
 
 
 class Product(NamedTuple):
@@ -146,11 +146,11 @@ def release_product(spec: artifact_pb2.ArtifactSpec, measured_digest: str = "") 
         if len(spec.platforms) == 1 or installed_digest(content) == measured_digest:
             digests |= {content.digest, installed_digest(content)}
     packages = [(Package("generic", "", spec.component), spec.version)]
-    declared = parse_identity(spec.purl)
-    repository = declared.repository
-    if declared.purl is not None:
-        version = "" if declared.digest else declared.purl.version
-        packages.append((declared.purl.package, version or spec.version))
+    declared_identity = parse_identity(spec.purl)
+    repository = declared_identity.repository
+    if declared_identity.purl is not None:
+        version = "" if declared_identity.digest else declared_identity.purl.version
+        packages.append((declared_identity.purl.package, version or spec.version))
     elif spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE:
         path, _, image = spec.payload_uri.partition("@")[0].rpartition("/")
         name = (image.partition(":")[0] or spec.component).lower()
@@ -161,12 +161,12 @@ def release_product(spec: artifact_pb2.ArtifactSpec, measured_digest: str = "") 
 
 def all_of(results: Iterable[bool | None]) -> bool | None:
     """Returns the three-valued AND of the results."""
-    return min(results, key=_ORDER.index)
+    return min(results, key=_TRUTH_ORDER.index)
 
 
 def any_of(results: Iterable[bool | None]) -> bool | None:
     """Returns the three-valued OR of the results."""
-    return max(results, key=_ORDER.index, default=False)
+    return max(results, key=_TRUTH_ORDER.index, default=False)
 
 
 def _normalize_repository(url: str, name: str) -> str:

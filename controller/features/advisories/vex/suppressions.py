@@ -66,12 +66,12 @@ class Suppressions:
         """
         names = sorted(map(str.upper, ids))
         if statements := list(self._matching_statements(domain, names, component, product)):
-            latest, source, signature = max(
+            latest_statement, source, signature = max(
                 statements, key=lambda entry: (entry[0].time_ms, not entry[0].suppresses)
             )
-            if latest.suppresses:
+            if latest_statement.suppresses:
                 suppression = vex_pb2.Suppression(
-                    source=source.name, author=signature.signer.name, reason=latest.reason
+                    source=source.name, author=signature.signer.name, reason=latest_statement.reason
                 )
                 if signature.expire_ms is not None:
                     suppression.expire_time.FromMilliseconds(signature.expire_ms)

@@ -66,8 +66,8 @@ def check_conflict(state_view: StateView, key: Key) -> CheckResult:
     """
     conflicts = get_conflict_ledger(state_view)
     conflict_id = conflicts.open_keys.get(key)
-    recorded = conflicts.recorded.get(conflict_id) if conflict_id is not None else None
-    if conflict_id is None or recorded is None:
+    recorded_conflict = conflicts.recorded.get(conflict_id) if conflict_id is not None else None
+    if conflict_id is None or recorded_conflict is None:
         return CheckResult()
     writes = state_view.siblings(key)
     kind, severity = CONFLICT_OPEN, CONFLICT_SEVERITIES.get(key.aspect, Severity.LOW)
@@ -100,7 +100,7 @@ def check_conflict(state_view: StateView, key: Key) -> CheckResult:
             f"{_format_writers(writes)} concurrently changed the {key.aspect} of {key.subject}; only one value "
             "is in effect"
         )
-    since_ms, subject = hlc_to_ms(recorded[1].stamp), f"conflicts/{conflict_id}"
+    since_ms, subject = hlc_to_ms(recorded_conflict[1].stamp), f"conflicts/{conflict_id}"
     nodes = int(key.subject.startswith("nodes/"))
     display_id = key.subject.rpartition("/")[2]
     condition = Condition(
@@ -132,9 +132,9 @@ class ConflictTracker(Tracker):
         """Yields the encoded keys whose conflict status a commit may have changed."""
         conflicts = get_conflict_ledger(self.state_view)
         for key in applied.keys_for(CONFLICT):
-            recorded = conflicts.recorded.get(key.subject.partition("/")[2])
-            if recorded is not None:
-                yield "\0".join(recorded[0])
+            recorded_conflict = conflicts.recorded.get(key.subject.partition("/")[2])
+            if recorded_conflict is not None:
+                yield "\0".join(recorded_conflict[0])
         if conflicts.open_keys or self._open_keys:
             for key in applied.keys:
                 if key in conflicts.open_keys or key in self._open_keys:

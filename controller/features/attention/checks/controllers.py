@@ -194,21 +194,21 @@ MAX_LISTED_DROPS = 3
 def check_dropped_events(context: CheckContext, domain: str, subject: str) -> CheckResult:
     """Checks a controller's record of dropped events. The item ends when they are recovered, or after 30 days."""
     write = context.state_view.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
-    if write is None or not (dropped := write.body()).events:
+    if write is None or not (drop_record := write.body()).events:
         return CheckResult()
     since_ms = hlc_to_ms(write.stamp)
     if context.now_ms >= (end_ms := since_ms + DROPPED_EVENTS_ITEM_TTL_MS):
         return CheckResult()
-    event_list = "; ".join(map(format_dropped_event, dropped.events[:MAX_LISTED_DROPS]))
+    event_list = "; ".join(map(format_dropped_event, drop_record.events[:MAX_LISTED_DROPS]))
     condition = Condition(
         EVENTS_DROPPED,
         domain,
         subject,
         Severity.HIGH,
         since_ms,
-        f"{write.origin.controller} dropped events from domain {dropped.domain} after a restore and "
-        f"has not recovered {format_dropped_count(dropped)} of them: "
-        f"{event_list}{'; …' if dropped.count > MAX_LISTED_DROPS else ''}. If they are still missing after the "
+        f"{write.origin.controller} dropped events from domain {drop_record.domain} after a restore and "
+        f"has not recovered {format_dropped_count(drop_record)} of them: "
+        f"{event_list}{'; …' if drop_record.count > MAX_LISTED_DROPS else ''}. If they are still missing after the "
         "controller that wrote them has reconnected, reapply the changes",
         f"souverixctl get audit --domain {domain} --reason-code EVENTS_DROPPED -o yaml",
     )

@@ -10,7 +10,7 @@ import numpy as np
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.node_check import (
     IN_SERVICE,
-    OPERATING,
+    OPERATING_STAGES,
     CheckedNode,
     GroupMembers,
     Mask,
@@ -58,7 +58,7 @@ def _drifting_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
     yield GroupMembers(NODE_DRIFT, True, since_ms, severity)
 
 
-@node_check(stages=OPERATING, candidates=_has_assigned_drift, members=_drifting_members)
+@node_check(stages=OPERATING_STAGES, candidates=_has_assigned_drift, members=_drifting_members)
 def check_drift(node: CheckedNode) -> Iterator[Condition]:
     """Reports a node's drifted fields. The most severe field determines the item's severity."""
     drift = node.drift
@@ -125,8 +125,10 @@ COMPONENT_GUARDED = AttentionKind(
 )
 def check_guarded(node: CheckedNode) -> Iterator[Condition]:
     """Reports components that are omitted from the node's spec because changing them would be unsafe."""
-    if guarded := sorted(node.drift.guarded.items()):
-        message = "; ".join(f"{name} was left unchanged: {reason}" for name, reason in guarded)
+    if guarded_entries := sorted(node.drift.guarded.items()):
+        message = "; ".join(
+            f"{name} was left unchanged: {reason}" for name, reason in guarded_entries
+        )
         yield node.condition(COMPONENT_GUARDED, node.now_ms, message, f"get drift {node.subject}")
 
 
@@ -139,7 +141,7 @@ UPDATE_FAILED = AttentionKind(
 
 
 @node_check(
-    stages=OPERATING,
+    stages=OPERATING_STAGES,
     candidates=lambda fleet: (
         fleet.column("update_stuck")
         | (fleet.column("update_unsuccessful") & _has_assigned_drift(fleet))

@@ -10,7 +10,7 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.node_check import (
     IN_SERVICE,
     MEASUREMENTS_AND_POLICIES,
-    OPERATING,
+    OPERATING_STAGES,
     CheckedNode,
     GroupMembers,
     NodeBatch,
@@ -25,7 +25,7 @@ from controller.readmodel.column_types import NEVER
 from federation.events.aspects import DROPPED_REPORTS
 from souverix.v1 import attention_pb2, node_pb2
 
-_UNHEALTHY = (node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED)
+_UNHEALTHY_STATES = (node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED)
 
 NODE_UNHEALTHY = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_UNHEALTHY,
@@ -52,9 +52,9 @@ def _unhealthy_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
 
 
 @node_check(
-    stages=OPERATING,
+    stages=OPERATING_STAGES,
     candidates=lambda fleet: (
-        fleet.any_of("health", *_UNHEALTHY)
+        fleet.any_of("health", *_UNHEALTHY_STATES)
         | fleet.any_of("recorded_phase", LifecycleStage.DEGRADED.phase)
     ),
     members=_unhealthy_members,
@@ -65,7 +65,7 @@ def check_health(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether a node reports itself as unhealthy or is in the DEGRADED lifecycle phase."""
     runtime = node.report.runtime
     reports_unhealthy, is_degraded = (
-        runtime.health in _UNHEALTHY,
+        runtime.health in _UNHEALTHY_STATES,
         node.stage is LifecycleStage.DEGRADED,
     )
     if not (reports_unhealthy or is_degraded):
@@ -141,16 +141,16 @@ NODE_REPORTS_DROPPED = AttentionKind(
 @node_check(candidates=lambda fleet: fleet.column("incident"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_dropped_reports(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether any of a node's reports were recently dropped or sanitized."""
-    dropped = node.value(DROPPED_REPORTS)
-    if dropped is None or node.has_lasted(
-        dropped.last_time.ToMilliseconds(), DROPPED_REPORTS_WINDOW_S
+    dropped_reports = node.value(DROPPED_REPORTS)
+    if dropped_reports is None or node.has_lasted(
+        dropped_reports.last_time.ToMilliseconds(), DROPPED_REPORTS_WINDOW_S
     ):
         return
     counts = {
-        "dropped by the rate limit": dropped.over_budget,
-        "dropped by the size limit": dropped.invalid,
-        "stored with invalid values removed": dropped.repaired,
+        "dropped by the rate limit": dropped_reports.over_budget,
+        "dropped by the size limit": dropped_reports.invalid,
+        "stored with invalid values removed": dropped_reports.repaired,
     }
     outcomes = ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
     message = f"the agent is sending excessive or invalid reports: {outcomes}"
-    yield node.condition(NODE_REPORTS_DROPPED, dropped.first_time.ToMilliseconds(), message)
+    yield node.condition(NODE_REPORTS_DROPPED, dropped_reports.first_time.ToMilliseconds(), message)

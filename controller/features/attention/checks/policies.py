@@ -72,12 +72,13 @@ class PolicyTracker(Tracker):
         """
         if applied.authority_changed:
             return self.all_sources()
-        changed = {key.domain for key in applied.keys_for(*REVISION_ASPECTS, DOMAIN_SPEC)}
+        changed_domains = {key.domain for key in applied.keys_for(*REVISION_ASPECTS, DOMAIN_SPEC)}
         tree = get_authority_table(self.state_view)
-        related = (
-            (*path_to(self.state_view, domain), *tree.subtree_of(domain)) for domain in changed
+        related_domains = (
+            (*path_to(self.state_view, domain), *tree.subtree_of(domain))
+            for domain in changed_domains
         )
-        return self._policies_in(set[str]().union(*related))
+        return self._policies_in(set[str]().union(*related_domains))
 
     def all_sources(self) -> Iterable[str]:
         """Returns all policies as "{domain}/{policy}"."""
@@ -125,11 +126,13 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
     """Reports secrets that the target revision reverts to an already replaced value, as after an undo or abort."""
     if history.current is None or history.target is None:
         return
-    if restored := find_replaced_secrets(history, set(iter_spec_secrets(history.target.spec))):
-        since_ms = max(restored.values())
+    if restored_secrets := find_replaced_secrets(
+        history, set(iter_spec_secrets(history.target.spec))
+    ):
+        since_ms = max(restored_secrets.values())
         message = (
             f"revision {history.target.id} delivers an earlier value of "
-            f"{summarize_names(sorted(restored), MAX_LISTED_SECRETS)}; set a new value if the earlier "
+            f"{summarize_names(sorted(restored_secrets), MAX_LISTED_SECRETS)}; set a new value if the earlier "
             "value must no longer be used"
         )
         yield _policy_condition(
@@ -154,17 +157,20 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
     ancestors = path_to(state_view, history.owner)[:-1]
     # Skip revisions that were already stable when the patch was written, because it overrides them deliberately.
     stable_since_ms = {
-        inherited.name: max(inherited.stable.time_ms, inherited.stable.stable_ms or 0)
+        inherited_history.name: max(
+            inherited_history.stable.time_ms, inherited_history.stable.stable_ms or 0
+        )
         for domain in ancestors
-        for inherited in histories_in(state_view, domain, history.owner)
-        if inherited.stable and inherited.stable.id not in current.record.inherited_revisions
+        for inherited_history in histories_in(state_view, domain, history.owner)
+        if inherited_history.stable
+        and inherited_history.stable.id not in current.record.inherited_revisions
     }
     if not stable_since_ms:
         return
     other_policies = policies_at_revisions(
-        (other, other.stable)
-        for other in histories_on_path(state_view, history.owner)
-        if other.name != history.name
+        (other_history, other_history.stable)
+        for other_history in histories_on_path(state_view, history.owner)
+        if other_history.name != history.name
     )
     since_ms = current.time_ms
     for field, version in versions.items():
@@ -172,9 +178,9 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
             policy for policy in other_policies if field in get_declared_versions(policy.spec)
         ]
         inherited_ms = [
-            stable_since_ms[other.name]
-            for other in declaring_policies
-            if other.name in stable_since_ms
+            stable_since_ms[other_history.name]
+            for other_history in declaring_policies
+            if other_history.name in stable_since_ms
         ]
         if not inherited_ms:
             return
@@ -201,10 +207,10 @@ def _effective_versions(
     """For each policy, yields the merged component version for a node that has both `tags` and that policy's tags."""
     for policy in policies:
         node_tags = {*tags, *policy.spec.tags}
-        merged = merge_policies(
+        merged_state = merge_policies(
             [candidate for candidate in policies if node_tags.issuperset(candidate.spec.tags)]
         )
-        yield merged.desired.components[component].target_version
+        yield merged_state.desired.components[component].target_version
 
 
 def _policy_condition(

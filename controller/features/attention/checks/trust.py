@@ -138,14 +138,14 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     supply_policy, domain = node.supply_policy, node.domain
     if supply_policy.mode(domain) <= artifact_pb2.ENFORCEMENT_MODE_OFF:
         return
-    effective = node.analyzer.assignments(domain).read_node(node.subject).desired
+    effective_state = node.analyzer.assignments(domain).read_node(node.subject).desired
     held_back = (
         (version, governed_field.component)
-        for (_, governed_field), version in effective.held_back.items()
+        for (_, governed_field), version in effective_state.held_back.items()
     )
-    declared = (
+    declared_versions = (
         (version, governed_field.component)
-        for governed_field, version in get_declared_versions(effective.desired).items()
+        for governed_field, version in get_declared_versions(effective_state.desired).items()
     )
 
     def describe_first_unverified(versions: Iterable[tuple[str, str]]) -> str:
@@ -158,8 +158,11 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         return next((coverage.message for coverage in coverages if not coverage.is_verified), "")
 
     verdicts = (
-        (installed.component, *verify_component(supply_policy, domain, installed))
-        for installed in list_installed_components(node.report)
+        (
+            installed_component.component,
+            *verify_component(supply_policy, domain, installed_component),
+        )
+        for installed_component in list_installed_components(node.report)
     )
     running_violation = next(
         (
@@ -169,7 +172,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         ),
         "",
     )
-    desired_violation = describe_first_unverified([*sorted(held_back), *declared])
+    desired_violation = describe_first_unverified([*sorted(held_back), *declared_versions])
     parts = [f"running software: {running_violation}"] * bool(running_violation) + [
         f"desired software: {desired_violation}"
     ] * bool(desired_violation)
@@ -239,12 +242,12 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     if attestation is None or not _should_report_attestation(node.facts, node.domain):
         return
     state = integrity_at(attestation, node.now_ms)
-    since = (
+    since_time = (
         attestation.transition_time
         if state is recorded_integrity(attestation)
         else attestation.expire_time
     )
-    since_ms = since.ToMilliseconds()
+    since_ms = since_time.ToMilliseconds()
     if state is Integrity.FAILED:
         message = f"failed attestation: {format_findings(attestation)}"
         next_step = f"describe attestation {node.id}"

@@ -172,12 +172,12 @@ class BacklogSignal(NamedTuple):
 def probe_backlogs(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition for each connected node with a large report backlog."""
     replica, now_s = context.replica, time.monotonic()
-    for node, reports, in_sync_s in replica.connectivity.backlogs(context.limits.node_backlog):
+    for node, report_count, in_sync_s in replica.connectivity.backlogs(context.limits.node_backlog):
         placement = find_node_placement(replica.state, f"nodes/{node}")
         if placement is not None:
             age_ms = int((now_s - in_sync_s) * 1000) if in_sync_s is not None else 0
             in_sync_ms = (context.now_ms - age_ms) // 1000 * 1000
-            signal = BacklogSignal(node, placement.domain, reports, in_sync_ms)
+            signal = BacklogSignal(node, placement.domain, report_count, in_sync_ms)
             yield backlog_condition(signal, context.limits)
 
 
