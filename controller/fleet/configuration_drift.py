@@ -136,10 +136,10 @@ def merge_drift_rules(levels: Iterable[tuple[drift_pb2.DriftRules, bool]]) -> Co
     """
     defaults: dict[Path, Leaf] = {}
     severities: dict[str, drift_pb2.DriftSeverity] = {}
-    unordered: set[str] = set()
+    unordered_paths: set[str] = set()
     enforced_defaults: set[Path] = set()
     enforced_severities: set[str] = set()
-    for rules, enforced in levels:
+    for rules, is_enforced in levels:
         level_defaults = flatten_document(rules.defaults)
         defaults.update(
             (path, leaf) for path, leaf in level_defaults.items() if path not in enforced_defaults
@@ -149,11 +149,11 @@ def merge_drift_rules(levels: Iterable[tuple[drift_pb2.DriftRules, bool]]) -> Co
             for name, severity in rules.severities.items()
             if name not in enforced_severities
         )
-        unordered.update(rules.unordered_fields)
-        if enforced:
+        unordered_paths.update(rules.unordered_fields)
+        if is_enforced:
             enforced_defaults.update(level_defaults)
             enforced_severities.update(rules.severities)
-    return ComparisonRules(defaults, severities, frozenset(unordered))
+    return ComparisonRules(defaults, severities, frozenset(unordered_paths))
 
 
 def compare_fields(
@@ -164,8 +164,8 @@ def compare_fields(
     for path in desired.keys() | actual.keys():
         default = rules.defaults.get(path)
         desired_value, actual_value = desired.get(path, default), actual.get(path, default)
-        unordered = bool(rules.unordered) and format_path(path) in rules.unordered
-        if not are_values_equal(desired_value, actual_value, unordered=unordered):
+        is_unordered = bool(rules.unordered) and format_path(path) in rules.unordered
+        if not are_values_equal(desired_value, actual_value, unordered=is_unordered):
             default_severity = EXTRA_SEVERITY if desired_value is None else MISMATCH_SEVERITY
             differences.append(
                 FieldDifference(

@@ -38,14 +38,16 @@ def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]])
     """
     if not secrets:
         return {}
-    seen: set[tuple[str, str]] = set()
+    seen_secrets: set[tuple[str, str]] = set()
     replaced_ms: dict[str, int] = {}
     for revision in reversed(history.revisions):
         if revision.is_approved and not revision.is_loser:
-            declared = set(iter_spec_secrets(revision.spec))
-            for field in dict(seen - declared).keys() & dict(declared).keys():
+            declared_secrets = set(iter_spec_secrets(revision.spec))
+            for field in (
+                dict(seen_secrets - declared_secrets).keys() & dict(declared_secrets).keys()
+            ):
                 replaced_ms[field] = revision.time_ms
-            seen |= declared & secrets
+            seen_secrets |= declared_secrets & secrets
     return replaced_ms
 
 

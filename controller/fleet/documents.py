@@ -16,9 +16,9 @@ def merge(document: Struct, patch: Struct) -> None:
     """Applies a merge patch to `document` in place."""
     for key, value in patch.fields.items():
         if value.HasField("struct_value"):
-            inner = document.fields[key].struct_value
-            inner.SetInParent()
-            merge(inner, value.struct_value)
+            nested_document = document.fields[key].struct_value
+            nested_document.SetInParent()
+            merge(nested_document, value.struct_value)
         elif not value.HasField("null_value"):
             document.fields[key].CopyFrom(value)
         elif key in document.fields:
@@ -52,9 +52,9 @@ def value_at(document: Struct, keys: Keys) -> Value:
     return value if value is not None and reached == keys else _NULL
 
 
-def is_within(keys: Keys, outer: Keys) -> bool:
-    """Returns whether the path `keys` equals `outer` or is nested inside it."""
-    return keys[: len(outer)] == outer
+def is_within(keys: Keys, prefix: Keys) -> bool:
+    """Returns whether the path `keys` equals `prefix` or is nested inside it."""
+    return keys[: len(prefix)] == prefix
 
 
 def _descend(document: Struct, keys: Keys) -> tuple[Keys, Value | None]:

@@ -14,8 +14,8 @@ from souverix.v1 import domain_pb2
 
 def effective_drift_correction(state_view: StateView, domain: str) -> domain_pb2.DriftCorrection:
     """Returns a domain's effective drift correction mode. The default is REPORT."""
-    declared = (spec.drift_correction for spec in _iter_specs_to_root(state_view, domain))
-    return next(filter(None, declared), domain_pb2.DRIFT_CORRECTION_REPORT)
+    declared_values = (spec.drift_correction for spec in _iter_specs_to_root(state_view, domain))
+    return next(filter(None, declared_values), domain_pb2.DRIFT_CORRECTION_REPORT)
 
 
 def effective_quarantine_rules(

@@ -123,9 +123,9 @@ def with_waiver(
         WrongState: If the field has not drifted, or the node has too many waivers.
     """
     other_waivers = [
-        existing
-        for existing in Waivers(drift_waivers, now_ms).active()
-        if existing.field != waiver.field
+        existing_waiver
+        for existing_waiver in Waivers(drift_waivers, now_ms).active()
+        if existing_waiver.field != waiver.field
     ]
     if len(other_waivers) >= MAX_WAIVERS:
         raise WrongState(
@@ -153,10 +153,10 @@ def without_waiver(
     drift_waivers: facts_pb2.DriftWaivers | None, field: str, now_ms: int
 ) -> facts_pb2.DriftWaivers:
     """Returns a node's active waivers without the waiver for `field`. Raises `NotFound` if there is no such waiver."""
-    active = Waivers(drift_waivers, now_ms).active()
-    remaining_waivers = [waiver for waiver in active if waiver.field != field]
-    if len(remaining_waivers) == len(active):
-        waived_fields = ", ".join(waiver.field for waiver in active) or "none"
+    active_waivers = Waivers(drift_waivers, now_ms).active()
+    remaining_waivers = [waiver for waiver in active_waivers if waiver.field != field]
+    if len(remaining_waivers) == len(active_waivers):
+        waived_fields = ", ".join(waiver.field for waiver in active_waivers) or "none"
         raise NotFound(
             f"no waiver found for {field[:80]!r} (waived fields: {waived_fields})", field="field"
         )

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from controller.fleet.state_view import StateView, committed_state, exists, resource_name
 from controller.fleet.vertices import (
-    DECLARABLE,
+    DECLARABLE_EDGE_TYPES,
     DOMAINS,
     Edge,
     EdgeType,
@@ -26,7 +26,7 @@ def declared_edge(state_view: StateView, domain: str, subject: str) -> Edge | No
     if not exists(state_view, domain, subject):
         return None
     spec = RELATIONSHIP.read(state_view, domain, subject)
-    if spec is None or spec.type not in DECLARABLE:
+    if spec is None or spec.type not in DECLARABLE_EDGE_TYPES:
         return None
     start, end = edge_endpoints(spec)
     return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
@@ -50,10 +50,10 @@ class DeclaredEdges:
 
     def put(self, name: str, edge: Edge | None) -> None:
         """Adds or replaces the named edge, or removes it if `edge` is None."""
-        previous = self._edges.pop(name, None)
-        if previous is not None:
-            _remove_from_index(self._outgoing, previous.start, previous)
-            _remove_from_index(self._incoming, previous.end, previous)
+        previous_edge = self._edges.pop(name, None)
+        if previous_edge is not None:
+            _remove_from_index(self._outgoing, previous_edge.start, previous_edge)
+            _remove_from_index(self._incoming, previous_edge.end, previous_edge)
         if edge is not None:
             self._edges[name] = edge
             self._outgoing.setdefault(edge.start, set()).add(edge)

@@ -51,9 +51,9 @@ def latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolledBack
     if not writes:
         return None
     records = [write.body() for write in writes]
-    latest = deepcopy(max(records, key=lambda record: record.incarnation))
-    latest.key_epoch = max(record.key_epoch for record in records)
-    return latest
+    newest_record = deepcopy(max(records, key=lambda record: record.incarnation))
+    newest_record.key_epoch = max(record.key_epoch for record in records)
+    return newest_record
 
 
 def restored_incarnation(state_view: StateView, domain: str) -> int:
@@ -113,12 +113,12 @@ def build_rollback_record(
     record = facts_pb2.LogRolledBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
     record.start_time.CopyFrom(record.time)
-    if (previous := latest_record(state_view, domain)) is not None:
-        record.key_epoch = previous.key_epoch
-        if not previous.HasField("end_time"):
-            record.start_time.CopyFrom(previous.start_time)
-        if now_ms - previous.time.ToMilliseconds() < REPEAT_WINDOW_MS:
-            record.repeats = previous.repeats + 1
+    if (previous_record := latest_record(state_view, domain)) is not None:
+        record.key_epoch = previous_record.key_epoch
+        if not previous_record.HasField("end_time"):
+            record.start_time.CopyFrom(previous_record.start_time)
+        if now_ms - previous_record.time.ToMilliseconds() < REPEAT_WINDOW_MS:
+            record.repeats = previous_record.repeats + 1
     return record
 
 
@@ -127,9 +127,9 @@ def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
 
     The backoff slows two clones that keep rolling each other back to one rollback per minute.
     """
-    previous = state.winner(key)
+    previous_write = state.winner(key)
     excess_repeats = (
-        previous.body().repeats - MAX_REPEATS_PER_RESTORE if previous is not None else 0
+        previous_write.body().repeats - MAX_REPEATS_PER_RESTORE if previous_write is not None else 0
     )
     return min(MAX_PAUSE_S, 2.0**excess_repeats) if excess_repeats > 0 else 0.0
 
@@ -143,6 +143,10 @@ def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
     )
 
 
-def format_dropped_count(dropped: facts_pb2.DroppedEvents) -> str:
+def format_dropped_count(drop_record: facts_pb2.DroppedEvents) -> str:
     """Formats the number of dropped events for display."""
-    return f"{dropped.count} or more" if dropped.count >= MAX_TRACKED_EVENTS else str(dropped.count)
+    return (
+        f"{drop_record.count} or more"
+        if drop_record.count >= MAX_TRACKED_EVENTS
+        else str(drop_record.count)
+    )

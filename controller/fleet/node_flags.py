@@ -45,13 +45,20 @@ def compute_flags(domain: str, aspects: Aspects) -> int:
         and existence[0].body_as(EXISTENCE).exists
     ):
         flags |= IS_HOME
-    lifecycle, inventory = aspects.get(LIFECYCLE), aspects.get(INVENTORY)
-    recorded = lifecycle[0].body_as(LIFECYCLE) if lifecycle else lifecycle_pb2.LifecycleState()
-    if recorded.HasField("expire_time"):
+    lifecycle_writes, inventory = aspects.get(LIFECYCLE), aspects.get(INVENTORY)
+    lifecycle_state = (
+        lifecycle_writes[0].body_as(LIFECYCLE)
+        if lifecycle_writes
+        else lifecycle_pb2.LifecycleState()
+    )
+    if lifecycle_state.HasField("expire_time"):
         flags |= EXPIRES
-    report = aspects.get(ACTUAL_STATE)
+    report_writes = aspects.get(ACTUAL_STATE)
     # An invalid health value is treated as unset, so the report needs no validation.
-    if not is_stable(recorded, report[0].unchecked_body() if report else node_pb2.ActualState()):
+    if not is_stable(
+        lifecycle_state,
+        report_writes[0].unchecked_body() if report_writes else node_pb2.ActualState(),
+    ):
         flags |= MAY_TRANSITION
     if inventory and inventory[0].body_as(INVENTORY).blobs:
         flags |= HAS_BLOBS

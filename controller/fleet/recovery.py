@@ -107,8 +107,10 @@ def recovering_since_ms(state_view: StateView, domain: str) -> int | None:
 
 def predates_restore(state: FederationState, identity: Identity, incarnation: int) -> bool:
     """Returns whether this controller has been restored again since `restored_incarnation` returned `incarnation`."""
-    latest = log_rollback.restored_incarnation(state, identity.domain)
-    return incarnation < latest or log_rollback.has_unrecorded_restore(state, identity)
+    restored_incarnation = log_rollback.restored_incarnation(state, identity.domain)
+    return incarnation < restored_incarnation or log_rollback.has_unrecorded_restore(
+        state, identity
+    )
 
 
 def must_resume(state: FederationState, domain: str) -> bool:

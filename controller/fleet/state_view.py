@@ -265,9 +265,9 @@ def updated_ms(state_view: StateView, domain: str, subject: str, winners: Winner
 
     `winners` must not be empty.
     """
-    aspect, latest = max(winners.items(), key=lambda item: item[1].stamp)
-    latest_ms = effective_ms(state_view, Key(domain, subject, aspect), latest)
-    if latest_ms == hlc_to_ms(latest.stamp):
+    aspect, latest_write = max(winners.items(), key=lambda item: item[1].stamp)
+    latest_ms = effective_ms(state_view, Key(domain, subject, aspect), latest_write)
+    if latest_ms == hlc_to_ms(latest_write.stamp):
         return latest_ms
     return max(
         effective_ms(state_view, Key(domain, subject, written_aspect), write)
@@ -302,5 +302,5 @@ def set_duration(field: Duration, milliseconds: int) -> None:
 
 def summarize_names(names: Sequence[str], limit: int) -> str:
     """Joins the first `limit` names and summarises the rest, as in "a, b and 3 more"."""
-    listed, remaining = ", ".join(names[:limit]), len(names) - limit
-    return f"{listed} and {remaining} more" if remaining > 0 else listed
+    listed_names, omitted_count = ", ".join(names[:limit]), len(names) - limit
+    return f"{listed_names} and {omitted_count} more" if omitted_count > 0 else listed_names

@@ -35,16 +35,16 @@ def pending_updates(drift: NodeDrift) -> PendingUpdates:
     pending_fields = {difference.field for difference in drift.objects}.union(drift.unknown)
     if not pending_fields:
         return PendingUpdates()
-    effective = drift.node.desired
+    desired_state = drift.node.desired
     fields = {difference.governed for difference in drift.objects}
-    fields.update(field for field in effective.contributions if str(field) in pending_fields)
+    fields.update(field for field in desired_state.contributions if str(field) in pending_fields)
     versions = {component for name, component in fields if name in (VERSION_FIELD, UPDATER_FIELD)}
     configurations = {
         component_name
         for name, component_name in fields
         if name in (CONFIGURATION_FIELD, FILES_FIELD)
     }
-    declared_fields = fields & effective.contributions.keys()
+    declared_fields = fields & desired_state.contributions.keys()
     # A node reports no policy until it has applied one, and also after a rollback. The policy then counts as pending if
     # any of its values is pending.
     is_policy_pending = POLICY_FIELD in pending_fields or (
@@ -52,8 +52,8 @@ def pending_updates(drift: NodeDrift) -> PendingUpdates:
         and any(
             is_policy(source)
             for field in declared_fields
-            for source in find_field_sources(effective, field)
+            for source in find_field_sources(desired_state, field)
         )
     )
-    policies = int(is_policy_pending and bool(drift.policy.policy))
-    return PendingUpdates(len(versions), len(configurations), policies)
+    policy_count = int(is_policy_pending and bool(drift.policy.policy))
+    return PendingUpdates(len(versions), len(configurations), policy_count)

@@ -51,8 +51,10 @@ def _merge(path: Path, base: Any, ours: Any, theirs: Any, overlaps: list[Path]) 
         return ours
     merged = {}
     for key in sorted(set().union(*objects)):
-        old, our, their = (side.get(key, _ABSENT) for side in objects)
-        if (value := _merge((*path, key), old, our, their, overlaps)) is not _ABSENT:
+        base_value, our_value, their_value = (side.get(key, _ABSENT) for side in objects)
+        if (
+            value := _merge((*path, key), base_value, our_value, their_value, overlaps)
+        ) is not _ABSENT:
             merged[key] = value
     return merged
 

@@ -126,8 +126,8 @@ class DomainTrust:
 
         Returns False if the list of withdrawn CAs is full, because older keys may have been dropped from the list.
         """
-        known = {*map(certificate_key_hash, self.certificates), *self.withdrawn}
-        return len(self.withdrawn) < MAX_WITHDRAWN and key_hash not in known
+        known_key_hashes = {*map(certificate_key_hash, self.certificates), *self.withdrawn}
+        return len(self.withdrawn) < MAX_WITHDRAWN and key_hash not in known_key_hashes
 
     def is_uncompromised_key(self, key_hash: bytes) -> bool:
         """Returns whether a key is one of the domain's active or withdrawn CA keys and is not marked as compromised."""
@@ -169,16 +169,18 @@ def read_root_trust(state_view: StateView, domain: str) -> DomainTrust | None:
 
 
 def resolve_issuer_chain(
-    state_view: StateView, certificate: x509.Certificate, known: Sequence[x509.Certificate]
+    state_view: StateView,
+    certificate: x509.Certificate,
+    known_certificates: Sequence[x509.Certificate],
 ) -> tuple[x509.Certificate, ...]:
-    """Returns a certificate's issuer chain, as far as it can be built from the CA records and `known`.
+    """Returns a certificate's issuer chain, as far as it can be built from the CA records and `known_certificates`.
 
     If a key has several certificates, the active certificate is preferred. Raises `CertificateRejected`.
     """
     records = trust_on_path(state_view, certificate_identity(certificate).domain)
-    active = [ca for trust in records for ca in (*trust.certificates, *trust.roots)]
-    withdrawn = [ca.certificate for trust in records for ca in trust.withdrawn.values()]
-    return tuple(iter_issuers(certificate, [*active, *withdrawn, *known]))
+    active_cas = [ca for trust in records for ca in (*trust.certificates, *trust.roots)]
+    withdrawn_cas = [ca.certificate for trust in records for ca in trust.withdrawn.values()]
+    return tuple(iter_issuers(certificate, [*active_cas, *withdrawn_cas, *known_certificates]))
 
 
 def was_compromised_at(state_view: StateView, domain: str, at_ms: int) -> bool:

@@ -208,12 +208,14 @@ class ConcernEvaluator:
         )
         self._is_revoked = functools.cache(functools.partial(is_issuer_revoked, state_view))
 
-    def software_concerns(self, domain: str, installed: tuple[InstalledComponent, ...]) -> int:
+    def software_concerns(
+        self, domain: str, installed_components: tuple[InstalledComponent, ...]
+    ) -> int:
         """Returns the `TrustConcern` bitmask for a node's installed components."""
         return sum(
             {
                 _SOFTWARE_CONCERNS.get(self._verify_component(domain, component)[0], 0)
-                for component in installed
+                for component in installed_components
             }
         )
 
@@ -254,21 +256,23 @@ class ConcernEvaluator:
         )
 
 
-def compute_trust_score(concerns: int) -> float:
+def compute_trust_score(concern_bits: int) -> float:
     """Returns the score for a bitmask of concerns, from 0 to 1, or `NO_SCORE` if there is no data."""
-    if concerns == _NOTHING_KNOWN:
+    if concern_bits == _NOTHING_KNOWN:
         return NO_SCORE
-    return min((concern.limit for concern in TrustConcern if concern.bit & concerns), default=1.0)
+    return min(
+        (concern.limit for concern in TrustConcern if concern.bit & concern_bits), default=1.0
+    )
 
 
 @functools.lru_cache(maxsize=256)
-def build_trust_message(concerns: int) -> supply_chain_pb2.Trust:
+def build_trust_message(concern_bits: int) -> supply_chain_pb2.Trust:
     """Builds a `Trust` message with the score and its reasons. The result is cached and must not be modified."""
     trust = supply_chain_pb2.Trust()
-    if (score := compute_trust_score(concerns)) != NO_SCORE:
+    if (score := compute_trust_score(concern_bits)) != NO_SCORE:
         trust.trust_score = score
     for concern in TrustConcern:
-        if concern.bit & concerns:
+        if concern.bit & concern_bits:
             trust.reasons.add(reason=concern.name, score_limit=concern.limit, message=concern.text)
     return trust
 

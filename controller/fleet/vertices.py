@@ -55,7 +55,7 @@ class Edge(NamedTuple):
 
 
 #: The edge types that users can declare. The other types are derived.
-DECLARABLE = range(EdgeType.SIGNALING, EdgeType.MEMBER + 1)
+DECLARABLE_EDGE_TYPES = range(EdgeType.SIGNALING, EdgeType.MEMBER + 1)
 
 DOMAINS, CONTROLLERS, NODES, TRUST_DOMAINS = "domains", "controllers", "nodes", "trust-domains"
 

@@ -20,10 +20,10 @@ from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, find_step, step_in_progress
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
 from controller.fleet.assignment.states import (
-    BROKEN,
+    BROKEN_PHASES,
     NO_VERDICT,
     UNAVAILABLE,
-    UNSUCCESSFUL,
+    UNSUCCESSFUL_PHASES,
     StepPhase,
 )
 from controller.fleet.desired.change_rules import (
@@ -436,7 +436,7 @@ def _classify_for_policy(
         return NodeClass("deferred", has_slot=has_slot, is_behind=True, changes=True)
     if policy_status is None or policy_status.holds_target:
         return _classify_at_target(policy_status, step, target)
-    is_broken = step.state in BROKEN
+    is_broken = step.state in BROKEN_PHASES
     assigned_revision = (
         read_revision(state_view, history, policy_status.pinned) if policy_status.pinned else None
     )
@@ -495,7 +495,7 @@ def _classify_for_job(
     has_started = (
         rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
     )
-    if has_started and not (step.revision != rollout.target and step.state in UNSUCCESSFUL):
+    if has_started and not (step.revision != rollout.target and step.state in UNSUCCESSFUL_PHASES):
         return _classify_by_step(step)
     if not (is_selected or has_started):
         return NodeClass()
@@ -508,7 +508,7 @@ def _classify_for_job(
         may_step=(is_open or has_slot) and not (rollout.is_paused or rollout.is_aborted),
         revision=rollout.target,
         needs_update=True,
-        is_broken=step.state in BROKEN,
+        is_broken=step.state in BROKEN_PHASES,
         is_busy=step_in_progress(assignment) is not None,
     )
 

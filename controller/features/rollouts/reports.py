@@ -108,14 +108,14 @@ class RolloutReports(ServicePart):
         def sort_key(position: int) -> str:
             return f"{states[position]:02} {waves[position]:03} {ids.id_at(rows[position])}"
 
-        start = bisect_right(order, page.after, key=sort_key)
-        page_positions = order[start : start + page.size]
-        if start + page.size < len(order):
+        start_index = bisect_right(order, page.after, key=sort_key)
+        page_positions = order[start_index : start_index + page.size]
+        if start_index + page.size < len(order):
             reply.next_page_token = page.token(sort_key(page_positions[-1]))
-        desired = DesiredStates(state)
+        desired_states = DesiredStates(state)
         reply.nodes.extend(
             domain_reports[domain_indexes[position]].describe_node(
-                indexes[position], NODE_STATES[states[position]], desired
+                indexes[position], NODE_STATES[states[position]], desired_states
             )
             for position in page_positions
         )
@@ -131,9 +131,9 @@ def _missing_components(domains: Sequence[_DomainReport]) -> Iterator[str]:
     if history is None or history.target is None:
         return
     reports = [report for domain in domains for report in domain.installed_components()]
-    installed = {item.component for report in reports for item in report}
+    installed_names = {item.component for report in reports for item in report}
     for name, spec in sorted(history.target.spec.components.items()):
-        if reports and spec.target_version and not spec.updater and name not in installed:
+        if reports and spec.target_version and not spec.updater and name not in installed_names:
             yield f"no selected node reports component {name}: check the name or declare an updater"
 
 
@@ -188,8 +188,8 @@ class _DomainReport(NamedTuple):
     def installed_components(self) -> list[tuple[InstalledComponent, ...]]:
         """Returns the distinct sets of components that the selected nodes have reported."""
         snapshot, rows = self.selection.snapshot, self.selection.rows
-        reporting = rows[snapshot.column("report_ms", rows) != NEVER]
-        codes = np.unique(snapshot.columns.column("installed", reporting)).tolist()
+        reporting_rows = rows[snapshot.column("report_ms", rows) != NEVER]
+        codes = np.unique(snapshot.columns.column("installed", reporting_rows)).tolist()
         return [snapshot.columns.values["installed"].values[code] for code in codes]
 
     def remaining_nodes(self, domain_index: int) -> Rows:
@@ -214,7 +214,7 @@ class _DomainReport(NamedTuple):
         return table[:, is_shown]
 
     def describe_node(
-        self, index: int, state: str, desired: DesiredStates
+        self, index: int, state: str, desired_states: DesiredStates
     ) -> rollout_pb2.RolloutNode:
         """Builds the API message for the node at `index` in the selection."""
         selection, run = self.selection, self.rollout.run
@@ -239,7 +239,7 @@ class _DomainReport(NamedTuple):
                 node.reason = "the node has not recovered from an earlier update"
             case "deferred":
                 node.reason = policy_status.blocker or self._why_deferred(
-                    index, node_class, desired
+                    index, node_class, desired_states
                 )
             case "ready":
                 node.reason = self._why_waiting(node_class)
@@ -263,7 +263,9 @@ class _DomainReport(NamedTuple):
             return f"the rollout is {'aborted' if rollout.is_aborted else 'paused'}"
         return "waiting for its wave"
 
-    def _why_deferred(self, index: int, node_class: NodeClass, desired: DesiredStates) -> str:
+    def _why_deferred(
+        self, index: int, node_class: NodeClass, desired_states: DesiredStates
+    ) -> str:
         """Explains why the node at `index` cannot be updated now."""
         rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.run.domain
         node, row = self.selection.node_id(index), self.selection.rows[index : index + 1]
@@ -272,7 +274,7 @@ class _DomainReport(NamedTuple):
         )
         reasons = list(check_levels(levels, snapshot.now_ms).reasons)
         if not is_emergency:
-            reasons += desired.check_change(domain, node, snapshot.now_ms).reasons
+            reasons += desired_states.check_change(domain, node, snapshot.now_ms).reasons
         if snapshot.column("report_ms", row)[0] == NEVER:
             reasons.append("the node has not reported its state yet")
         elif not is_reachable(snapshot, row)[0]:

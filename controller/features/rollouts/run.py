@@ -97,7 +97,7 @@ class NextRun(NamedTuple):
 
 
 def slot_holder_id(
-    previous: RolloutRun, state: FederationState, domain: str, origin: Origin
+    previous_run: RolloutRun, state: FederationState, domain: str, origin: Origin
 ) -> str:
     """Returns the ID of a domain's slot holder: "{domain}/{controller}/{incarnation}/{first authority term}".
 
@@ -111,8 +111,8 @@ def slot_holder_id(
         origin: The domain's master-of-record and its log incarnation.
     """
     prefix = f"{domain}/{origin.controller}/{origin.incarnation}/"
-    if previous.holder.startswith(prefix):
-        return previous.holder
+    if previous_run.holder.startswith(prefix):
+        return previous_run.holder
     return f"{prefix}{state.authority.records[domain].term}"
 
 
@@ -184,7 +184,7 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
 
 
 def next_run(
-    previous: RolloutRun,
+    previous_run: RolloutRun,
     holder: str,
     rollout: Rollout,
     tree_view: RolloutTreeView,
@@ -201,9 +201,9 @@ def next_run(
     """
     run = RolloutRun(holder=holder, revision=rollout.revision, target=rollout.target)
     _aggregate_counts(run, rollout, tree_view, local_nodes)
-    run.sample_failure = _sample_failure(previous, run, local_nodes)
-    stop = _stop_for_failures(previous, run, rollout, local_nodes)
-    if previous.holder != holder and previous.state in UPDATING and rollout.is_staged:
+    run.sample_failure = _sample_failure(previous_run, run, local_nodes)
+    stop = _stop_for_failures(previous_run, run, rollout, local_nodes)
+    if previous_run.holder != holder and previous_run.state in UPDATING and rollout.is_staged:
         stop = stop or AutomaticStop(holder, _HOLDER_REPLACED)
     # After a budget reduction, descendants return their slots and then receive fewer.
     may_use_slots = not (
@@ -212,7 +212,7 @@ def next_run(
         or (tree_view.owner_record is not None and tree_view.owner_record.uncovered)
     )
     slots = _update_slot_accounts(
-        previous,
+        previous_run,
         run,
         rollout,
         tree_view,
@@ -220,16 +220,16 @@ def next_run(
     )
     owner_record = tree_view.owner_record if rollout.is_staged else None
     is_finished = _is_idle(run) and (owner_record is None or _is_idle(owner_record))
-    if is_finished and rollout.matches_record(previous) and _is_idle(previous):
+    if is_finished and rollout.matches_record(previous_run) and _is_idle(previous_run):
         # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
         del run.waves[:]
-        run.waves.extend(previous.waves)
+        run.waves.extend(previous_run.waves)
     should_promote = rollout.run.is_owner and _update_owner_fields(
-        previous, run, rollout, tree_view, is_stopping=stop is not None
+        previous_run, run, rollout, tree_view, is_stopping=stop is not None
     )
     if rollout.run.is_owner:
         run.has_completed = is_complete(run) or (
-            previous.has_completed and previous.target == run.target
+            previous_run.has_completed and previous_run.target == run.target
         )
     return NextRun(
         run, slots, may_use_slots and not run.uncovered, should_promote, stop, is_finished
@@ -283,22 +283,24 @@ def _aggregate_counts(
         )
 
 
-def _sample_failure(previous: RolloutRun, run: RolloutRun, local_nodes: LocalNodeSummary) -> str:
+def _sample_failure(
+    previous_run: RolloutRun, run: RolloutRun, local_nodes: LocalNodeSummary
+) -> str:
     """Returns the example failure to record. To avoid extra writes, the example changes only with the revision or the
     set of failed nodes.
     """
-    if previous.revision != run.revision:
+    if previous_run.revision != run.revision:
         return local_nodes.sample_failure
-    if local_nodes.sample_failure and previous.failures_checksum != run.failures_checksum:
+    if local_nodes.sample_failure and previous_run.failures_checksum != run.failures_checksum:
         return local_nodes.sample_failure
-    return previous.sample_failure
+    return previous_run.sample_failure
 
 
 def _stop_for_failures(
-    previous: RolloutRun, run: RolloutRun, rollout: Rollout, local_nodes: LocalNodeSummary
+    previous_run: RolloutRun, run: RolloutRun, rollout: Rollout, local_nodes: LocalNodeSummary
 ) -> AutomaticStop | None:
     """Applies `on_failure` if a new failure exceeds a limit. Known failures do not stop a resumed rollout again."""
-    baseline = previous if rollout.matches_record(previous) else RolloutRun()
+    baseline = previous_run if rollout.matches_record(previous_run) else RolloutRun()
     has_new_failure = run.failures > baseline.failures or (
         run.failures == baseline.failures and run.failures_checksum != baseline.failures_checksum
     )
@@ -313,7 +315,7 @@ def _stop_for_failures(
 
 
 def _update_slot_accounts(
-    previous: RolloutRun,
+    previous_run: RolloutRun,
     run: RolloutRun,
     rollout: Rollout,
     tree_view: RolloutTreeView,
@@ -321,12 +323,12 @@ def _update_slot_accounts(
 ) -> int:
     """Updates the slot accounts, and returns the number of slots available to the domain's own nodes."""
     parent, children = tree_view.parent, tree_view.children
-    if previous.holder == run.holder:
+    if previous_run.holder == run.holder:
         # A new holder starts without slots, because it may not know which ones are in use.
-        run.upstream.MergeFrom(previous.upstream)
-        run.downstream.MergeFrom(previous.downstream)
+        run.upstream.MergeFrom(previous_run.upstream)
+        run.downstream.MergeFrom(previous_run.downstream)
     run.epoch = rollout.epoch if tree_view.owner_record is None else tree_view.owner_record.epoch
-    if run.epoch != previous.epoch:
+    if run.epoch != previous_run.epoch:
         write_off(run, parent, children)
     free_written_off(run, parent, children, tree_view.retired)
     slots = rebalance_slots(
@@ -354,7 +356,7 @@ def _update_slot_accounts(
 
 
 def _update_owner_fields(
-    previous: RolloutRun,
+    previous_run: RolloutRun,
     run: RolloutRun,
     rollout: Rollout,
     tree_view: RolloutTreeView,
@@ -363,10 +365,10 @@ def _update_owner_fields(
 ) -> bool:
     """Updates the fields that only the owner domain maintains, and returns whether the target has become stable."""
     run.released_waves = 1
-    if rollout.matches_record(previous):
-        run.released_waves = min(max(1, previous.released_waves), len(run.waves))
-        run.changes_nothing = previous.changes_nothing
-        run.canaries.extend(previous.canaries)
+    if rollout.matches_record(previous_run):
+        run.released_waves = min(max(1, previous_run.released_waves), len(run.waves))
+        run.changes_nothing = previous_run.changes_nothing
+        run.canaries.extend(previous_run.canaries)
     if rollout.is_stable or rollout.skips_waves:
         run.released_waves = len(run.waves)
     is_blocked = (
@@ -374,8 +376,8 @@ def _update_owner_fields(
     )
     should_promote = not (is_blocked or rollout.is_stable) and advance_waves(run, rollout)
     set_state(run, rollout, tree_view.blocker, tree_view.changed_release)
-    if (run.state, run.revision) == (previous.state, previous.revision):
-        run.state_time.CopyFrom(previous.state_time)
+    if (run.state, run.revision) == (previous_run.state, previous_run.revision):
+        run.state_time.CopyFrom(previous_run.state_time)
     return should_promote
 
 

@@ -9,7 +9,7 @@ from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import find_step, write_assignment
-from controller.fleet.assignment.states import BROKEN, UNAVAILABLE
+from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE
 from controller.fleet.assignment.stepping import StartResult, start_job_step, start_step
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.commands.messages import command_subject
@@ -44,7 +44,7 @@ def start_policy_steps(
             continue
         node = assignments.read_node(f"nodes/{start.node}")
         last_step = find_step(node.record, rollout.run.name)
-        if start.node_class.is_broken and not (last_step and last_step.state in BROKEN):
+        if start.node_class.is_broken and not (last_step and last_step.state in BROKEN_PHASES):
             continue  # The node has recovered, so it may have to wait for its wave.
         if start.needs_slot:
             _pin_hidden_revisions(node, rollout.run.name, proposal.wall_ms)
@@ -123,10 +123,13 @@ def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
     Otherwise, if `policy` stops overriding a value, the node could receive an outdated value from another policy, such
     as an old password.
     """
-    skipped = {policy, *(step.source for step in node.record.steps if step.state in UNAVAILABLE)}
+    skipped_policies = {
+        policy,
+        *(step.source for step in node.record.steps if step.state in UNAVAILABLE),
+    }
     for name, history in node.assignments.staged.items():
         target = history.target
-        if name not in skipped and target and target.is_stable and not target.is_paused:
+        if name not in skipped_policies and target and target.is_stable and not target.is_paused:
             start_step(
                 node,
                 name,

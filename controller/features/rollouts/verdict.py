@@ -24,21 +24,25 @@ def why_unsafe(
     """
     waves_without_limit = list(waves[len(strategy.waves) :])
     for index, (wave, counts) in enumerate(zip(strategy.waves, waves, strict=False)):
-        failed = count_nodes([counts], *FAILED)
-        started = failed + count_nodes([counts], *IN_PROGRESS, "succeeded")
-        summary = (
-            f"{wave_display_name(wave, index)}: {failed} of {format_count(started, 'node')} failed"
-        )
+        failed_count = count_nodes([counts], *FAILED)
+        started_count = failed_count + count_nodes([counts], *IN_PROGRESS, "succeeded")
+        summary = f"{wave_display_name(wave, index)}: {failed_count} of {format_count(started_count, 'node')} failed"
         has_percentage = wave.HasField("max_failed_percent")
         if wave.HasField("max_failed") or (index == 0 and not has_percentage):
-            if failed > wave.max_failed:
+            if failed_count > wave.max_failed:
                 return f"{summary}, and the limit is {wave.max_failed}"
         elif not has_percentage:
             waves_without_limit.append(counts)
-        if is_whole and has_percentage and failed * 100 > wave.max_failed_percent * started:
+        if (
+            is_whole
+            and has_percentage
+            and failed_count * 100 > wave.max_failed_percent * started_count
+        ):
             return f"{summary}, and the limit is {wave.max_failed_percent} %"
-    if (failed := count_nodes(waves_without_limit, *FAILED)) > strategy.max_failures:
-        return f"{format_count(failed, 'node')} failed, and the limit is {strategy.max_failures}"
+    if (failed_count := count_nodes(waves_without_limit, *FAILED)) > strategy.max_failures:
+        return (
+            f"{format_count(failed_count, 'node')} failed, and the limit is {strategy.max_failures}"
+        )
     return ""
 
 

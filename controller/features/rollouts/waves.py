@@ -29,7 +29,7 @@ MAX_WAVES: Final = 32
 MAX_SOAK_DAYS: Final = 30
 
 #: The connectivity modes in which a node receives an update, either immediately or at its next scheduled connection.
-_REACHABLE: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
+_REACHABLE_MODES: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
 
 
 def check_strategy(strategy: RolloutStrategy, field: str) -> None:
@@ -58,14 +58,14 @@ def _check_waves(waves: Sequence[RolloutWave], field: str) -> None:
     for index, wave in enumerate(waves):
         path = f"{field}[{index}]"
         check_text(wave.name, f"{path}.name")
-        if wave.name and any(earlier.name == wave.name for earlier in waves[:index]):
+        if wave.name and any(earlier_wave.name == wave.name for earlier_wave in waves[:index]):
             raise InvalidField(f"{path}.name", "is already the name of an earlier wave")
         check_filter(wave.node_filter, f"{path}.node_filter")
         if wave.HasField("percent") and not 1 <= wave.percent <= 100:
             raise InvalidField(f"{path}.percent", "must be between 1 and 100")
         if wave.max_failed_percent > 100:
             raise InvalidField(f"{path}.max_failed_percent", "must be at most 100")
-        if any(_contains(earlier, wave) for earlier in waves[:index]):
+        if any(_contains(earlier_wave, wave) for earlier_wave in waves[:index]):
             problem = (
                 "selects no nodes, because an earlier wave already includes all nodes; percentages "
                 "are cumulative"
@@ -128,9 +128,9 @@ def is_reachable(snapshot: Snapshot, rows: Rows) -> Mask:
 
     Without a report, the controller could not check whether an update is safe or has succeeded.
     """
-    reachable = is_one_of(snapshot.column("mode", rows), _REACHABLE)
-    reachable &= snapshot.column("report_ms", rows) != NEVER
-    return reachable & ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows)
+    reachable_mask = is_one_of(snapshot.column("mode", rows), _REACHABLE_MODES)
+    reachable_mask &= snapshot.column("report_ms", rows) != NEVER
+    return reachable_mask & ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows)
 
 
 def is_permitted(

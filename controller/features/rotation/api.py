@@ -344,11 +344,11 @@ class RotationService(ServicePart):
         field: str,
     ) -> None:
         """Raises `InvalidField` or `CertificateRejected` unless `chain` is a valid CA chain for the domain."""
-        verified = verify_ca_chain(chain, roots, utc_now())
+        verified_chain = verify_ca_chain(chain, roots, utc_now())
         path = self._state.authority.path_of(trust.fact.domain)
         if (
             certificate_identity(chain[0]) != certificate_identity(trust.certificates[0])
-            or ca_domain_path(verified) != path
+            or ca_domain_path(verified_chain) != path
         ):
             raise InvalidField(field, f"is not a CA certificate for {' > '.join(path or ())}")
 

@@ -39,24 +39,28 @@ class TrustFollower:
         while True:
             self._changed.clear()
             try:
-                current = self._credentials.current
-                if (desired := self._desired_credentials(current)) != current:
-                    await asyncio.to_thread(self._write, current, desired)
+                current_credentials = self._credentials.current
+                if (
+                    desired_credentials := self._desired_credentials(current_credentials)
+                ) != current_credentials:
+                    await asyncio.to_thread(self._write, current_credentials, desired_credentials)
             except (OSError, TrustError) as error:
                 _log.error("failed to store root and CA certificates", extra={"error": str(error)})
                 await asyncio.sleep(RETRY_S)
             else:
                 await self._changed.wait()
 
-    def _desired_credentials(self, current: Credentials) -> Credentials:
+    def _desired_credentials(self, current_credentials: Credentials) -> Credentials:
         state, domain = self._replica.state, self._replica.config.controller.domain
         if not has_rotated(state, domain):
-            return current
+            return current_credentials
         root = read_root_trust(state, domain)
-        chain = resolve_issuer_chain(state, current.leaf, current.ca_chain)
-        return rechain_credentials(current, root.roots if root else current.roots, chain[:-1])
+        chain = resolve_issuer_chain(state, current_credentials.leaf, current_credentials.ca_chain)
+        return rechain_credentials(
+            current_credentials, root.roots if root else current_credentials.roots, chain[:-1]
+        )
 
-    def _write(self, current: Credentials, desired: Credentials) -> None:
+    def _write(self, current_credentials: Credentials, desired_credentials: Credentials) -> None:
         store = self._replica.keys.store
         make_private_directory(store.directory)
-        write_credentials(store.tls_files, current, desired)
+        write_credentials(store.tls_files, current_credentials, desired_credentials)

@@ -246,9 +246,11 @@ def _retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:
 
 def _finish_rotation(record: CertificateAuthority, trust: DomainTrust, now_ms: int) -> None:
     """Removes the outgoing CAs and roots from the record, and marks them as withdrawn."""
-    retained = _retained_certificates(trust)
-    record.certificates[:] = [to_der(cert) for cert in trust.certificates if cert in retained]
-    record.roots[:] = [to_der(root) for root in trust.roots if root in retained]
+    retained_certificates = _retained_certificates(trust)
+    record.certificates[:] = [
+        to_der(cert) for cert in trust.certificates if cert in retained_certificates
+    ]
+    record.roots[:] = [to_der(root) for root in trust.roots if root in retained_certificates]
     while record.successions and record.successions[-1].next not in record.roots:
         del record.successions[-1]
     for certificate in outgoing_certificates(trust):

@@ -142,8 +142,8 @@ class RotationReconciler(Reconciler[str]):
 
         This runs in the rotation reconciler so that a rotation cannot change the keys concurrently.
         """
-        section = self.replica.config.ca
-        if self._issuer is None or section is None or (uri := self._issuer.key_uri) is None:
+        ca_settings = self.replica.config.ca
+        if self._issuer is None or ca_settings is None or (uri := self._issuer.key_uri) is None:
             return None
         current_ca, changes = self._issuer.current_ca(), {}
         if not is_in_token(current_ca.key, uri):
@@ -161,7 +161,7 @@ class RotationReconciler(Reconciler[str]):
         if changes:
             await self.replica.keys.share(self.replica.journal(), changes)
             _log.info("moved the CA key into a PKCS#11 token", extra={"key": uri.name})
-        if file := find_leftover_key_file(section):
+        if file := find_leftover_key_file(ca_settings):
             raise KeyUnavailable(
                 f"{file} still contains a CA key; remove the ca.directory setting, restart the "
                 "controller, and erase the file"
@@ -278,8 +278,8 @@ class RotationReconciler(Reconciler[str]):
         self, proposal: Proposal, expected: DomainTrust, ca_record: CertificateAuthority
     ) -> None:
         """Writes a child's CA record, unless the record has changed since it was read."""
-        current = read_domain_trust(proposal, ca_record.domain)
-        if current is not None and current.fact == expected.fact:
+        current_trust = read_domain_trust(proposal, ca_record.domain)
+        if current_trust is not None and current_trust.fact == expected.fact:
             proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)
             write_audit(
                 proposal, audit_record(ca_record, self.principal, "rotation"), domain=self._domain

@@ -55,8 +55,8 @@ class CompromisePropagator(Reconciler[str]):
     def _start_rotation(
         self, proposal: Proposal, expected: DomainTrust, compromise: tuple[str, int]
     ) -> None:
-        current = read_domain_trust(proposal, expected.fact.domain)
-        if current is not None and current.fact == expected.fact:
+        current_trust = read_domain_trust(proposal, expected.fact.domain)
+        if current_trust is not None and current_trust.fact == expected.fact:
             rotation_id, compromised_ms = compromise
             ca_record = phases.start_ca_rotation(
                 expected, rotation_id, proposal.wall_ms, compromised_ms

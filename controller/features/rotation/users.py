@@ -98,11 +98,11 @@ class UserTracker:
             self.is_loaded = False
 
     def _store_if_newer(self, name: str, user: KnownUser) -> None:
-        existing = self._users.get(name)
-        if existing is not None:
-            if existing.issue_time.seconds > user.issue_time.seconds:
+        existing_user = self._users.get(name)
+        if existing_user is not None:
+            if existing_user.issue_time.seconds > user.issue_time.seconds:
                 return
-            is_same = (existing.issue_time, existing.issuer_key) == (
+            is_same = (existing_user.issue_time, existing_user.issuer_key) == (
                 user.issue_time,
                 user.issuer_key,
             )
@@ -114,6 +114,6 @@ class UserTracker:
             )
             del self._users[first_to_expire]
             self._last_seen.pop(first_to_expire, None)
-        if user != existing:
+        if user != existing_user:
             self._users[name] = user
             self._changed.set()

@@ -125,8 +125,11 @@ class SecretKeyReconciler(Reconciler[str]):
             for name in key_names(self.state, ancestor)
         ):
             record_key = wrapped_key(domain, name)
-            existing = record_key.read(self.state)
-            if existing is not None and existing.controller_key == recipient.controller_key:
+            existing_record = record_key.read(self.state)
+            if (
+                existing_record is not None
+                and existing_record.controller_key == recipient.controller_key
+            ):
                 continue
             if (key := self._keys.find_private_key(name)) is not None:
                 if self.replica.credentials is not None:

@@ -34,15 +34,15 @@ class SupplyQueries(ServicePart):
         """Lists the nodes that have an unverified or unmeasured component."""
         page = parse_page(request)
         domains = DomainScope(self._replica, request).domains()
-        state_view, freshness, columns, selected = await select_nodes(
+        state_view, freshness, columns, is_selected = await select_nodes(
             self._replica, request, domains
         )
         supply_policy = AdmissionPolicy(state_view, freshness.now_ms)
-        findings, finding_indices = _evaluate_rows(columns, supply_policy, selected)
+        findings, finding_indices = _evaluate_rows(columns, supply_policy, is_selected)
         verdicts = np.array(
             [finding.verdict for finding in findings] or [COMPONENT_VERDICT_UNSPECIFIED]
         )[finding_indices]
-        counts = np.bincount(verdicts[selected], minlength=max(WORST_FIRST) + 1).tolist()
+        counts = np.bincount(verdicts[is_selected], minlength=max(WORST_FIRST) + 1).tolist()
         reply = artifact_pb2.ListUnverifiedNodesResponse(
             node_count=sum(counts),
             verified_count=counts[COMPONENT_VERDICT_VERIFIED],
@@ -51,7 +51,7 @@ class SupplyQueries(ServicePart):
             as_of_time=freshness.oldest_as_of(domains),
         )
         is_listed = np.isin(verdicts, (COMPONENT_VERDICT_UNVERIFIED, COMPONENT_VERDICT_UNKNOWN))
-        rows = columns.ids.next_rows(selected & is_listed, page.after, page.size + 1).tolist()
+        rows = columns.ids.next_rows(is_selected & is_listed, page.after, page.size + 1).tolist()
         if len(rows) > page.size:
             rows.pop()
             reply.next_page_token = page.token(columns.ids.id_at(rows[-1]))
@@ -61,20 +61,22 @@ class SupplyQueries(ServicePart):
 
 
 def _evaluate_rows(
-    columns: NodeColumns, supply_policy: AdmissionPolicy, selected: Any
+    columns: NodeColumns, supply_policy: AdmissionPolicy, is_selected: Any
 ) -> tuple[list[artifact_pb2.UnverifiedNode], npt.NDArray[np.int64]]:
     """Evaluates each distinct (domain, installed components) pair among the selected rows.
 
     Returns the findings, and an array that maps each row to the index of its finding.
     """
-    domains, installed = columns.values["domain"].values, columns.values["installed"].values
-    codes = columns.column("domain") * np.int64(len(installed)) + columns.column("installed")
-    combinations, inverse = np.unique(codes[selected], return_inverse=True)
-    finding_indices = np.zeros(len(selected), np.int64)
-    finding_indices[selected] = inverse
-    pairs = (divmod(code, len(installed)) for code in combinations.tolist())
+    domains, installed_values = columns.values["domain"].values, columns.values["installed"].values
+    codes = columns.column("domain") * np.int64(len(installed_values)) + columns.column("installed")
+    combinations, inverse = np.unique(codes[is_selected], return_inverse=True)
+    finding_indices = np.zeros(len(is_selected), np.int64)
+    finding_indices[is_selected] = inverse
+    pairs = (divmod(code, len(installed_values)) for code in combinations.tolist())
     return [
-        _describe_worst_component(supply_policy, domains[domain_code], installed[installed_code])
+        _describe_worst_component(
+            supply_policy, domains[domain_code], installed_values[installed_code]
+        )
         for domain_code, installed_code in pairs
     ], finding_indices
 
@@ -88,12 +90,12 @@ def _describe_worst_component(
     verdicts = (
         (component, *verify_component(supply_policy, domain, component)) for component in components
     )
-    installed, verdict, reason = min(verdicts, key=lambda entry: WORST_FIRST.index(entry[1]))
-    coverage = supply_policy.coverage(domain, installed.version, installed.component)
+    worst_component, verdict, reason = min(verdicts, key=lambda entry: WORST_FIRST.index(entry[1]))
+    coverage = supply_policy.coverage(domain, worst_component.version, worst_component.component)
     return artifact_pb2.UnverifiedNode(
         domain=domain,
-        component=installed.component,
-        version=installed.version,
+        component=worst_component.component,
+        version=worst_component.version,
         artifact=coverage.artifact,
         state=coverage.state,  # type: ignore[arg-type]
         verdict=verdict,

@@ -117,11 +117,13 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     async def update(self, request: Any, caller: Caller) -> Any:
         """Updates and reverifies an artifact."""
         domain, subject = self.kind.parse_name(request.artifact.name)
-        existing = ARTIFACT.read(self._state, domain, subject)
-        if existing is not None:
+        existing_spec = ARTIFACT.read(self._state, domain, subject)
+        if existing_spec is not None:
             # Grant only the new digests. A less privileged user may have added the existing digests, and an unrelated
             # edit must not give that user access to their content.
-            new_digests = referenced_digests(request.artifact.spec) - referenced_digests(existing)
+            new_digests = referenced_digests(request.artifact.spec) - referenced_digests(
+                existing_spec
+            )
             await self._grant_to_domain(request, caller, domain, new_digests)
         return await self._add_verdict(await super().update(request, caller))
 
@@ -369,9 +371,9 @@ def _attach(
     identity = (envelope.document, envelope.blob.digest)
     signed_envelope = next(
         (
-            existing
-            for existing in spec.envelopes
-            if (existing.document, existing.blob.digest) == identity
+            existing_envelope
+            for existing_envelope in spec.envelopes
+            if (existing_envelope.document, existing_envelope.blob.digest) == identity
         ),
         None,
     )

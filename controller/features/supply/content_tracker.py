@@ -32,12 +32,12 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         self,
         replica: Replica,
         payloads: ReplicatedPayloads,
-        rights: PayloadAuthorizer,
+        payload_authorizer: PayloadAuthorizer,
         blobs: BlobStore,
     ) -> None:
         super().__init__(replica)
         self._domain = replica.config.controller.domain
-        self._payloads, self._rights, self._blobs = payloads, rights, blobs
+        self._payloads, self._rights, self._blobs = payloads, payload_authorizer, blobs
 
     def enqueue_initial(self) -> None:
         """Enqueues all artifacts."""
@@ -71,19 +71,23 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         records = [write.body() for write in local_writes] or [ArtifactContent()]
         was_stored = {digest for record in records for digest in record.stored_digests}
         was_missing = {digest for record in records for digest in record.missing_digests}
-        expected = (was_stored | was_missing) & referenced_digests(spec)
+        expected_digests = (was_stored | was_missing) & referenced_digests(spec)
 
         is_copying = incomplete_reason(self._payloads.additions, self._blobs.additions)
-        stored = await self._find_stored_digests(domain, spec, expected)
-        missing = {
-            digest for digest in expected - stored if not await self._payloads.is_deleted(digest)
+        stored_digests = await self._find_stored_digests(domain, spec, expected_digests)
+        missing_digests = {
+            digest
+            for digest in expected_digests - stored_digests
+            if not await self._payloads.is_deleted(digest)
         }
-        if is_copying and missing - was_missing:
+        if is_copying and missing_digests - was_missing:
             return RECHECK_INTERVAL_S  # Another replica may have the content.
-        record = ArtifactContent(stored_digests=sorted(stored), missing_digests=sorted(missing))
+        record = ArtifactContent(
+            stored_digests=sorted(stored_digests), missing_digests=sorted(missing_digests)
+        )
         if records != [record]:
             return partial(self._write, record_key, record, local_writes)
-        return RECHECK_INTERVAL_S if missing else None
+        return RECHECK_INTERVAL_S if missing_digests else None
 
     def _artifacts(self) -> Iterator[tuple[str, str]]:
         return self.state.subjects_in_all_domains("artifacts")
@@ -93,32 +97,34 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         return domain in tree.records and tree.is_within(domain, self._domain)
 
     async def _find_stored_digests(
-        self, domain: str, spec: ArtifactSpec, expected: set[str]
+        self, domain: str, spec: ArtifactSpec, expected_digests: set[str]
     ) -> set[str]:
         """Returns the digests of an artifact's uploads that this replica can serve to the artifact's domain."""
         blobs = {blob.digest: blob for blob in referenced_blobs(spec)}
-        readers = self.state.authority.subtree_of(domain)
-        stored = set()
+        reader_domains = self.state.authority.subtree_of(domain)
+        stored_digests = set()
         for digest in referenced_digests(spec):
             if digest in blobs:
                 # Only the master-of-record needs blobs, for verification. Other controllers merely cache them.
-                is_tracked = self.has_authority(domain) or digest in expected
+                is_tracked = self.has_authority(domain) or digest in expected_digests
                 is_stored = is_tracked and not await self._blobs.missing(
                     chunk_digests(blobs[digest])
                 )
             else:
                 is_stored = (await self._payloads.stat(digest)).uploaded
             # The domain can read the record, which must not reveal the uploads of other domains.
-            if is_stored and await self._rights.is_allowed(readers, digest):
-                stored.add(digest)
-        return stored
+            if is_stored and await self._rights.is_allowed(reader_domains, digest):
+                stored_digests.add(digest)
+        return stored_digests
 
     def _write(
         self,
         key: Key[ArtifactContent],
         record: ArtifactContent,
-        replaced: Siblings,
+        replaced_writes: Siblings,
         proposal: Proposal,
     ) -> None:
         if self._is_writable(key.domain):
-            proposal.write(*key, record, principal=self.principal, context=context_after(replaced))
+            proposal.write(
+                *key, record, principal=self.principal, context=context_after(replaced_writes)
+            )

@@ -99,14 +99,17 @@ class ArtifactEvaluation:
         self.expiry_times_ms.extend(time_ms for time_ms in expiry_times_ms if time_ms is not None)
 
     def _add_proof(self, position: int, subject: EvidenceSubject, proof: EvidenceProof) -> None:
-        requirements, previous = proof.requirements, self.proofs.get(position, EvidenceProof())
+        requirements, previous_proof = (
+            proof.requirements,
+            self.proofs.get(position, EvidenceProof()),
+        )
         if (
             not proof.is_summary
             and self.platform_sbom(release_contents(self.spec)[position]) != subject.sbom
         ):
             requirements -= {artifact_pb2.REQUIREMENT_SBOM}
-        level = max(previous.level, proof.level)
-        self.proofs[position] = EvidenceProof(previous.requirements | requirements, level)
+        level = max(previous_proof.level, proof.level)
+        self.proofs[position] = EvidenceProof(previous_proof.requirements | requirements, level)
 
     def platform_sbom(self, content: release_pb2.PlatformContent) -> observation_pb2.BlobRef:
         """Returns the SBOM for a platform's content, or an empty reference if there is none."""

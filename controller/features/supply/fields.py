@@ -68,7 +68,7 @@ MAX_PLATFORMS: Final = 16
 MAX_PAYLOADS: Final = 131
 
 #: An OCI architecture name with an optional variant.
-_ARCHITECTURE: Final = re.compile(r"[a-z0-9]{1,16}(/v[0-9.]{1,4})?")
+_ARCHITECTURE_PATTERN: Final = re.compile(r"[a-z0-9]{1,16}(/v[0-9.]{1,4})?")
 
 
 def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
@@ -96,9 +96,9 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
         )
     if spec.HasField("sbom"):
         _check_sbom(spec.sbom, "spec.sbom")
-    for number, content in enumerate(spec.platforms):
+    for index, content in enumerate(spec.platforms):
         if content.HasField("sbom"):
-            _check_sbom(content.sbom, f"spec.platforms[{number}].sbom")
+            _check_sbom(content.sbom, f"spec.platforms[{index}].sbom")
     if spec.HasField("payload_signature"):
         signature = spec.payload_signature
         if not 1 <= len(signature.signature) <= MAX_SIGNATURE_BYTES:
@@ -132,7 +132,10 @@ def _check_platforms(spec: artifact_pb2.ArtifactSpec) -> None:
 
 def _check_platform_content(content: release_pb2.PlatformContent, field: str) -> None:
     architecture, model = content.platform.architecture, content.platform.hardware_model
-    if not _ARCHITECTURE.fullmatch(architecture) or oci_architecture(architecture) != architecture:
+    if (
+        not _ARCHITECTURE_PATTERN.fullmatch(architecture)
+        or oci_architecture(architecture) != architecture
+    ):
         raise InvalidField(
             f"{field}.platform.architecture",
             "must be an OCI architecture name, such as amd64 or arm64",
@@ -145,8 +148,8 @@ def _check_platform_content(content: release_pb2.PlatformContent, field: str) ->
     check_digest(content.digest, f"{field}.digest")
     if len(content.payloads) > MAX_PAYLOADS:
         raise InvalidField(f"{field}.payloads", f"must have at most {MAX_PAYLOADS} payloads")
-    for number, payload in enumerate(content.payloads):
-        check_digest(payload.digest, f"{field}.payloads[{number}].digest")
+    for index, payload in enumerate(content.payloads):
+        check_digest(payload.digest, f"{field}.payloads[{index}].digest")
     is_image = bool(content.image_id or content.payloads)
     if is_image and not {content.digest, content.image_id} <= {
         payload.digest for payload in content.payloads
@@ -172,8 +175,8 @@ def check_envelopes(spec: artifact_pb2.ArtifactSpec) -> None:
         raise InvalidField(
             "spec", f"references {size} bytes of blobs; at most {MAX_BLOBS_BYTES} are allowed"
         )
-    for number, envelope in enumerate(spec.envelopes):
-        check_envelope(envelope, f"spec.envelopes[{number}]")
+    for index, envelope in enumerate(spec.envelopes):
+        check_envelope(envelope, f"spec.envelopes[{index}]")
 
 
 def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
@@ -207,17 +210,17 @@ def _check_envelope_blob(envelope: artifact_pb2.SignedEnvelope, field: str) -> N
         raise InvalidField(
             f"{field}.blob.size_bytes", f"must be between 1 and {MAX_ATTESTATION_BYTES}"
         )
-    for number, chunk in enumerate(blob.chunks):
-        check_digest(chunk.digest, f"{field}.blob.chunks[{number}].digest")
+    for index, chunk in enumerate(blob.chunks):
+        check_digest(chunk.digest, f"{field}.blob.chunks[{index}].digest")
 
 
 def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
     """Validates a supply policy spec. Raises `InvalidWrite` with the name of the invalid field."""
     check_size(spec, "spec")
     valid_requirements = artifact_pb2.Requirement.values()[1:]
-    for number, requirement in enumerate(spec.requirements):
+    for index, requirement in enumerate(spec.requirements):
         if requirement not in valid_requirements:
-            field = f"spec.requirements[{number}]"
+            field = f"spec.requirements[{index}]"
             raise InvalidField(field, "is not a supported requirement")
     if spec.min_slsa_build_level > MAX_BUILD_LEVEL:
         raise InvalidField("spec.min_slsa_build_level", f"must be between 0 and {MAX_BUILD_LEVEL}")
@@ -228,18 +231,18 @@ def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
     if len(spec.signers) > MAX_SIGNERS:
         raise InvalidField("spec.signers", f"must have at most {MAX_SIGNERS} signers")
     names = [signer.name for signer in spec.signers]
-    for number, signer in enumerate(spec.signers):
-        field = f"spec.signers[{number}]"
-        if not signer.name or names.index(signer.name) != number:
+    for index, signer in enumerate(spec.signers):
+        field = f"spec.signers[{index}]"
+        if not signer.name or names.index(signer.name) != index:
             raise InvalidField(f"{field}.name", "must be non-empty and unique")
         _check_signer(signer, field)
     if len(spec.pin_successions) > MAX_SUCCESSIONS:
         raise InvalidField("spec.pin_successions", f"must have at most {MAX_SUCCESSIONS} entries")
-    for number, document in enumerate(spec.pin_successions):
+    for index, document in enumerate(spec.pin_successions):
         try:
             read_succession(document)
         except ValueError as error:
-            raise InvalidField(f"spec.pin_successions[{number}]", f"is invalid: {error}") from error
+            raise InvalidField(f"spec.pin_successions[{index}]", f"is invalid: {error}") from error
 
 
 def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
@@ -254,8 +257,8 @@ def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
             raise InvalidField(
                 f"{field}.{list_name}", f"must have at most {MAX_SIGNER_LIST_ITEMS} entries"
             )
-        for number, entry in enumerate(entries):
-            check_text(entry, f"{field}.{list_name}[{number}]")
+        for index, entry in enumerate(entries):
+            check_text(entry, f"{field}.{list_name}[{index}]")
     if signer.slsa_build_level > MAX_BUILD_LEVEL:
         raise InvalidField(f"{field}.slsa_build_level", f"must be between 0 and {MAX_BUILD_LEVEL}")
     try:
@@ -273,23 +276,23 @@ def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> N
             f"is too large: {len(measurements.files)} files (limit {MAX_FILES}), {size} bytes (limit "
             f"{MAX_MEASUREMENTS_BYTES})",
         )
-    for number, file in enumerate(measurements.files):
+    for index, file in enumerate(measurements.files):
         if not file.name.startswith("/"):
             problem = f"{file.name[:80]!r} is not an absolute path on the node"
-            raise InvalidField(f"{field}.files[{number}].name", problem)
-        check_digest(file.digest, f"{field}.files[{number}].digest")
-    for number, register in enumerate(measurements.registers):
-        check_register(register.register, f"{field}.registers[{number}].register")
+            raise InvalidField(f"{field}.files[{index}].name", problem)
+        check_digest(file.digest, f"{field}.files[{index}].digest")
+    for index, register in enumerate(measurements.registers):
+        check_register(register.register, f"{field}.registers[{index}].register")
         if register.register in (FILES, CONFIGURATION):
             problem = (
                 "is computed by the controller and cannot be set; list files individually in "
                 "spec.measurements.files"
             )
-            raise InvalidField(f"{field}.registers[{number}].register", problem)
-        check_digest(register.value, f"{field}.registers[{number}].value")
+            raise InvalidField(f"{field}.registers[{index}].register", problem)
+        check_digest(register.value, f"{field}.registers[{index}].value")
     for kind in ("kernels", "boot_loaders"):
-        for number, program in enumerate(getattr(measurements, kind)):
-            check_digest(program.digest, f"{field}.{kind}[{number}].digest")
+        for index, program in enumerate(getattr(measurements, kind)):
+            check_digest(program.digest, f"{field}.{kind}[{index}].digest")
     for names in (
         [entry.name for entry in measurements.files],
         [entry.register for entry in measurements.registers],
@@ -306,15 +309,15 @@ def _check_sbom(sbom: observation_pb2.BlobRef, field: str) -> None:
         )
     if sbom.media_type not in MEDIA_TYPES:
         raise InvalidField(f"{field}.media_type", f"must be {' or '.join(MEDIA_TYPES)}")
-    for number, chunk in enumerate(sbom.chunks):
-        check_digest(chunk.digest, f"{field}.chunks[{number}].digest")
+    for index, chunk in enumerate(sbom.chunks):
+        check_digest(chunk.digest, f"{field}.chunks[{index}].digest")
 
 
 def _check_chain(
-    signed: artifact_pb2.SignedEnvelope | artifact_pb2.PayloadSignature, field: str
+    signed_message: artifact_pb2.SignedEnvelope | artifact_pb2.PayloadSignature, field: str
 ) -> None:
-    if len(signed.certificates) > MAX_CHAIN or any(
-        len(certificate) > MAX_CERTIFICATE_BYTES for certificate in signed.certificates
+    if len(signed_message.certificates) > MAX_CHAIN or any(
+        len(certificate) > MAX_CERTIFICATE_BYTES for certificate in signed_message.certificates
     ):
         raise InvalidField(
             f"{field}.certificates",

@@ -30,11 +30,11 @@ class ImageChainVerifier:
     """Checks images against their metadata in the payload store, which fetches missing payloads from the parent."""
 
     def __init__(
-        self, replica: Replica, payloads: ReplicatedPayloads, rights: PayloadAuthorizer
+        self, replica: Replica, payloads: ReplicatedPayloads, payload_authorizer: PayloadAuthorizer
     ) -> None:
         self._replica = replica
         self._payloads = payloads
-        self._rights = rights
+        self._rights = payload_authorizer
 
     async def find_problem(
         self, domain: str, spec: artifact_pb2.ArtifactSpec
@@ -43,10 +43,10 @@ class ImageChainVerifier:
 
         Returns None if the platforms match the image, or if the artifact is not an image.
         """
-        for number, content in enumerate(spec.platforms):
+        for index, content in enumerate(spec.platforms):
             if not content.image_id:
                 continue
-            evidence, platform = f"platforms[{number}]", format_platform(content.platform)
+            evidence, platform = f"platforms[{index}]", format_platform(content.platform)
             try:
                 async with asyncio.timeout(READ_TIMEOUT_S):
                     digests = {spec.digest, content.digest, content.image_id}
@@ -94,9 +94,9 @@ def _describe_mismatch(
         return message
     except oci.InvalidImage as error:
         return str(error)
-    actual = (image.manifest.digest, image.id, {blob.digest for blob in image.blobs})
+    actual_digests = (image.manifest.digest, image.id, {blob.digest for blob in image.blobs})
     return (
         ""
-        if actual == (content.digest, content.image_id, set(required_payloads(content)))
+        if actual_digests == (content.digest, content.image_id, set(required_payloads(content)))
         else message
     )

@@ -55,14 +55,14 @@ class PayloadMethods(ServicePart):
         self,
         replica: Replica,
         payloads: ReplicatedPayloads,
-        rights: PayloadAuthorizer,
+        payload_authorizer: PayloadAuthorizer,
         blobs: BlobStore,
         on_change: Callable[[str], None],
     ) -> None:
         super().__init__(replica)
         self._blobs = blobs
         self._payloads = payloads
-        self._rights = rights
+        self._rights = payload_authorizer
         self._on_change = on_change
         self._delta_budgets: dict[str, TokenBucket] = {}
 
@@ -156,8 +156,10 @@ class PayloadMethods(ServicePart):
         if not readers:
             return
         for delta in self._payloads.deltas_with_digest(digest):
-            endpoints = (delta.base_digest, delta.payload_digest)
-            if all([await self._rights.is_allowed(readers, endpoint) for endpoint in endpoints]):
+            delta_digests = (delta.base_digest, delta.payload_digest)
+            if all(
+                [await self._rights.is_allowed(readers, endpoint) for endpoint in delta_digests]
+            ):
                 return
         try:
             await self._rights.require_access(readers, digest)

@@ -113,20 +113,20 @@ def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Verif
             "RESOURCE_MISMATCH", f"the summary's resourceUri does not match {resource_uri(spec)}"
         )
     level = max(_parse_build_levels(levels), default=0)
-    fulfilled = {
+    met_requirements = {
         requirement
         for requirement, level_name in _REQUIREMENT_LEVELS.items()
         if level_name in levels
     }
-    fulfilled.add(artifact_pb2.REQUIREMENT_SIGNATURE)
+    met_requirements.add(artifact_pb2.REQUIREMENT_SIGNATURE)
     # A matching package URL does not prove the version, because the artifact's author chooses the URL.
     if predicate.get("souverixRelease") != _release_uri(spec):
-        fulfilled.discard(artifact_pb2.REQUIREMENT_VERSION)
+        met_requirements.discard(artifact_pb2.REQUIREMENT_VERSION)
     if level > 0:
-        fulfilled.add(artifact_pb2.REQUIREMENT_PROVENANCE)
+        met_requirements.add(artifact_pb2.REQUIREMENT_PROVENANCE)
     return VerificationSummary(
         predicate.get("verificationResult") == "PASSED",
-        frozenset(fulfilled),
+        frozenset(met_requirements),
         level,
         _parse_expire_ms(predicate.get("souverixExpireTime")),
         *_parse_policy(predicate.get("policy")),
@@ -152,11 +152,11 @@ def _parse_expire_ms(text: Any) -> int | None:
     if text is None:
         return None
     try:
-        parsed = datetime.fromisoformat(text) if isinstance(text, str) else None
+        expire_time = datetime.fromisoformat(text) if isinstance(text, str) else None
     except ValueError:
-        parsed = None
-    if parsed is None or parsed.tzinfo is None:
+        expire_time = None
+    if expire_time is None or expire_time.tzinfo is None:
         raise BadDocument(
             "STATEMENT_MALFORMED", "souverixExpireTime is not a valid RFC 3339 timestamp"
         )
-    return int(parsed.astimezone(UTC).timestamp() * 1000)
+    return int(expire_time.astimezone(UTC).timestamp() * 1000)

@@ -80,11 +80,11 @@ def verify_artifact(
     evaluation = ArtifactEvaluation(spec, trust, blobs or {}, now_ms, summary_keys, policies)
     if spec.HasField("sbom"):
         _verify_sbom(evaluation, "sbom", spec.sbom.digest)
-    for number, content in enumerate(spec.platforms):
+    for index, content in enumerate(spec.platforms):
         if content.HasField("sbom"):
-            _verify_sbom(evaluation, f"platforms[{number}].sbom", content.sbom.digest)
-    for number, envelope in enumerate(spec.envelopes):
-        _verify_envelope(evaluation, f"envelopes[{number}]", envelope)
+            _verify_sbom(evaluation, f"platforms[{index}].sbom", content.sbom.digest)
+    for index, envelope in enumerate(spec.envelopes):
+        _verify_envelope(evaluation, f"envelopes[{index}]", envelope)
     if spec.HasField("payload_signature"):
         _verify_payload_signature(evaluation, spec.payload_signature)
     return _build_verification(evaluation)
@@ -96,16 +96,17 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
         evaluation.proofs.get(position, EvidenceProof())
         for position in evaluation.whole_release.positions
     ]
-    fulfilled = frozenset.intersection(*(proof.requirements for proof in proofs))
+    met_requirements = frozenset.intersection(*(proof.requirements for proof in proofs))
     level = min(proof.level for proof in proofs)
-    missing = sorted(trust.requirements - fulfilled)
-    if missing:
+    unmet_requirements = sorted(trust.requirements - met_requirements)
+    if unmet_requirements:
         names = ", ".join(
-            enum_name(artifact_pb2.Requirement.DESCRIPTOR, requirement) for requirement in missing
+            enum_name(artifact_pb2.Requirement.DESCRIPTOR, requirement)
+            for requirement in unmet_requirements
         )
         # This message is also shown in domains that do not enforce verification.
         detail = f"verification in domain {trust.domain} requires {names}"
-        if any(proof.requirements.intersection(missing) for proof in proofs):
+        if any(proof.requirements.intersection(unmet_requirements) for proof in proofs):
             detail += " for each platform"
         evaluation.reject("policy", "REQUIREMENT_MISSING", detail)
     if level < trust.min_slsa_build_level:
@@ -117,7 +118,7 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
         )
     if any(finding.reason in CONTRADICTIONS for finding in evaluation.findings):
         state = artifact_pb2.VERIFICATION_STATE_FAILED
-    elif not missing and level >= trust.min_slsa_build_level:
+    elif not unmet_requirements and level >= trust.min_slsa_build_level:
         state = artifact_pb2.VERIFICATION_STATE_VERIFIED
     elif not spec.envelopes and not spec.HasField("payload_signature"):
         state = artifact_pb2.VERIFICATION_STATE_UNSIGNED
@@ -126,7 +127,7 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
     return Verification(
         state,
         tuple(evaluation.findings),
-        fulfilled,
+        met_requirements,
         level,
         min(evaluation.expiry_times_ms, default=None),
     )
@@ -169,10 +170,10 @@ def _verify_envelope(
         signers = find_signers(
             evaluation.now_ms, candidates, certificates, partial(is_envelope_signed_by, envelope)
         )
-        controllers = [
+        controller_keys = [
             key for key in evaluation.summary_keys if is_envelope_signed_by(envelope, key.key)
         ]
-        if not signers and not controllers:
+        if not signers and not controller_keys:
             message = f"not signed by any signer that domain {evaluation.trust.domain} trusts"
             if not certificates and any(signer.roots for signer in evaluation.trust.signers):
                 message += "; if the signer uses a certificate, attach the envelope again with the certificate chain"
@@ -182,7 +183,7 @@ def _verify_envelope(
     except BadDocument as error:
         evaluation.reject(evidence, error.reason, str(error))
         return
-    signer_name = signers[0].signer.name if signers else controllers[0].controller
+    signer_name = signers[0].signer.name if signers else controller_keys[0].controller
     subjects = evaluation.match_subjects(statement)
     if not subjects and statement.has_unknown_subjects:
         detail = (
@@ -202,7 +203,7 @@ def _verify_envelope(
             signer_name,
         )
     elif statement.predicate_type == SUMMARY_TYPE:
-        _verify_summary(evaluation, evidence, statement, signers, controllers)
+        _verify_summary(evaluation, evidence, statement, signers, controller_keys)
     else:
         _verify_statement(evaluation, evidence, statement, signers, signer_name)
 
@@ -358,16 +359,18 @@ def _verify_summary(
     evidence: str,
     statement: Statement,
     signers: Sequence[VerifiedSigner],
-    controllers: Sequence[SummaryKey],
+    controller_keys: Sequence[SummaryKey],
 ) -> None:
     """Evaluates a SLSA verification summary attestation signed by a controller or trusted signer."""
-    trusted = [
-        verified for verified in signers if artifact_pb2.SIGNER_USE_SUMMARY in verified.signer.uses
+    trusted_signatures = [
+        signature
+        for signature in signers
+        if artifact_pb2.SIGNER_USE_SUMMARY in signature.signer.uses
     ]
-    if controllers:
-        signer_name, expire_ms = controllers[0].controller, None
-    elif trusted:
-        signer_name, expire_ms = trusted[0].signer.name, trusted[0].expire_ms
+    if controller_keys:
+        signer_name, expire_ms = controller_keys[0].controller, None
+    elif trusted_signatures:
+        signer_name, expire_ms = trusted_signatures[0].signer.name, trusted_signatures[0].expire_ms
     else:
         detail = f"signer {signers[0].signer.name} is not trusted for verification summaries"
         evaluation.reject(evidence, "USE_NOT_ALLOWED", detail, signers[0].signer.name)
@@ -387,7 +390,7 @@ def _verify_summary(
         return
     current_digest = evaluation.policies.get(summary.policy_uri)
     if (
-        controllers
+        controller_keys
         and current_digest is not None
         and current_digest != f"sha256:{summary.policy_digest}"
     ):

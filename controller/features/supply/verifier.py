@@ -169,8 +169,8 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         if spec is None or not self.has_authority(domain):
             return None
         verdict = await self.compute_verdict(domain, spec, wall_clock_ms())
-        previous = recorded_verdict(self.state, domain, subject, spec)
-        if previous is not None and is_same_verdict(previous, verdict):
+        previous_verdict = recorded_verdict(self.state, domain, subject, spec)
+        if previous_verdict is not None and is_same_verdict(previous_verdict, verdict):
             return MAX_RECHECK_INTERVAL_S
         if verdict.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             uri = f"souverix:{policy_name(domain)}"
@@ -180,11 +180,11 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     def _write(
         self, proposal: Proposal, domain: str, subject: str, verdict: artifact_pb2.ArtifactVerdict
     ) -> None:
-        current = _read_artifact(proposal, domain, subject)
-        if current is None or spec_digest(current) != verdict.spec_digest:
+        current_spec = _read_artifact(proposal, domain, subject)
+        if current_spec is None or spec_digest(current_spec) != verdict.spec_digest:
             return
-        previous = recorded_verdict(proposal, domain, subject, current)
-        if previous is None or not is_same_verdict(previous, verdict):
+        previous_verdict = recorded_verdict(proposal, domain, subject, current_spec)
+        if previous_verdict is None or not is_same_verdict(previous_verdict, verdict):
             key = Key(domain, subject, ARTIFACT_VERDICT)
             proposal.write(*key, verdict, principal=self.principal)
 

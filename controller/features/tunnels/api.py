@@ -48,6 +48,7 @@ MAX_NAME_LENGTH = 256
 ID_BYTES = 16
 
 _NEXT_STEP = "check the node's connectivity with `souverixctl describe node`"
+_NOT_FOUND_STEP = "check the name; ports and log files must be listed in the agent's configuration"
 
 
 class _PendingTunnel(NamedTuple):
@@ -252,20 +253,20 @@ class TunnelService(ServicePart):
         self._check_route(
             request, caller, next_hop
         )  # Check again, because writing the audit entry took time.
-        tunnel_id, attached = secrets.token_bytes(ID_BYTES), asyncio.Future[ServedStream]()
-        self._pending_tunnels[tunnel_id] = _PendingTunnel(request.node, next_hop, attached)
+        tunnel_id, stream_future = secrets.token_bytes(ID_BYTES), asyncio.Future[ServedStream]()
+        self._pending_tunnels[tunnel_id] = _PendingTunnel(request.node, next_hop, stream_future)
         try:
             self._send_request(next_hop, request, tunnel_id)
-            await asyncio.wait([attached], timeout=STALL_TIMEOUT_S)
-            if not attached.done():
+            await asyncio.wait([stream_future], timeout=STALL_TIMEOUT_S)
+            if not stream_future.done():
                 raise TunnelError(
                     f"{next_hop.name} did not connect to {self._id} within {STALL_TIMEOUT_S:g}s; check its log"
                 )
-            await run(attached.result())
+            await run(stream_future.result())
         finally:
             del self._pending_tunnels[tunnel_id]
-            if attached.done():
-                attached.result().close()
+            if stream_future.done():
+                stream_future.result().close()
             if next_hop.link is not None and next_hop.link.relay:
                 next_hop.link.send(nodelink_pb2.ConnectResponse(tunnel=TunnelRequest(id=tunnel_id)))
 
@@ -292,5 +293,6 @@ def _convert_tunnel_errors() -> Iterator[None]:
     try:
         yield
     except TunnelError as error:
-        metadata = {"next_step": _NEXT_STEP}
+        is_missing = error.code == StatusCode.NOT_FOUND
+        metadata = {"next_step": _NOT_FOUND_STEP if is_missing else _NEXT_STEP}
         raise ServiceError(error.code, "TUNNEL_FAILED", str(error), metadata) from error

@@ -20,7 +20,7 @@ from controller.fleet.assignment.record import (
 )
 from controller.fleet.assignment.report import LatestReport, read_latest_report
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.assignment.states import BROKEN, UNSUCCESSFUL, StepPhase
+from controller.fleet.assignment.states import BROKEN_PHASES, UNSUCCESSFUL_PHASES, StepPhase
 from controller.fleet.desired.effective import (
     EffectiveState,
     NodeDeclaration,
@@ -178,10 +178,10 @@ class AssignedNode:
 
     def outdated_policies(self) -> list[str]:
         """Returns the policies whose current revision is not yet assigned to the node."""
-        staged = self.assignments.staged
+        staged_histories = self.assignments.staged
         return [
             name
-            for name, history in staged.items()
+            for name, history in staged_histories.items()
             if not self.is_at_revision(name, id_or_empty(history.current))
         ]
 
@@ -239,9 +239,11 @@ class AssignedNode:
 
     def _merge(self, revision_overrides: Mapping[str, str]) -> EffectiveState:
         """Merges the node's pinned revisions, using `revision_overrides` for the policies that it lists."""
-        staged = self.assignments.staged
+        staged_histories = self.assignments.staged
         if (record_bytes := self.record.SerializeToString()) not in self._pins:
-            self._pins[record_bytes] = {name: self.pinned_revision(name) for name in staged}
+            self._pins[record_bytes] = {
+                name: self.pinned_revision(name) for name in staged_histories
+            }
         pins = {
             name: revision_overrides.get(name, pin)
             for name, pin in self._pins[record_bytes].items()
@@ -266,16 +268,16 @@ class AssignedNode:
     # Steps.
 
     def expected_components(
-        self, rendered: RenderedSpec, names: Iterable[str]
+        self, rendered_spec: RenderedSpec, names: Iterable[str]
     ) -> list[StepComponent]:
         """Returns the expected state of the named components in a spec, omitting components that the node
         cannot apply.
         """
-        specs = rendered.components
-        expected = (
+        specs = rendered_spec.components
+        expected_states = (
             self.report.expected_state(name, specs[name]) for name in names if name in specs
         )
-        return [component for component in expected if component is not None]
+        return [component for component in expected_states if component is not None]
 
     def is_running(self, expected: StepComponent) -> bool:
         """Returns whether a component's reported state matches `expected`, including the release's content digest."""
@@ -289,8 +291,11 @@ class AssignedNode:
 
     def differing_components(self, policy: str, revision: str) -> set[str]:
         """Returns the components that would be delivered with a different spec under another revision."""
-        before, after = self.rendered.components, self.render_with(policy, revision).components
-        return {name for name, spec in after.items() if before.get(name) != spec}
+        old_specs, new_specs = (
+            self.rendered.components,
+            self.render_with(policy, revision).components,
+        )
+        return {name for name, spec in new_specs.items() if old_specs.get(name) != spec}
 
     def components_to_update(
         self, policy: str, revision: str, in_flight: Iterable[str] = ()
@@ -314,7 +319,7 @@ class AssignedNode:
             # A step's components roll back together, so a fix for one component must redeliver the others.
             names.update(component.name for component in last_step.components)
         for step in self.record.steps:
-            if step.state in BROKEN:
+            if step.state in BROKEN_PHASES:
                 step_names = {component.name for component in step.components}
                 unreliable_names |= step_names
                 # If this revision changes every component that is down after a failed step, redeliver all of that
@@ -322,10 +327,12 @@ class AssignedNode:
                 down_names = {name for name in step_names if is_down(self.report, name)}
                 if down_names and down_names <= self.differing_components(policy, revision):
                     names |= step_names
-        expected = self.expected_components(self.render_with(policy, revision), sorted(names))
+        expected_states = self.expected_components(
+            self.render_with(policy, revision), sorted(names)
+        )
         return [
             component
-            for component in expected
+            for component in expected_states
             if component.name in unreliable_names or not self.is_running(component)
         ]
 
@@ -347,57 +354,59 @@ class AssignedNode:
             return set()
         return {
             name
-            for selected in new_state.policies
-            if selected.name == policy
-            for name in selected.spec.components
+            for selected_policy in new_state.policies
+            if selected_policy.name == policy
+            for name in selected_policy.spec.components
         }
 
     def why_blocked(self, policy: str, revision: str) -> str:
         """Returns the reason why the node cannot be updated to `revision`, or an empty string if it can."""
         if reason := self._describe_replication_wait():
             return reason
-        before, after = self.effective, self._merge({policy: revision})
-        for (source, field), version in after.held_back.items():
+        old_state, new_state = self.effective, self._merge({policy: revision})
+        for (source, field), version in new_state.held_back.items():
             if source == policy:
                 return f"domain {self.domain} requires a verified artifact, and {field.component} {version} has none"
-        for field, contributions in after.contributions.items():
+        for field, contributions in new_state.contributions.items():
             source, _, updater, _ = contributions[-1]
             if (field.name, source) == (UPDATER_FIELD, policy) and (
                 reason := find_application_blocker(self.report.actual, field.component, updater)
             ):
                 return reason
-        return describe_exposed_purge(before, after, {policy}).replace(self.subject, OVERRIDE)
+        return describe_exposed_purge(old_state, new_state, {policy}).replace(
+            self.subject, OVERRIDE
+        )
 
     def failed_components(self) -> dict[str, str]:
         """Maps each component that is still failing after an update to the policy that caused the failure.
 
         The value is an empty string if the component had already failed before the update.
         """
-        failed: dict[str, str] = {}
+        failures: dict[str, str] = {}
         for step in self.record.steps:
             names = [component.name for component in step.components]
-            if step.state in BROKEN:
-                failed |= dict.fromkeys(names, step.source)
+            if step.state in BROKEN_PHASES:
+                failures |= dict.fromkeys(names, step.source)
             elif step.state == StepPhase.FAILURE_IGNORED.value:
-                failed = dict.fromkeys(names, "") | failed
-            elif step.state in UNSUCCESSFUL:
-                expected = self.expected_components(self.rendered, names)
-                failed |= {
+                failures = dict.fromkeys(names, "") | failures
+            elif step.state in UNSUCCESSFUL_PHASES:
+                expected_states = self.expected_components(self.rendered, names)
+                failures |= {
                     component.name: step.source
-                    for component in expected
+                    for component in expected_states
                     if not self.is_running(component)
                 }
-        return failed
+        return failures
 
     def _components_to_retry(self, policy: str, revision: str) -> set[str]:
         """Returns the components to redeliver because the rollout was retried or the node's pinned revision
         was lost.
         """
-        history, pinned = self.assignments.histories[policy], self.pinned_revision(policy)
+        history, pinned_id = self.assignments.histories[policy], self.pinned_revision(policy)
         old_revision, new_revision = (
-            self.assignments.revision(policy, revision_id) for revision_id in (pinned, revision)
+            self.assignments.revision(policy, revision_id) for revision_id in (pinned_id, revision)
         )
-        if new_revision is None or not pinned or not self.is_selected_by(policy, revision):
+        if new_revision is None or not pinned_id or not self.is_selected_by(policy, revision):
             return set()
         is_retried = old_revision is None or any(
             candidate.is_retry
@@ -440,8 +449,8 @@ class AssignedNode:
         """
         if not self.assignments.staged:
             return b""
-        policy_statuses, failed = NodePolicyStatuses(), self.failed_components()
-        assigned = _MergeResult(self.effective, self.rendered.guarded)
+        policy_statuses, failed_components = NodePolicyStatuses(), self.failed_components()
+        assigned_merge = _MergeResult(self.effective, self.rendered.guarded)
         for policy, history in self.assignments.staged.items():
             revisions = (
                 self.pinned_revision(policy),
@@ -450,21 +459,21 @@ class AssignedNode:
             )
             if any(self.is_selected_by(policy, revision) for revision in revisions):
                 policy_statuses.policies[policy].CopyFrom(
-                    self._policy_status(policy, assigned, failed)
+                    self._policy_status(policy, assigned_merge, failed_components)
                 )
         return policy_statuses.SerializeToString(deterministic=True)
 
     def _policy_status(
-        self, policy: str, assigned: _MergeResult, failed_names: Iterable[str]
+        self, policy: str, assigned_merge: _MergeResult, failed_names: Iterable[str]
     ) -> NodePolicyStatus:
         """Builds the node's rollout status for one staged policy."""
-        history, pinned = self.assignments.histories[policy], self.pinned_revision(policy)
+        history, pinned_id = self.assignments.histories[policy], self.pinned_revision(policy)
         pinned_revision, target = (
-            self.assignments.revision(policy, pinned),
+            self.assignments.revision(policy, pinned_id),
             id_or_empty(history.target),
         )
         status = NodePolicyStatus(
-            pinned=pinned, target=target, holds_target=self.is_at_revision(policy, target)
+            pinned=pinned_id, target=target, holds_target=self.is_at_revision(policy, target)
         )
         if not status.holds_target:
             status.changes = bool(self.components_to_update(policy, target))
@@ -474,8 +483,8 @@ class AssignedNode:
                 self.components_to_update(policy, id_or_empty(history.stable))
             )
         if history.target is not None and self.is_selected_by(policy, target):
-            target_result, declared_components = assigned, history.target.spec.components
-            if pinned != target:
+            target_result, declared_components = assigned_merge, history.target.spec.components
+            if pinned_id != target:
                 effective = self._merge({policy: target})
                 target_result = _MergeResult(effective, self._render(effective).guarded)
             status.guarded = next(

@@ -84,12 +84,12 @@ class DesiredStates:
 
     def resolve_spec(self, domain: str, node: str) -> action_pb2.ResolvedConfig:
         """Returns a node's whole assigned spec with its releases. The result is empty if the spec is unknown."""
-        assigned = self._read_node(domain, node)
-        if assigned.blocker:
+        assigned_node = self._read_node(domain, node)
+        if assigned_node.blocker:
             return action_pb2.ResolvedConfig()
         # A failed step keeps its pin. Sending its attempt ID stops the agent from repeating the failed update.
-        steps = open_steps(assigned.record) or _failed_steps(assigned)
-        return self._resolve(assigned, assigned.effective.desired.components, steps)
+        steps = open_steps(assigned_node.record) or _failed_steps(assigned_node)
+        return self._resolve(assigned_node, assigned_node.effective.desired.components, steps)
 
     def action_for(
         self, domain: str, node: str, action: command_pb2.Action
@@ -105,10 +105,10 @@ class DesiredStates:
         ):
             config.is_desired_state = True
             return action_pb2.ResolvedAction(apply_config=config)
-        resolved = _copy_client_fields(action)
+        resolved_action = _copy_client_fields(action)
         if specifies_software(action):
-            self._add_releases(resolved.apply_config, domain, f"nodes/{node}")
-        return resolved
+            self._add_releases(resolved_action.apply_config, domain, f"nodes/{node}")
+        return resolved_action
 
     def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
         """Returns the state that a node should converge to automatically, without receiving a command.
@@ -117,22 +117,22 @@ class DesiredStates:
         staged rollouts are changing. The state is empty during a freeze or outside the maintenance window, but the node
         still completes an update in progress.
         """
-        assigned = self._read_node(domain, node)
-        names = self._components_to_maintain(assigned)
-        if names is None or assigned.blocker:
+        assigned_node = self._read_node(domain, node)
+        names = self._components_to_maintain(assigned_node)
+        if names is None or assigned_node.blocker:
             return MaintainedState(_EMPTY_CONFIG)
-        steps = open_steps(assigned.record)
-        verdict = self._check_change(assigned, now_ms, has_started=bool(steps))
+        steps = open_steps(assigned_node.record)
+        verdict = self._check_change(assigned_node, now_ms, has_started=bool(steps))
         until_ms = verdict.until_ms
         if verdict.reasons:
             until_ms = until_ms or now_ms + RECHECK_INTERVAL_MS
-            exemption = self._check_exemption(assigned, steps[-1], now_ms) if steps else None
+            exemption = self._check_exemption(assigned_node, steps[-1], now_ms) if steps else None
             if exemption is not None:
                 until_ms = min(until_ms, exemption.until_ms or until_ms)
             if exemption is None or exemption.reasons:
-                return self._waiting_state(assigned, names, now_ms, until_ms)
+                return self._waiting_state(assigned_node, names, now_ms, until_ms)
             names = {component.name for component in steps[-1].components}
-        config = self._resolve(assigned, names, steps)
+        config = self._resolve(assigned_node, names, steps)
         # A release has both a digest and a rejection only if it has no content for the node's platform.
         is_platform_unsupported = any(
             component.release.digest and component.release.rejection
@@ -140,15 +140,15 @@ class DesiredStates:
         )
         if (
             is_platform_unsupported
-            and not read_node_platform(self._state_view, domain, assigned.subject).architecture
+            and not read_node_platform(self._state_view, domain, assigned_node.subject).architecture
         ):
             return MaintainedState(_EMPTY_CONFIG, awaits_report=True)
         # The safety checks depend on the node's report, so their result can change with the next report.
-        has_withheld_components = not names.isdisjoint(assigned.rendered.guarded)
+        has_withheld_components = not names.isdisjoint(assigned_node.rendered.guarded)
         return MaintainedState(
             config,
             until_ms,
-            is_platform_unsupported or has_withheld_components or is_changing(assigned.report),
+            is_platform_unsupported or has_withheld_components or is_changing(assigned_node.report),
         )
 
     def serialize_upcoming_releases(
@@ -159,7 +159,7 @@ class DesiredStates:
         `versions` maps component names to versions. The result is empty if the node has nothing to download. Results
         are interned, because many nodes wait for the same releases.
         """
-        subject, upcoming = f"nodes/{node}", action_pb2.ResolvedConfig()
+        subject, upcoming_config = f"nodes/{node}", action_pb2.ResolvedConfig()
         report = read_latest_report(self._state_view, domain, subject)
         for name, version in versions.items():
             if version in ("", report.component_state(name).version):
@@ -167,11 +167,11 @@ class DesiredStates:
             release = self._resolve_release(domain, subject, name, version)
             is_admitted = self._supply_policy.admits(domain, version, name)
             if release and release.content and release.content.digest and is_admitted:
-                component = upcoming.components[name]
+                component = upcoming_config.components[name]
                 component.target_version, component.payload_digest = version, release.content.digest
                 component.release.content.CopyFrom(release.content)
                 component.release.content.ClearField("sbom")
-        serialized = upcoming.SerializeToString(deterministic=True)
+        serialized = upcoming_config.SerializeToString(deterministic=True)
         return self._upcoming.setdefault(serialized, serialized)
 
     def check_change(self, domain: str, node: str, now_ms: int) -> ChangeVerdict:
@@ -379,10 +379,12 @@ def _failed_steps(node: AssignedNode) -> list[Step]:
     """Returns the failed steps whose spec is still assigned to a node."""
 
     def is_assigned(step: Step) -> bool:
-        expected = node.expected_components(
+        expected_states = node.expected_components(
             node.rendered, [component.name for component in step.components]
         )
-        return bool(expected) and comparable_specs(expected) == comparable_specs(step.components)
+        return bool(expected_states) and comparable_specs(expected_states) == comparable_specs(
+            step.components
+        )
 
     return [
         step
@@ -393,7 +395,7 @@ def _failed_steps(node: AssignedNode) -> list[Step]:
 
 def _copy_client_fields(action: command_pb2.Action) -> action_pb2.ResolvedAction:
     """Converts an action to the agent's message, which uses the same field numbers."""
-    sanitized = deepcopy(action)
+    sanitized_action = deepcopy(action)
     # An unknown field could have the number of a field that only the controller may set.
-    sanitized.DiscardUnknownFields()
-    return action_pb2.ResolvedAction.FromString(sanitized.SerializeToString())
+    sanitized_action.DiscardUnknownFields()
+    return action_pb2.ResolvedAction.FromString(sanitized_action.SerializeToString())

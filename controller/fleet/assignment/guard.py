@@ -38,7 +38,7 @@ def render(
 
     `effective` is the node's merged state, and `actual` is its latest report.
     """
-    components, guarded = dict(effective.desired.components), {}
+    components, guarded_components = dict(effective.desired.components), {}
     for state in actual.components:
         spec = components.get(state.name)
         if spec is None or spec.updater in REMOVALS:
@@ -48,13 +48,13 @@ def render(
         else:
             reason = why_values_orphaned(effective, state)
         if reason:
-            guarded[state.name] = reason
+            guarded_components[state.name] = reason
             del components[state.name]
         elif is_configuration_withdrawn(spec, state):
             components[state.name] = node_pb2.ComponentSpec(
                 target_version=spec.target_version, updater=spec.updater, configuration={}
             )
-    return RenderedSpec(components, guarded)
+    return RenderedSpec(components, guarded_components)
 
 
 def why_version_blocked(

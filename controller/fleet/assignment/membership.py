@@ -46,20 +46,22 @@ def reassign_on_change(
         yield
         return
     assignments = Assignments(proposal, domain)
-    old, is_new = assignments.read_node(subject), not exists(proposal, domain, subject)
-    selection = {policy: _selection_flags(old, policy, old) for policy in assignments.staged}
+    old_node, is_new = assignments.read_node(subject), not exists(proposal, domain, subject)
+    selection = {
+        policy: _selection_flags(old_node, policy, old_node) for policy in assignments.staged
+    }
     yield
     node = assignments.read_node(subject)
     drafted_record = deepcopy(node.record)
 
     def needs_stable(policy: str) -> bool:
         # The enclosed block changed the pin itself, by copying a late write.
-        if node.pinned_revision(policy) != old.pinned_revision(policy):
+        if node.pinned_revision(policy) != old_node.pinned_revision(policy):
             return _is_unapproved(node, policy)
-        return is_new or _selection_flags(node, policy, old) != selection[policy]
+        return is_new or _selection_flags(node, policy, old_node) != selection[policy]
 
     changed_policies = list(filter(needs_stable, assignments.staged))
-    previous_components = set() if is_new else _declared_components(old, changed_policies)
+    previous_components = set() if is_new else _declared_components(old_node, changed_policies)
     pin_stable(node, changed_policies)
     _add_pending_components(
         node, previous_components | _declared_components(node, changed_policies)

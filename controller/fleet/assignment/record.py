@@ -40,28 +40,28 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
     records = [
         write.body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))
     ]
-    merged = Assignment(
+    merged_record = Assignment(
         generation=max(record.generation for record in records),
         pending_components=sorted(
             {name for record in records for name in record.pending_components}
         ),
     )
-    latest: dict[str, Step] = {}
+    latest_steps: dict[str, Step] = {}
     for record in records:
-        merged.required_revisions.update(record.required_revisions)
+        merged_record.required_revisions.update(record.required_revisions)
         for source in {*record.pins, *(step.source for step in record.steps)}:
             step = find_step(record, source)
-            if source in latest and (
-                step is None or _recency_key(step) < _recency_key(latest[source])
+            if source in latest_steps and (
+                step is None or _recency_key(step) < _recency_key(latest_steps[source])
             ):
                 continue
             if step is not None:
-                latest[source] = step
-            merged.pins.pop(source, None)
+                latest_steps[source] = step
+            merged_record.pins.pop(source, None)
             if source in record.pins:
-                merged.pins[source] = record.pins[source]
-    merged.steps.extend(sorted(latest.values(), key=_recency_key))
-    return _normalize_states(merged)
+                merged_record.pins[source] = record.pins[source]
+    merged_record.steps.extend(sorted(latest_steps.values(), key=_recency_key))
+    return _normalize_states(merged_record)
 
 
 def _normalize_states(record: Assignment) -> Assignment:
@@ -179,13 +179,13 @@ def serialize_outline(record: Assignment) -> bytes:
 
 
 @lru_cache(maxsize=OUTLINE_CACHE_SIZE)
-def has_only_progressed(before: bytes, after: bytes) -> bool:
+def has_only_progressed(old_bytes: bytes, new_bytes: bytes) -> bool:
     """Returns whether two results of `serialize_outline` differ only in steps that advanced without failing.
 
     Such a change does not affect `assignment_cache_key`.
     """
-    old, new = map(Assignment.FromString, (before, after))
-    for earlier, later in zip(old.steps, new.steps, strict=False):
-        if earlier.state in IN_PROGRESS and later.state in ON_TRACK:
-            earlier.state, earlier.has_succeeded = later.state, later.has_succeeded
-    return before != after and old == new
+    old, new = map(Assignment.FromString, (old_bytes, new_bytes))
+    for old_step, new_step in zip(old.steps, new.steps, strict=False):
+        if old_step.state in IN_PROGRESS and new_step.state in ON_TRACK:
+            old_step.state, old_step.has_succeeded = new_step.state, new_step.has_succeeded
+    return old_bytes != new_bytes and old == new

@@ -7,7 +7,7 @@ from controller.fleet.revisions.history import PolicyHistory, Revision
 
 def choose_revision(
     history: PolicyHistory,
-    pinned: str,
+    pinned_id: str,
     *,
     is_pin_aborted: bool,
     is_wave_open: bool,
@@ -38,7 +38,7 @@ def choose_revision(
         return target.id
     if is_pin_aborted:
         return id_or_empty(history.stable)
-    return pinned
+    return pinned_id
 
 
 def id_or_empty(revision: Revision | None) -> str:

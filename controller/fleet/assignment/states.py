@@ -114,13 +114,13 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
 IN_PROGRESS: Final[frozenset[int]] = frozenset({StepPhase.UPDATING, StepPhase.SOAKING})
 
 #: States in which the node is, or may be, down because of the step.
-BROKEN: Final[frozenset[int]] = frozenset({StepPhase.SILENT, StepPhase.STUCK})
+BROKEN_PHASES: Final[frozenset[int]] = frozenset({StepPhase.SILENT, StepPhase.STUCK})
 
 #: States in which the node occupies a slot in the disruption budget.
-UNAVAILABLE: Final = IN_PROGRESS | BROKEN
+UNAVAILABLE: Final = IN_PROGRESS | BROKEN_PHASES
 
 #: States that count as a failure.
-UNSUCCESSFUL: Final[frozenset[int]] = frozenset(
+UNSUCCESSFUL_PHASES: Final[frozenset[int]] = frozenset(
     {StepPhase.FAILED, StepPhase.STUCK, StepPhase.DRIFTED}
 )
 

@@ -18,7 +18,7 @@ from controller.fleet.assignment.record import (
     step_in_progress,
 )
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL
+from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL_PHASES
 from controller.fleet.state_view import committed_state, set_time
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_UPDATING, StepComponent
@@ -84,19 +84,19 @@ def start_step(
     has_slot = last_step.state in UNAVAILABLE
     if not (has_slot or has_free_slot):
         return StartResult.NOTHING
-    history, pinned = node.assignments.histories[policy], node.pinned_revision(policy)
-    pinned_revision = node.assignments.revision(policy, pinned)
+    history, pinned_id = node.assignments.histories[policy], node.pinned_revision(policy)
+    pinned_revision = node.assignments.revision(policy, pinned_id)
     is_rollback = (
         pinned_revision is not None
         and pinned_revision.is_aborted
         and revision == id_or_empty(history.stable)
     )
-    is_unfinished = last_step.revision == pinned and not last_step.has_succeeded
+    is_unfinished = last_step.revision == pinned_id and not last_step.has_succeeded
     _record_health(node, policy, components, last_step)
     step = Step(
         source=policy,
         revision=revision,
-        previous_revision=last_step.previous_revision if is_unfinished else pinned,
+        previous_revision=last_step.previous_revision if is_unfinished else pinned_id,
         wave=wave,
         is_wave_by_id=is_wave_by_id,
         known_report_time=node.report.actual.report_time,
@@ -127,7 +127,7 @@ def start_job_step(
     """
 
     def is_done(step: Step) -> bool:
-        is_retried = step.revision != revision and step.state in UNSUCCESSFUL
+        is_retried = step.revision != revision and step.state in UNSUCCESSFUL_PHASES
         # Compare deadlines to distinguish this job from a deleted job with the same name.
         return step.expire_time.ToMilliseconds() == expire_ms and not is_retried
 

@@ -11,7 +11,7 @@ from controller.fleet.assignment.record import Assignment, Step, step_in_progres
 from controller.fleet.assignment.states import (
     TRANSITIONS,
     UNAVAILABLE,
-    UNSUCCESSFUL,
+    UNSUCCESSFUL_PHASES,
     StepObservation,
     StepPhase,
 )
@@ -106,7 +106,7 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
     if history is None or target is None or target.id != step.revision:
         return False
     if not (is_success and target.is_stable):
-        return is_success or step.state in UNSUCCESSFUL
+        return is_success or step.state in UNSUCCESSFUL_PHASES
     owner = history.owner
     run = DomainRun(owner, owner, history.subject).key_in(owner).read(assignments.state_view)
     return run is None or run.target != target.id or not run.has_completed
@@ -143,13 +143,13 @@ class _StepTracker:
 
     def _clear_applied_components(self) -> None:
         node, pending = self._node, self._node.record.pending_components
-        remaining = [
+        remaining_names = [
             component.name
             for component in node.expected_components(node.rendered, pending)
             if not node.is_running(component)
         ]
-        if len(remaining) < len(pending) and not evidence.is_changing(self._report):
-            pending[:] = remaining
+        if len(remaining_names) < len(pending) and not evidence.is_changing(self._report):
+            pending[:] = remaining_names
             self._is_changed = True
 
     def _advance(self, step: Step, observation: StepObservation | None) -> None:
@@ -164,7 +164,7 @@ class _StepTracker:
         if transition.to is StepPhase.SUCCEEDED:
             step.has_succeeded = True
             step.ClearField("reason")
-        elif transition.to in UNSUCCESSFUL and (
+        elif transition.to in UNSUCCESSFUL_PHASES and (
             details := self._failure_details(step, observation)
         ):
             step.reason += f": {details[:MAX_DETAIL_LENGTH]}"
@@ -271,8 +271,10 @@ class _StepTracker:
         ):
             return None
         if not report.matches_all(step.components):
-            expected = self._node.expected_components(self._node.rendered, _component_names(step))
-            if comparable_specs(expected) == comparable_specs(step.components):
+            expected_states = self._node.expected_components(
+                self._node.rendered, _component_names(step)
+            )
+            if comparable_specs(expected_states) == comparable_specs(step.components):
                 return StepObservation.TARGET_LOST
             # Another policy or an override has since changed the spec, so a new failure is not attributed to this step.
             if evidence.has_failed(step, report):
@@ -305,17 +307,17 @@ class _StepTracker:
         node unhealthy, because a recovery with different values must not count as a success for the revision.
         """
         node = self._node
-        expected = node.expected_components(node.rendered, _component_names(step))
-        if comparable_specs(expected) == comparable_specs(step.components) or node.blocker:
+        expected_states = node.expected_components(node.rendered, _component_names(step))
+        if comparable_specs(expected_states) == comparable_specs(step.components) or node.blocker:
             return True
-        if step.state == StepPhase.STUCK.value or not (expected and self._has_effect(step)):
+        if step.state == StepPhase.STUCK.value or not (expected_states and self._has_effect(step)):
             return False
         previous_components = {component.name: component for component in step.components}
-        for component in expected:
+        for component in expected_states:
             component.known_health = previous_components[component.name].known_health
             component.had_failed = previous_components[component.name].had_failed
         del step.components[:]
-        step.components.extend(expected)
+        step.components.extend(expected_states)
         self._is_changed = True
         return True
 
@@ -326,16 +328,19 @@ class _StepTracker:
             return False
         if step.revision == step.previous_revision:
             return True  # The step rolls back an unfinished update.
-        before = node.render_with(policy, step.previous_revision).components
-        after = node.rendered.components
+        old_specs = node.render_with(policy, step.previous_revision).components
+        new_specs = node.rendered.components
         return any(
-            name in after and after[name] != before.get(name) for name in _component_names(step)
+            name in new_specs and new_specs[name] != old_specs.get(name)
+            for name in _component_names(step)
         )
 
     def _is_health_known(self, step: Step) -> bool:
         healths = [self._report.component_state(name).health for name in _component_names(step)]
-        reported = [health for health in healths if health] or [self._report.actual.runtime.health]
-        return node_pb2.RUNTIME_HEALTH_UNKNOWN not in reported
+        reported_healths = [health for health in healths if health] or [
+            self._report.actual.runtime.health
+        ]
+        return node_pb2.RUNTIME_HEALTH_UNKNOWN not in reported_healths
 
     def _has_content_mismatch(self, step: Step) -> bool:
         """Returns whether the node's installed software or configuration files differ from the step's target."""

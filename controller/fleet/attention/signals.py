@@ -19,14 +19,14 @@ class Signals:
     def __init__(self) -> None:
         self._providers: dict[type, list[Callable[[], Iterable[Any]]]] = defaultdict(list)
 
-    def provide(self, signal_type: type[S], read: Callable[[], Iterable[S]]) -> None:
-        """Registers a provider. `read` returns the provider's current signals and must not block."""
-        self._providers[signal_type].append(read)
+    def provide(self, signal_type: type[S], provider: Callable[[], Iterable[S]]) -> None:
+        """Registers a provider. `provider` returns the provider's current signals and must not block."""
+        self._providers[signal_type].append(provider)
 
     def read(self, signal_type: type[S]) -> Iterator[S]:
         """Yields the current signals from every provider of `signal_type`."""
-        for read in self._providers[signal_type]:
-            yield from read()
+        for provider in self._providers[signal_type]:
+            yield from provider()
 
 
 class BackupSignal(NamedTuple):

@@ -116,26 +116,26 @@ def add_planned_update(baseline: Baseline, update: Update) -> Baseline:
 
 
 def accept_installed_updates(
-    baseline: Baseline, reported: node_pb2.ActualState, now_ms: int
+    baseline: Baseline, actual_state: node_pb2.ActualState, now_ms: int
 ) -> Baseline:
     """Returns the baseline after accepting the pending updates that the node reports as installed."""
     if any(
         status.updates and status.updates[0].state in _IN_PROGRESS_STATES
-        for status in reported.components
+        for status in actual_state.components
     ):
         return baseline
     for component in dict.fromkeys(update.component for update in baseline.updates):
-        baseline = _accept_component_updates(component, baseline, reported, now_ms)
+        baseline = _accept_component_updates(component, baseline, actual_state, now_ms)
     return baseline
 
 
 def _accept_component_updates(
-    component: str, baseline: Baseline, reported: node_pb2.ActualState, now_ms: int
+    component: str, baseline: Baseline, actual_state: node_pb2.ActualState, now_ms: int
 ) -> Baseline:
     """Returns the baseline after accepting the measurements of one component's installed updates."""
     updates = baseline.component_updates(component)
     installed_indexes = [
-        index for index, update in enumerate(updates) if _is_installed(update, reported)
+        index for index, update in enumerate(updates) if _is_installed(update, actual_state)
     ]
     if not installed_indexes or updates[installed_indexes[-1]].HasField("accept_time"):
         return baseline
@@ -157,17 +157,17 @@ def _accept_component_updates(
     configurations = {name: digest for name, digest in configurations.items() if digest}
     if baseline.knows_configurations:
         registers[CONFIGURATION] = configuration_value(configurations)
-    newest = Update()
-    newest.CopyFrom(updates[installed_indexes[-1]])
-    newest.accept_time.CopyFrom(timestamp(now_ms))
+    newest_update = Update()
+    newest_update.CopyFrom(updates[installed_indexes[-1]])
+    newest_update.accept_time.CopyFrom(timestamp(now_ms))
     other_updates = (update for update in baseline.updates if update.component != component)
     return replace(
         baseline,
         registers=registers,
         files=files,
         configurations=configurations,
-        updates=(*other_updates, newest, *updates[installed_indexes[-1] + 1 :]),
-        previous=_record_previous_version(component, baseline, registers, files, reported),
+        updates=(*other_updates, newest_update, *updates[installed_indexes[-1] + 1 :]),
+        previous=_record_previous_version(component, baseline, registers, files, actual_state),
     )
 
 
@@ -192,15 +192,15 @@ def is_expected(baseline: Baseline, register: str, measurements: Measurements) -
 def _has_expected_configurations(baseline: Baseline, measurements: Measurements) -> bool:
     """Returns whether every inspected component has either its accepted configuration or a pending one."""
     parts = measurements.get_parts(CONFIGURATION)
-    missing = [(name, "") for name in baseline.configurations.keys() - dict(parts).keys()]
-    allowed = set(baseline.configurations.items()) | {
+    missing_parts = [(name, "") for name in baseline.configurations.keys() - dict(parts).keys()]
+    allowed_parts = set(baseline.configurations.items()) | {
         (update.component, measurement.value)
         for update in baseline.pending_updates
         for measurement in update.measurements.registers
         if measurement.register == CONFIGURATION
     }
-    unexpected = {name for name, _ in {*parts, *missing} - allowed}
-    return unexpected <= uninspected_components(measurements)
+    unexpected_names = {name for name, _ in {*parts, *missing_parts} - allowed_parts}
+    return unexpected_names <= uninspected_components(measurements)
 
 
 def unexpected_files(
@@ -212,13 +212,13 @@ def unexpected_files(
     """
     if [path for path, _ in parts] != list(baseline.files):
         return None
-    planned = {
+    planned_files = {
         (file.name, file.digest)
         for update in baseline.pending_updates
         for file in update.measurements.files
     }
-    allowed = planned | set(baseline.files.items())
-    return [part for part in parts if part not in allowed]
+    allowed_files = planned_files | set(baseline.files.items())
+    return [part for part in parts if part not in allowed_files]
 
 
 def _record_previous_version(
@@ -226,24 +226,26 @@ def _record_previous_version(
     baseline: Baseline,
     registers: Mapping[str, str],
     files: Mapping[str, str],
-    reported: node_pb2.ActualState,
+    actual_state: node_pb2.ActualState,
 ) -> tuple[Update, ...]:
     """Returns the new value of `Baseline.previous` after `component` was updated.
 
     The component's entry records the replaced version and the old values of the measurements that changed.
     """
-    previous = Update(component=component)
+    previous_update = Update(component=component)
     for path, digest in baseline.files.items():
         if files[path] != digest:
-            previous.measurements.files.add(name=path, digest=digest)
+            previous_update.measurements.files.add(name=path, digest=digest)
     for name, value in baseline.registers.items():
         if name not in (FILES, CONFIGURATION) and registers[name] != value:
-            previous.measurements.registers.add(register=name, value=value)
-    if not previous.HasField("measurements"):
+            previous_update.measurements.registers.add(register=name, value=value)
+    if not previous_update.HasField("measurements"):
         return baseline.previous
-    installed_version, _ = _reported_version_and_hash(component, reported)
+    installed_version, _ = _reported_version_and_hash(component, actual_state)
     latest_updates = (
-        item.updates[0] for item in reported.components if item.updates and item.name == component
+        item.updates[0]
+        for item in actual_state.components
+        if item.updates and item.name == component
     )
     version = next(
         (
@@ -258,11 +260,11 @@ def _record_previous_version(
     pending_versions = {
         item.version for item in baseline.pending_updates if item.component == component
     }
-    others = tuple(update for update in baseline.previous if update.component != component)
+    other_updates = tuple(update for update in baseline.previous if update.component != component)
     if not version or version in pending_versions:
-        return others
-    previous.version = version
-    return (*others, previous)
+        return other_updates
+    previous_update.version = version
+    return (*other_updates, previous_update)
 
 
 def _fill_missing_measurements(
@@ -282,17 +284,19 @@ def _fill_missing_measurements(
     return planned_update
 
 
-def _is_installed(update: Update, reported: node_pb2.ActualState) -> bool:
-    version, config_hash = _reported_version_and_hash(update.component, reported)
+def _is_installed(update: Update, actual_state: node_pb2.ActualState) -> bool:
+    version, config_hash = _reported_version_and_hash(update.component, actual_state)
     if update.is_removal:
         return not (version or config_hash)
     return update.version in ("", version) and update.config_hash in ("", config_hash)
 
 
-def _reported_version_and_hash(component: str, reported: node_pb2.ActualState) -> tuple[str, str]:
+def _reported_version_and_hash(
+    component: str, actual_state: node_pb2.ActualState
+) -> tuple[str, str]:
     """Returns the reported version and configuration hash of a component."""
-    matching = (status for status in reported.components if status.name == component)
-    return next(((status.version, status.config_hash) for status in matching), ("", ""))
+    matches = (status for status in actual_state.components if status.name == component)
+    return next(((status.version, status.config_hash) for status in matches), ("", ""))
 
 
 #: Update states in which a component may be partially updated, or may still roll back automatically.

@@ -91,7 +91,10 @@ class BootVerdict(NamedTuple):
 
 
 def appraise_boot(
-    boot: MeasuredBoot | None, rules: Mapping[str, str], domain: str, released: ReleasedPrograms
+    boot: MeasuredBoot | None,
+    rules: Mapping[str, str],
+    domain: str,
+    released_programs: ReleasedPrograms,
 ) -> BootVerdict:
     """Evaluates the boot rules for a node.
 
@@ -120,7 +123,9 @@ def appraise_boot(
         )
     if KERNEL not in rules:
         return BootVerdict()
-    return _appraise_programs(boot, released.get_programs(domain, rules[KERNEL]), rules[KERNEL])
+    return _appraise_programs(
+        boot, released_programs.get_programs(domain, rules[KERNEL]), rules[KERNEL]
+    )
 
 
 def check_boot_log(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[RegisterFinding, ...]:

@@ -108,12 +108,12 @@ class Challenges:
         """
         expired_nodes = []
         while self._outstanding:
-            node, oldest = next(iter(self._outstanding.items()))
-            if now_s <= self._expiry_s(oldest):
+            node, oldest_challenge = next(iter(self._outstanding.items()))
+            if now_s <= self._expiry_s(oldest_challenge):
                 break
-            age_s = now_s - oldest.created_s
-            if age_s + self._ttl_s <= MAX_CHALLENGE_AGE_S and is_delayed(oldest):
-                self._outstanding[node] = replace(oldest, extension_s=age_s)
+            age_s = now_s - oldest_challenge.created_s
+            if age_s + self._ttl_s <= MAX_CHALLENGE_AGE_S and is_delayed(oldest_challenge):
+                self._outstanding[node] = replace(oldest_challenge, extension_s=age_s)
                 self._outstanding.move_to_end(node)
                 continue
             self.drop(node)

@@ -34,15 +34,19 @@ class LastCounters:
 
     def exchange(self, key: bytes, counters: TpmCounters) -> Counters:
         """Stores a quote's counters and returns the counters of the previous quote."""
-        previous = self._by_key.pop(key, NO_COUNTERS)
+        previous_counters = self._by_key.pop(key, NO_COUNTERS)
         self._by_key[key] = _as_tuple(counters)
         if len(self._by_key) > MAX_KEYS:
             self._by_key.popitem(last=False)
-        return previous
+        return previous_counters
 
 
 def find_counter_regression(
-    counters: TpmCounters, last: Counters, recorded: TpmAttestation, accepted_ms: int, now_ms: int
+    counters: TpmCounters,
+    last: Counters,
+    stored_attestation: TpmAttestation,
+    accepted_ms: int,
+    now_ms: int,
 ) -> CounterRegression | None:
     """Returns the counter regression in this quote, or an earlier regression that no operator has accepted yet.
 
@@ -55,15 +59,19 @@ def find_counter_regression(
         accepted_ms: The time of the last regression that an operator accepted.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    before = max(last, _as_tuple(recorded.counters))
-    recorded_ms = recorded.counter_regression.time.ToMilliseconds()
-    if _as_tuple(counters) < before:
+    highest_counters = max(last, _as_tuple(stored_attestation.counters))
+    recorded_ms = stored_attestation.counter_regression.time.ToMilliseconds()
+    if _as_tuple(counters) < highest_counters:
         return CounterRegression(
             time=timestamp(max(now_ms, recorded_ms + 1, accepted_ms + 1)),
-            before=TpmCounters(reset_count=before[0], restart_count=before[1], clock_ms=before[2]),
+            before=TpmCounters(
+                reset_count=highest_counters[0],
+                restart_count=highest_counters[1],
+                clock_ms=highest_counters[2],
+            ),
             after=counters,
         )
-    return recorded.counter_regression if recorded_ms > accepted_ms else None
+    return stored_attestation.counter_regression if recorded_ms > accepted_ms else None
 
 
 def build_regression_finding(regression: CounterRegression) -> attestation_pb2.RegisterFinding:

@@ -84,8 +84,8 @@ def effective_policy_spec(
         max_age=timedelta(milliseconds=policy.max_age_ms),
         on_failure=policy.on_failure,  # type: ignore[arg-type]
     )
-    for register, allowed in policy.rules:
-        spec.rules.add(register=register, allowed=sorted(allowed))
+    for register, allowed_values in policy.rules:
+        spec.rules.add(register=register, allowed=sorted(allowed_values))
     for name in policy.boot_rules:
         spec.rules.add(register=name)
     return spec
@@ -96,7 +96,7 @@ def _merge_policies(events: tuple[tuple[str, bytes], ...]) -> EffectiveAttestati
     """Merges (domain, serialized policy event) pairs into one policy, using the strictest value of each setting."""
     boot_rules: dict[str, str] = {}
     rules: list[tuple[str, frozenset[str]]] = []
-    pinned: set[str] = set()
+    pinned_registers: set[str] = set()
     intervals, ages = [], []
     action: int = attestation_pb2.FAILURE_ACTION_UNSPECIFIED
     for domain, event in events:
@@ -106,7 +106,7 @@ def _merge_policies(events: tuple[tuple[str, bytes], ...]) -> EffectiveAttestati
                 boot_rules.setdefault(rule.register, domain)
             else:
                 rules.append((rule.register, frozenset(rule.allowed)))
-        pinned.update(spec.pinned_registers)
+        pinned_registers.update(spec.pinned_registers)
         action = max(action, spec.on_failure)
         if spec.HasField("interval"):
             intervals.append(spec.interval.ToMilliseconds())
@@ -116,7 +116,7 @@ def _merge_policies(events: tuple[tuple[str, bytes], ...]) -> EffectiveAttestati
     max_age_ms = min(ages, default=DEFAULT_AGE_INTERVALS * interval_ms)
     return EffectiveAttestationPolicy(
         tuple(rules),
-        frozenset(pinned),
+        frozenset(pinned_registers),
         # Challenge at least twice per `max_age`, so that a verification cannot expire between challenges.
         min(interval_ms, max_age_ms // 2),
         max_age_ms,
@@ -228,7 +228,7 @@ def accept_measurements(
         expected: The effective policy. Only the registers that it pins are replaced.
         baseline: The current baseline.
     """
-    retained = {
+    retained_registers = {
         register: value
         for register, value in baseline.registers.items()
         if register not in expected.pinned
@@ -236,7 +236,10 @@ def accept_measurements(
     accepted_values = {name: registers[name] for name in expected.pinned if name in registers}
     files = baseline.files if accepted_values.get(FILES) == baseline.registers.get(FILES) else {}
     return replace(
-        baseline, registers={**retained, **accepted_values}, public_key=public_key, files=files
+        baseline,
+        registers={**retained_registers, **accepted_values},
+        public_key=public_key,
+        files=files,
     )
 
 
@@ -244,7 +247,9 @@ def find_forbidden_registers(
     registers: Mapping[str, str], expected: EffectiveAttestationPolicy
 ) -> list[str]:
     """Returns the registers that violate a policy rule or are missing. An operator cannot accept these."""
-    violations = {name for name, allowed in expected.rules if registers.get(name) not in allowed}
+    violations = {
+        name for name, allowed_values in expected.rules if registers.get(name) not in allowed_values
+    }
     return sorted(violations | {name for name in expected.pinned if name not in registers})
 
 
@@ -254,26 +259,26 @@ def _collect_findings(
     findings: dict[str, Finding] = {}
 
     def add(name: str, reason: attestation_pb2.FindingReason, expected_value: str = "") -> None:
-        measured = (
+        measured_value = (
             measurements.public_key.hex() if name == KEY else measurements.registers.get(name, "")
         )
         findings[name] = Finding(
-            register=name, reason=reason, measured=measured, expected=expected_value
+            register=name, reason=reason, measured=measured_value, expected=expected_value
         )
 
     # For a quote, the key has already been checked against the TPM binding.
     if measurements.tpm is None and baseline.public_key not in (b"", measurements.public_key):
         add(KEY, _FindingReason.FINDING_REASON_OTHER_KEY, baseline.public_key.hex())
-    for name, allowed in expected.rules:
+    for name, allowed_values in expected.rules:
         if name not in measurements.registers:
             add(name, _FindingReason.FINDING_REASON_MISSING)
         elif name == CONFIGURATION and uninspected_components(measurements):
             continue
-        elif measurements.registers[name] not in allowed:
+        elif measurements.registers[name] not in allowed_values:
             add(
                 name,
                 _FindingReason.FINDING_REASON_NOT_ALLOWED,
-                *(allowed if len(allowed) == 1 else ()),
+                *(allowed_values if len(allowed_values) == 1 else ()),
             )
     for name in sorted(expected.pinned - findings.keys()):
         pinned_value = baseline.registers.get(name, "")

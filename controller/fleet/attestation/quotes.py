@@ -41,8 +41,8 @@ MAX_ERROR_CHARACTERS: Final = 400
 
 def read_known_boot(state_view: StateView, domain: str, node: str) -> MeasuredBoot | None:
     """Returns the recorded result of replaying a node's boot log, or None."""
-    recorded = ATTESTATION.read(state_view, domain, f"nodes/{node}")
-    return recorded.tpm.boot if recorded is not None and recorded.tpm.boot.digest else None
+    attestation = ATTESTATION.read(state_view, domain, f"nodes/{node}")
+    return attestation.tpm.boot if attestation is not None and attestation.tpm.boot.digest else None
 
 
 def verify_challenge_response(
@@ -71,11 +71,13 @@ def verify_challenge_response(
     if binding is None:
         measurements = verify_statement(statement, attester, verifier)
         return Submission(attester.node, domain, measurements, challenge.trigger_ms)
-    quoted = _verify_quote(statement, attester, binding.attestation_key)
-    reset, restart, clock_ms = quoted.counters
+    verified_quote = _verify_quote(statement, attester, binding.attestation_key)
+    reset_count, restart_count, clock_ms = verified_quote.counters
     tpm = TpmAttestation(
-        counters=TpmCounters(reset_count=reset, restart_count=restart, clock_ms=clock_ms),
-        boot=_evaluate_boot(statement, quoted, challenge.known_boot),
+        counters=TpmCounters(
+            reset_count=reset_count, restart_count=restart_count, clock_ms=clock_ms
+        ),
+        boot=_evaluate_boot(statement, verified_quote, challenge.known_boot),
     )
     previous_counters = last_counters.exchange(statement.public_key, tpm.counters)
     measurements = extract_measurements(statement, attester, tpm)
@@ -94,32 +96,34 @@ def _verify_quote(statement: AttestationStatement, attester: Attester, key: byte
             "KEY_NOT_BOUND", "the quote was not signed with the node's attestation key"
         )
     try:
-        quoted = verify_attest(Public.parse(key), statement.quote.attest, statement.signature)
+        verified_quote = verify_attest(
+            Public.parse(key), statement.quote.attest, statement.signature
+        )
     except StructureError as error:
         raise StatementRejected("BAD_SIGNATURE", str(error)) from error
     digest = hashlib.sha256(statement_message(statement, attester)).digest()
-    if quoted.type != QUOTE or quoted.extra_data != digest:
+    if verified_quote.type != QUOTE or verified_quote.extra_data != digest:
         raise StatementRejected(
             "BAD_SIGNATURE", "the TPM quote does not cover this statement and challenge"
         )
-    return quoted
+    return verified_quote
 
 
 def _evaluate_boot(
-    statement: AttestationStatement, quoted: Attest, previous_boot: MeasuredBoot | None
+    statement: AttestationStatement, verified_quote: Attest, previous_boot: MeasuredBoot | None
 ) -> MeasuredBoot:
     """Checks the boot log against the quoted PCRs, reusing `previous_boot` if the boot is unchanged."""
     # Check the PCR selection before trusting the digest. Anyone can set other PCRs so that they produce a known-good
     # digest.
-    if quoted.selection != {"sha256": QUOTED_PCRS}:
+    if verified_quote.selection != {"sha256": QUOTED_PCRS}:
         message = "the quote must cover exactly PCRs 0 to 9 of the SHA-256 bank"
-        if not any(quoted.selection.values()):
+        if not any(verified_quote.selection.values()):
             message = (
                 "the quote covers no PCRs; enable the TPM's SHA-256 bank in the firmware setup"
             )
         return MeasuredBoot(log_state=attestation_pb2.BOOT_LOG_STATE_NOT_QUOTED, message=message)
     quote = statement.quote
-    digest = boot_digest(quote, quoted.digest)
+    digest = boot_digest(quote, verified_quote.digest)
     if previous_boot is not None and previous_boot.digest == digest:
         return previous_boot
     if quote.boot_log_error:
@@ -136,7 +140,7 @@ def _evaluate_boot(
             "PARTS_CONTRADICT", "the boot log does not match its digest in the statement"
         )
     is_well_formed = [len(value) for value in values] == [DIGEST_BYTES] * len(QUOTED_PCRS)
-    if not is_well_formed or hashlib.sha256(b"".join(values)).digest() != quoted.digest:
+    if not is_well_formed or hashlib.sha256(b"".join(values)).digest() != verified_quote.digest:
         raise StatementRejected("PARTS_CONTRADICT", "the PCR values do not match the quote")
     boot = replay(log, values)
     boot.digest = digest

@@ -67,27 +67,27 @@ def recorded_integrity(entry: attestation_pb2.NodeAttestation) -> Integrity:
     return Integrity(entry.state) if entry.state in _STATES else Integrity.UNKNOWN
 
 
-def integrity_at(recorded: attestation_pb2.NodeAttestation | None, now_ms: int) -> Integrity:
+def integrity_at(attestation: attestation_pb2.NodeAttestation | None, now_ms: int) -> Integrity:
     """Returns the attestation state at `now_ms`, taking expiry into account."""
-    if recorded is None:
+    if attestation is None:
         return Integrity.NEVER_ATTESTED
-    state = recorded_integrity(recorded)
-    if state is Integrity.VERIFIED and now_ms >= recorded.expire_time.ToMilliseconds():
+    state = recorded_integrity(attestation)
+    if state is Integrity.VERIFIED and now_ms >= attestation.expire_time.ToMilliseconds():
         return next_integrity_state(state, AttestationEvidence.AGED)
     return state
 
 
-def verified_ms(recorded: attestation_pb2.NodeAttestation | None, now_ms: int) -> int | None:
+def verified_ms(attestation: attestation_pb2.NodeAttestation | None, now_ms: int) -> int | None:
     """Returns when a node was last verified, or None if the verification is no longer valid."""
-    if recorded is None or integrity_at(recorded, now_ms) is not Integrity.VERIFIED:
+    if attestation is None or integrity_at(attestation, now_ms) is not Integrity.VERIFIED:
         return None
-    return recorded.last_verified_time.ToMilliseconds()
+    return attestation.last_verified_time.ToMilliseconds()
 
 
 def build_next_record(
-    recorded: attestation_pb2.NodeAttestation | None,
+    stored_record: attestation_pb2.NodeAttestation | None,
     verdict: AttestationVerdict,
-    expected: EffectiveAttestationPolicy,
+    policy: EffectiveAttestationPolicy,
     now_ms: int,
     verifier: str,
     trigger_ms: int | None,
@@ -104,11 +104,11 @@ def build_next_record(
         verifier: The controller that performed the appraisal.
         trigger_ms: The time of the operator request that the statement answers, if any.
     """
-    old_state = integrity_at(recorded, now_ms)
+    old_state = integrity_at(stored_record, now_ms)
     if verdict.evidence is AttestationEvidence.AGED and old_state is not Integrity.EXPIRED:
         return None
     new_state = next_integrity_state(old_state, verdict.evidence)
-    old_entry = recorded if recorded is not None else attestation_pb2.NodeAttestation()
+    old_entry = stored_record if stored_record is not None else attestation_pb2.NodeAttestation()
     entry = attestation_pb2.NodeAttestation()
     entry.CopyFrom(old_entry)
     entry.verifier = verifier
@@ -116,11 +116,11 @@ def build_next_record(
         _fill_statement(entry, verdict.statement, now_ms)
         if trigger_ms is not None:
             entry.trigger_time.FromMilliseconds(trigger_ms)
-    if verdict.evidence in _CONCLUSIVE:
+    if verdict.evidence in _CONCLUSIVE_EVIDENCE:
         _fill_findings(entry, verdict)
     if verdict.evidence is AttestationEvidence.HOLDS:
         entry.last_verified_time.FromMilliseconds(now_ms)
-        entry.expire_time.FromMilliseconds(now_ms + expected.max_age_ms)
+        entry.expire_time.FromMilliseconds(now_ms + policy.max_age_ms)
         if not entry.HasField("initial_time"):
             entry.initial_time.FromMilliseconds(now_ms)
     # An expiry is a state change too, even if it was never recorded.
@@ -146,7 +146,7 @@ def build_next_record(
         or answers_operator_request
         or has_new_measurements
         or _stable_tpm_fields(entry) != _stable_tpm_fields(old_entry)
-        or _needs_renewal(old_entry, verdict, expected, now_ms)
+        or _needs_renewal(old_entry, verdict, policy, now_ms)
     ):
         return entry
     return None
@@ -155,7 +155,7 @@ def build_next_record(
 def build_quarantine_request(
     entry: attestation_pb2.NodeAttestation,
     lifecycle: lifecycle_pb2.LifecycleState | None,
-    expected: EffectiveAttestationPolicy,
+    policy: EffectiveAttestationPolicy,
     *,
     is_fresh: bool,
     principal: str,
@@ -175,10 +175,10 @@ def build_quarantine_request(
     """
     if not is_fresh or recorded_integrity(entry) is not Integrity.FAILED:
         return None
-    if expected.on_failure < attestation_pb2.FAILURE_ACTION_QUARANTINE:
+    if policy.on_failure < attestation_pb2.FAILURE_ACTION_QUARANTINE:
         return None
     # Some firmware writes incorrect boot logs. Moving keys into a TPM must not take such a node out of service.
-    if not expected.boot_rules and [finding.register for finding in entry.findings] == [BOOT_LOG]:
+    if not policy.boot_rules and [finding.register for finding in entry.findings] == [BOOT_LOG]:
         return None
     if (get_lifecycle_stage(lifecycle), LifecycleTrigger.QUARANTINE) not in TRANSITIONS:
         return None
@@ -203,7 +203,9 @@ def format_findings(entry: attestation_pb2.NodeAttestation) -> str:
 
 
 #: The kinds of evidence that replace the recorded findings.
-_CONCLUSIVE: Final = frozenset({AttestationEvidence.HOLDS, AttestationEvidence.CONTRADICTS})
+_CONCLUSIVE_EVIDENCE: Final = frozenset(
+    {AttestationEvidence.HOLDS, AttestationEvidence.CONTRADICTS}
+)
 
 
 def _needs_renewal(
@@ -277,7 +279,7 @@ def _fill_statement(
 
 def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: AttestationVerdict) -> None:
     del entry.findings[:]
-    remaining = MAX_PARTS_SHOWN
+    remaining_parts = MAX_PARTS_SHOWN
     for finding in verdict.findings:
         message = entry.findings.add()
         message.CopyFrom(finding)
@@ -285,9 +287,9 @@ def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: AttestationV
         if not parts and verdict.statement is not None:
             parts = verdict.statement.get_parts(finding.register)
         del message.parts[:]
-        for name, digest in parts[:remaining]:
+        for name, digest in parts[:remaining_parts]:
             message.parts.add(name=name, digest=digest)
-        remaining -= len(message.parts)
+        remaining_parts -= len(message.parts)
 
 
 def _comparable_findings(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str, str]]:
@@ -342,7 +344,7 @@ def decide_attestation(
     submission: Submission,
     now_ms: int,
     verifier: str,
-    released: ReleasedPrograms,
+    released_programs: ReleasedPrograms,
 ) -> AttestationDecision | None:
     """Appraises a submission and returns the records to write.
 
@@ -362,20 +364,28 @@ def decide_attestation(
     policy = resolve_attestation_policy(state_view, domain)
     if submission.statement is AttestationEvidence.SILENT and not policy.has_expectations:
         return None
-    recorded = ATTESTATION.read(state_view, domain, subject)
+    stored_record = ATTESTATION.read(state_view, domain, subject)
     verdict = (
         AttestationVerdict(submission.statement)
         if isinstance(submission.statement, AttestationEvidence)
         else _appraise(
-            state_view, submission, submission.statement, recorded, policy, released, now_ms
+            state_view,
+            submission,
+            submission.statement,
+            stored_record,
+            policy,
+            released_programs,
+            now_ms,
         )
     )
     if verdict is None:
         return None
     trigger_ms = submission.trigger_ms
-    if recorded is not None and trigger_ms is not None:
-        trigger_ms = trigger_ms if trigger_ms > recorded.trigger_time.ToMilliseconds() else None
-    entry = build_next_record(recorded, verdict, policy, now_ms, verifier, trigger_ms)
+    if stored_record is not None and trigger_ms is not None:
+        trigger_ms = (
+            trigger_ms if trigger_ms > stored_record.trigger_time.ToMilliseconds() else None
+        )
+    entry = build_next_record(stored_record, verdict, policy, now_ms, verifier, trigger_ms)
     if entry is None and verdict.new_baseline is None:
         return None
     is_fresh = entry is not None and (not entry.renewal or trigger_ms is not None)
@@ -388,7 +398,7 @@ def _appraise(
     state_view: StateView,
     submission: Submission,
     measurements: Measurements,
-    recorded: attestation_pb2.NodeAttestation | None,
+    stored_record: attestation_pb2.NodeAttestation | None,
     policy: EffectiveAttestationPolicy,
     released_programs: ReleasedPrograms,
     now_ms: int,
@@ -405,12 +415,12 @@ def _appraise(
     )
     findings = boot.findings
     if tpm_quote is not None:
-        if recorded is None or recorded.public_key != measurements.public_key:
-            recorded = attestation_pb2.NodeAttestation()
+        if stored_record is None or stored_record.public_key != measurements.public_key:
+            stored_record = attestation_pb2.NodeAttestation()
         regression = find_counter_regression(
             tpm_quote.counters,
             submission.last_counters,
-            recorded.tpm,
+            stored_record.tpm,
             stored_baseline.counter_regression_ms,
             now_ms,
         )
@@ -453,8 +463,8 @@ def installed_baseline(state_view: StateView, domain: str, subject: str, now_ms:
     baseline = read_baseline(state_view, domain, subject)
     if not baseline.pending_updates:
         return baseline
-    reported = ACTUAL_STATE.read(state_view, domain, subject) or node_pb2.ActualState()
-    return accept_installed_updates(baseline, reported, now_ms)
+    actual_state = ACTUAL_STATE.read(state_view, domain, subject) or node_pb2.ActualState()
+    return accept_installed_updates(baseline, actual_state, now_ms)
 
 
 def read_baseline(state_view: StateView, domain: str, subject: str) -> Baseline:
@@ -483,7 +493,7 @@ def pending_trigger_ms(state_view: StateView, domain: str, subject: str) -> int 
     )
     if trigger is None:
         return None
-    recorded = ATTESTATION.read(state_view, domain, subject)
+    attestation = ATTESTATION.read(state_view, domain, subject)
     requested_ms = trigger.time.ToMilliseconds()
-    answered_ms = recorded.trigger_time.ToMilliseconds() if recorded is not None else 0
+    answered_ms = attestation.trigger_time.ToMilliseconds() if attestation is not None else 0
     return requested_ms if requested_ms > answered_ms else None

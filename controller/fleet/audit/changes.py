@@ -71,10 +71,12 @@ def truncate_value(text: str, limit: int = MAX_VALUE_CHARS, start: int = 0) -> s
     """Truncates `text` to `limit` characters starting at `start`, and marks how many were omitted at each end."""
     if len(text) <= limit:
         return text
-    rest = len(text) - start - limit
+    trailing_chars = len(text) - start - limit
     head = f"({start} characters omitted)..." if start else ""
     return (
-        head + text[start : start + limit] + (f"...({rest} characters omitted)" if rest > 0 else "")
+        head
+        + text[start : start + limit]
+        + (f"...({trailing_chars} characters omitted)" if trailing_chars > 0 else "")
     )
 
 

@@ -90,8 +90,10 @@ def write_audit(
     """
     record = _copy(record)  # The journal may retry the request.
     name = canonical_name(record.resource)
-    replaced = _collect_replaced_values(proposal, since or proposal.request_mark or proposal.mark())
-    for location, old_values in replaced.items():
+    replaced_values = _collect_replaced_values(
+        proposal, since or proposal.request_mark or proposal.mark()
+    )
+    for location, old_values in replaced_values.items():
         if audit_resource_name(*location) == name:
             add_changes(record, _diff_subject(proposal, *location, old_values))
     if not (record.origin or record.via):
@@ -105,7 +107,7 @@ def write_audit(
 
 
 def audit_drafts(
-    proposal: Proposal, mark: Savepoint, record: audit_pb2.AuditRecord, domain: str
+    proposal: Proposal, savepoint: Savepoint, record: audit_pb2.AuditRecord, domain: str
 ) -> None:
     """Adds the audit entries for a client's write.
 
@@ -118,9 +120,9 @@ def audit_drafts(
         record: The audit entry, without its changes.
         domain: The domain that the client wrote to.
     """
-    replaced = _collect_replaced_values(proposal, mark)
-    by_domain: dict[str, _ReplacedValues] = {} if replaced else {domain: {}}
-    for location, old_values in replaced.items():
+    replaced_values = _collect_replaced_values(proposal, savepoint)
+    by_domain: dict[str, _ReplacedValues] = {} if replaced_values else {domain: {}}
+    for location, old_values in replaced_values.items():
         is_audited_separately = location[1].startswith(("nodes/", "commands/"))
         by_domain.setdefault(location[0] if is_audited_separately else domain, {})[location] = (
             old_values
@@ -198,56 +200,56 @@ def add_changes(
         budget_chars: The size budget. Once it is spent, each field gets a small allowance and is then marked as
             truncated.
     """
-    size = 0
+    total_chars = 0
     chars_over_budget: dict[str, int] = {}
     truncated_fields: dict[str, None] = {}
     for path, old, new in changes:
-        chars = len(resource) + len(path) + len(old) + len(new)
-        if size > budget_chars:
+        change_chars = len(resource) + len(path) + len(old) + len(new)
+        if total_chars > budget_chars:
             field = _FIELD.findall(path)[0]
             if chars_over_budget.setdefault(field, 0) > _MIN_CHARS_BY_FIELD.get(
                 field, MIN_FIELD_CHARS
             ):
                 truncated_fields[field] = None
                 continue
-            chars_over_budget[field] += chars
-        size += chars
+            chars_over_budget[field] += change_chars
+        total_chars += change_chars
         record.changes.add(field=path, old_value=old, new_value=new, resource=resource)
     for field in truncated_fields:
         record.changes_truncated = True
         record.changes.add(field=field, old_value=TRUNCATED, new_value=TRUNCATED, resource=resource)
-    return size
+    return total_chars
 
 
-def _collect_replaced_values(proposal: Proposal, mark: Savepoint) -> _ReplacedValues:
-    """Returns the previous values of the audited records that the proposal has written since `mark`."""
-    replaced: _ReplacedValues = {}
-    for (domain, subject, aspect), siblings in proposal.replaced_since(mark).items():
+def _collect_replaced_values(proposal: Proposal, savepoint: Savepoint) -> _ReplacedValues:
+    """Returns the previous values of the audited records that the proposal has written since `savepoint`."""
+    replaced_values: _ReplacedValues = {}
+    for (domain, subject, aspect), siblings in proposal.replaced_since(savepoint).items():
         if aspect not in UNAUDITED_ASPECTS:
-            replaced.setdefault((domain, subject), {})[aspect] = siblings
-    return replaced
+            replaced_values.setdefault((domain, subject), {})[aspect] = siblings
+    return replaced_values
 
 
 def _diff_subject(
-    proposal: Proposal, domain: str, subject: str, before: dict[Aspect, Siblings]
+    proposal: Proposal, domain: str, subject: str, old_values: dict[Aspect, Siblings]
 ) -> Iterator[Change]:
     """Yields the changes to one subject. A deleted subject's values remain in the log, but are treated as removed."""
     existed = exists = True
-    if EXISTENCE in before:
-        key, siblings = Key(domain, subject, EXISTENCE), before[EXISTENCE]
+    if EXISTENCE in old_values:
+        key, siblings = Key(domain, subject, EXISTENCE), old_values[EXISTENCE]
         existed = bool(siblings) and pick_winner(key, siblings, proposal.state.rank).body().exists
         exists = key.require(proposal).exists
-        before = before | {
+        old_values = old_values | {
             value_aspect: proposal.siblings(Key(domain, subject, value_aspect))
             for collection, value_aspect in _RESOURCE_ASPECTS
-            if subject.startswith(collection) and value_aspect not in before
+            if subject.startswith(collection) and value_aspect not in old_values
         }
-    if PLACEMENT in before:
+    if PLACEMENT in old_values:
         placement = PLACEMENT.require(proposal, domain, subject)
         if placement.moved_from_domain:  # A move only copies the other aspects.
             yield "placement.domain", placement.moved_from_domain, placement.domain
             return
-    for aspect, values in before.items():
+    for aspect, values in old_values.items():
         old = None
         if values and existed:
             rank = proposal.state.rank

@@ -180,7 +180,7 @@ class Deliverer:
         self,
         fencing_token: int,
         rewound_ms: int | None,
-        chance: Callable[[], float],
+        random_fraction: Callable[[], float],
         accepts_action: Callable[[str, str, str], bool] = lambda domain, node, action: True,
         is_returning: Callable[[str], bool] = lambda node: False,
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
@@ -195,7 +195,7 @@ class Deliverer:
         self._may_change = may_change
         self._fencing_token = fencing_token
         self._rewound_ms = rewound_ms
-        self._random = chance
+        self._random = random_fraction
         self._open_deliveries: dict[DeliveryTarget, _OpenDelivery] = {}
         self._by_node: dict[str, dict[DeliveryTarget, _OpenDelivery]] = {}
         self._by_command: dict[CommandKey, dict[str, _OpenDelivery]] = {}
@@ -218,7 +218,9 @@ class Deliverer:
 
     def link_ids(self) -> dict[DeliveryTarget, bytes | None]:
         """Returns the link over which each open delivery was last sent, for use by a replacement deliverer."""
-        return {target: tracked.link_id for target, tracked in self._open_deliveries.items()}
+        return {
+            target: open_delivery.link_id for target, open_delivery in self._open_deliveries.items()
+        }
 
     def has_served(self, node: str, link_id: bytes, now_ms: int) -> bool:
         """Returns whether the node's commands have been processed on the given link, with no resend still scheduled."""
@@ -226,10 +228,10 @@ class Deliverer:
         if link is None or link.link_id != link_id or self._window.is_waiting(node):
             return False
         return not any(
-            tracked.delivery.state is DeliveryState.DISPATCHED
-            and tracked.link_id != link_id
-            and tracked.due_ms > now_ms
-            for tracked in self._by_node.get(node, {}).values()
+            open_delivery.delivery.state is DeliveryState.DISPATCHED
+            and open_delivery.link_id != link_id
+            and open_delivery.due_ms > now_ms
+            for open_delivery in self._by_node.get(node, {}).values()
         )
 
     def next_due_ms(self) -> int | None:
@@ -243,9 +245,11 @@ class Deliverer:
             case CommandSeen():
                 return list(self._on_command_seen(event, now_ms))
             case CancelSeen():
-                for tracked in self._by_command.get((event.domain, event.command_id), {}).values():
-                    tracked.cancel_requested = True
-                    self._window.enqueue(tracked.delivery.target)
+                for open_delivery in self._by_command.get(
+                    (event.domain, event.command_id), {}
+                ).values():
+                    open_delivery.cancel_requested = True
+                    self._window.enqueue(open_delivery.delivery.target)
             case LinkOpened():
                 self._on_link_opened(event)
             case LinkClosed():
@@ -273,47 +277,54 @@ class Deliverer:
         command = command_seen.command
         for node in command.nodes:
             target = DeliveryTarget(command.domain, command.command_id, node)
-            recorded = command_seen.recorded.get(node)
+            record = command_seen.recorded.get(node)
             has_ended = target in self._finished_deliveries or (
-                recorded and recorded.delivery.is_terminal
+                record and record.delivery.is_terminal
             )
             if has_ended or target in self._open_deliveries:
                 continue
-            if not self._has_recovered and self._may_have_lost_records(command, recorded):
+            if not self._has_recovered and self._may_have_lost_records(command, record):
                 continue
-            delivery = recorded.delivery if recorded else Delivery(target, update_ms=now_ms)
-            tracked = _OpenDelivery(
-                command, delivery, recorded is not None, command_seen.cancel_requested
+            delivery = record.delivery if record else Delivery(target, update_ms=now_ms)
+            open_delivery = _OpenDelivery(
+                command, delivery, record is not None, command_seen.cancel_requested
             )
-            tracked.link_id = recorded.link_id if recorded else None
-            self._track(tracked)
-            if self._is_unconfirmed(command, recorded):
-                yield from self._transition(tracked, DeliveryTrigger.DISPATCH_UNCONFIRMED, now_ms)
+            open_delivery.link_id = record.link_id if record else None
+            self._track(open_delivery)
+            if self._is_unconfirmed(command, record):
+                yield from self._transition(
+                    open_delivery, DeliveryTrigger.DISPATCH_UNCONFIRMED, now_ms
+                )
             else:
                 self._window.enqueue(target)
 
-    def _is_unconfirmed(self, command: CommandForNodes, recorded: RecordedDelivery | None) -> bool:
+    def _is_unconfirmed(self, command: CommandForNodes, record: RecordedDelivery | None) -> bool:
         """Returns whether an at-most-once command may already have been sent in an earlier leadership term."""
         if command.semantics is not Semantics.AT_MOST_ONCE:
             return False
-        if recorded is not None and recorded.delivery.state is DeliveryState.DISPATCHED:
-            return not recorded.by_this_leadership
-        return self._may_have_lost_records(command, recorded)
+        if record is not None and record.delivery.state is DeliveryState.DISPATCHED:
+            return not record.by_this_leadership
+        return self._may_have_lost_records(command, record)
 
     def _may_have_lost_records(
-        self, command: CommandForNodes, recorded: RecordedDelivery | None
+        self, command: CommandForNodes, record: RecordedDelivery | None
     ) -> bool:
         """Returns whether a rollback of the event log may have lost records of this delivery."""
         if self._rewound_ms is None or command.stamp_ms >= self._rewound_ms:
             return False
-        return recorded is None or not recorded.by_this_incarnation
+        return record is None or not record.by_this_incarnation
 
     def _on_link_opened(self, link: LinkOpened) -> None:
         self._links[link.node] = link
         for command_id in link.held_commands:
-            tracked = self._open_deliveries.get(DeliveryTarget(link.domain, command_id, link.node))
-            if tracked is not None and tracked.delivery.state is DeliveryState.DISPATCHED:
-                tracked.link_id = link.link_id
+            open_delivery = self._open_deliveries.get(
+                DeliveryTarget(link.domain, command_id, link.node)
+            )
+            if (
+                open_delivery is not None
+                and open_delivery.delivery.state is DeliveryState.DISPATCHED
+            ):
+                open_delivery.link_id = link.link_id
         self._enqueue(link.node)
 
     def _enqueue(self, node: str) -> None:
@@ -321,112 +332,122 @@ class Deliverer:
         if targets := self._by_node.get(node):
             self._window.enqueue(min(targets, key=self._window.queue_length))
 
-    def _on_answer(self, answered: Answered, now_ms: int) -> Iterator[Effect]:
+    def _on_answer(self, event: Answered, now_ms: int) -> Iterator[Effect]:
         """Records and acknowledges a command result from a node."""
-        trigger = ANSWER_TRIGGERS.get(answered.answer.state)
+        trigger = ANSWER_TRIGGERS.get(event.answer.state)
         if trigger is None:
             return
-        tracked = self._open_deliveries.get(answered.target)
-        current = (
-            tracked.delivery
-            if tracked is not None
-            else self._finished_deliveries.get(answered.target)
+        open_delivery = self._open_deliveries.get(event.target)
+        current_delivery = (
+            open_delivery.delivery
+            if open_delivery is not None
+            else self._finished_deliveries.get(event.target)
         )
-        current = current or answered.recorded
-        if current is None:
+        current_delivery = current_delivery or event.recorded
+        if current_delivery is None:
             return
-        updated = advance(current, trigger, now_ms, answer=answered.answer)
-        if updated is not None:
-            if tracked is not None:
-                self._untrack(tracked)
-            self._finished_deliveries[answered.target] = updated
-            yield RecordDelivery(updated)
-        yield AcknowledgeAnswer(answered.target)
-        self._enqueue(answered.target.node)
+        updated_delivery = advance(current_delivery, trigger, now_ms, answer=event.answer)
+        if updated_delivery is not None:
+            if open_delivery is not None:
+                self._untrack(open_delivery)
+            self._finished_deliveries[event.target] = updated_delivery
+            yield RecordDelivery(updated_delivery)
+        yield AcknowledgeAnswer(event.target)
+        self._enqueue(event.target.node)
 
     # Per-node processing.
 
     def _finish_expired_or_cancelled(self, node: str, now_ms: int) -> Iterator[Effect]:
         """Finishes the node's deliveries that have expired or were cancelled before dispatch."""
-        for tracked in list(self._by_node.get(node, {}).values()):
-            if now_ms >= tracked.command.expire_ms:
-                is_forbidden = tracked.delivery.reason == MUST_NOT_CHANGE
+        for open_delivery in list(self._by_node.get(node, {}).values()):
+            if now_ms >= open_delivery.command.expire_ms:
+                is_forbidden = open_delivery.delivery.reason == MUST_NOT_CHANGE
                 trigger = (
                     DeliveryTrigger.EXPIRY_FORBIDDEN if is_forbidden else DeliveryTrigger.EXPIRY
                 )
-                yield from self._transition(tracked, trigger, now_ms)
-            elif tracked.cancel_requested:
-                yield from self._transition(tracked, DeliveryTrigger.CANCEL, now_ms)
+                yield from self._transition(open_delivery, trigger, now_ms)
+            elif open_delivery.cancel_requested:
+                yield from self._transition(open_delivery, DeliveryTrigger.CANCEL, now_ms)
 
     def _send_due(self, node: str, now_ms: int) -> Iterator[Effect]:
         """Sends the node's due commands, oldest first, up to the in-flight limit."""
         deliveries, node_link = list(self._by_node.get(node, {}).values()), self._links.get(node)
         free_slots = 0
         if node_link is not None:
-            in_flight = sum(tracked.link_id == node_link.link_id for tracked in deliveries)
+            in_flight = sum(
+                open_delivery.link_id == node_link.link_id for open_delivery in deliveries
+            )
             free_slots = MAX_IN_FLIGHT_PER_NODE - in_flight
-        for tracked in deliveries:
-            link = node_link if node_link and node_link.domain == tracked.command.domain else None
-            if now_ms >= tracked.command.expire_ms:
+        for open_delivery in deliveries:
+            link = (
+                node_link
+                if node_link and node_link.domain == open_delivery.command.domain
+                else None
+            )
+            if now_ms >= open_delivery.command.expire_ms:
                 continue
-            if tracked.cancel_requested:
-                yield from self._send_cancel(tracked, link)
-            elif link is not None and tracked.link_id == link.link_id:
+            if open_delivery.cancel_requested:
+                yield from self._send_cancel(open_delivery, link)
+            elif link is not None and open_delivery.link_id == link.link_id:
                 continue  # Already sent over this link, which is reliable.
             elif link is None or free_slots <= 0:
-                yield from self._record_unsent(tracked, link, now_ms)
-            elif self._postpone_resend(tracked, now_ms):
+                yield from self._record_unsent(open_delivery, link, now_ms)
+            elif self._postpone_resend(open_delivery, now_ms):
                 # This command may have been lost, and later commands must not overtake it.
                 free_slots = 0
             else:
-                yield from self._send(tracked, link, now_ms)
-                free_slots -= tracked.link_id == link.link_id
+                yield from self._send(open_delivery, link, now_ms)
+                free_slots -= open_delivery.link_id == link.link_id
 
-    def _send_cancel(self, tracked: _OpenDelivery, link: LinkOpened | None) -> Iterator[Effect]:
-        was_sent = tracked.delivery.state is DeliveryState.DISPATCHED
-        if was_sent and link is not None and tracked.cancel_link_id != link.link_id:
-            tracked.cancel_link_id = link.link_id
-            yield SendCancel(tracked.delivery.target)
+    def _send_cancel(
+        self, open_delivery: _OpenDelivery, link: LinkOpened | None
+    ) -> Iterator[Effect]:
+        was_sent = open_delivery.delivery.state is DeliveryState.DISPATCHED
+        if was_sent and link is not None and open_delivery.cancel_link_id != link.link_id:
+            open_delivery.cancel_link_id = link.link_id
+            yield SendCancel(open_delivery.delivery.target)
 
     def _record_unsent(
-        self, tracked: _OpenDelivery, link: LinkOpened | None, now_ms: int
+        self, open_delivery: _OpenDelivery, link: LinkOpened | None, now_ms: int
     ) -> Iterator[Effect]:
         """Records why a new command cannot be sent yet, so that the issuer can see the reason."""
-        if tracked.is_recorded:
+        if open_delivery.is_recorded:
             return
-        if self._is_blocked(tracked):
-            yield from self._transition(tracked, DeliveryTrigger.NODE_ISOLATED, now_ms)
+        if self._is_blocked(open_delivery):
+            yield from self._transition(open_delivery, DeliveryTrigger.NODE_ISOLATED, now_ms)
         elif link is not None:
-            yield from self._set_wait_reason(tracked, "WAITS_FOR_EARLIER_COMMANDS")
-        elif self._is_returning(tracked.delivery.target.node):
-            yield from self._set_wait_reason(tracked, "NODE_RETURNING")
+            yield from self._set_wait_reason(open_delivery, "WAITS_FOR_EARLIER_COMMANDS")
+        elif self._is_returning(open_delivery.delivery.target.node):
+            yield from self._set_wait_reason(open_delivery, "NODE_RETURNING")
         else:
-            yield from self._set_wait_reason(tracked, "NODE_NOT_LINKED")
+            yield from self._set_wait_reason(open_delivery, "NODE_NOT_LINKED")
 
-    def _postpone_resend(self, tracked: _OpenDelivery, now_ms: int) -> bool:
+    def _postpone_resend(self, open_delivery: _OpenDelivery, now_ms: int) -> bool:
         """Postpones a resend if the command was sent very recently. Returns whether the resend was postponed."""
-        sent_ms = tracked.delivery.update_ms
+        sent_ms = open_delivery.delivery.update_ms
         is_too_soon = (
-            tracked.delivery.state is DeliveryState.DISPATCHED
-            and tracked.command.semantics is Semantics.AT_LEAST_ONCE
+            open_delivery.delivery.state is DeliveryState.DISPATCHED
+            and open_delivery.command.semantics is Semantics.AT_LEAST_ONCE
             and abs(now_ms - sent_ms) < RESEND_AFTER_RELINK_MS
         )
         if is_too_soon:
-            self._schedule_send(tracked, sent_ms + RESEND_AFTER_RELINK_MS)
+            self._schedule_send(open_delivery, sent_ms + RESEND_AFTER_RELINK_MS)
         return is_too_soon
 
-    def _send(self, tracked: _OpenDelivery, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
+    def _send(
+        self, open_delivery: _OpenDelivery, link: LinkOpened, now_ms: int
+    ) -> Iterator[Effect]:
         """Sends a command, unless its semantics, the node's state or a policy forbid it."""
-        command, target = tracked.command, tracked.delivery.target
-        is_first_attempt = tracked.delivery.state is DeliveryState.PENDING
+        command, target = open_delivery.command, open_delivery.delivery.target
+        is_first_attempt = open_delivery.delivery.state is DeliveryState.PENDING
         may_resend = command.semantics is Semantics.AT_LEAST_ONCE
-        if (tracked.due_ms > now_ms) if is_first_attempt else not may_resend:
+        if (open_delivery.due_ms > now_ms) if is_first_attempt else not may_resend:
             return
-        if is_first_attempt and self._is_blocked(tracked):
-            yield from self._transition(tracked, DeliveryTrigger.NODE_ISOLATED, now_ms)
+        if is_first_attempt and self._is_blocked(open_delivery):
+            yield from self._transition(open_delivery, DeliveryTrigger.NODE_ISOLATED, now_ms)
         elif not self._admits(command):
             # A command that is already dispatched is not resent, but keeps waiting for its answer.
-            yield from self._transition(tracked, DeliveryTrigger.NOT_ADMITTED, now_ms)
+            yield from self._transition(open_delivery, DeliveryTrigger.NOT_ADMITTED, now_ms)
         elif (
             is_first_attempt
             and command.needs_permission
@@ -434,52 +455,56 @@ class Deliverer:
         ):
             # Add jitter so that the command's targets are not all rechecked at the same time.
             self._schedule_send(
-                tracked, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random()))
+                open_delivery, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random()))
             )
-            yield from self._set_wait_reason(tracked, MUST_NOT_CHANGE)
+            yield from self._set_wait_reason(open_delivery, MUST_NOT_CHANGE)
         else:
             trigger = DeliveryTrigger.DISPATCH if is_first_attempt else DeliveryTrigger.RESEND
-            yield from self._transition(tracked, trigger, now_ms)
-            tracked.link_id = link.link_id
+            yield from self._transition(open_delivery, trigger, now_ms)
+            open_delivery.link_id = link.link_id
             self._window.acquire(target, now_ms)
-            yield SendCommand(target, link.link_id, command, tracked.delivery.attempts)
+            yield SendCommand(target, link.link_id, command, open_delivery.delivery.attempts)
 
-    def _is_blocked(self, tracked: _OpenDelivery) -> bool:
+    def _is_blocked(self, open_delivery: _OpenDelivery) -> bool:
         """Returns whether the node's lifecycle state forbids new commands of this kind."""
-        target = tracked.delivery.target
-        action = tracked.command.action.WhichOneof("action") or ""
+        target = open_delivery.delivery.target
+        action = open_delivery.command.action.WhichOneof("action") or ""
         return not self._accepts_action(target.domain, target.node, action)
 
     # Bookkeeping.
 
-    def _set_wait_reason(self, tracked: _OpenDelivery, reason: str) -> Iterator[Effect]:
-        if tracked.delivery.reason != reason:
-            tracked.delivery = replace(tracked.delivery, reason=reason)
-            tracked.is_recorded = True
-            yield RecordDelivery(tracked.delivery)
+    def _set_wait_reason(self, open_delivery: _OpenDelivery, reason: str) -> Iterator[Effect]:
+        if open_delivery.delivery.reason != reason:
+            open_delivery.delivery = replace(open_delivery.delivery, reason=reason)
+            open_delivery.is_recorded = True
+            yield RecordDelivery(open_delivery.delivery)
 
     def _transition(
-        self, tracked: _OpenDelivery, trigger: DeliveryTrigger, now_ms: int
+        self, open_delivery: _OpenDelivery, trigger: DeliveryTrigger, now_ms: int
     ) -> Iterator[Effect]:
-        updated = advance(tracked.delivery, trigger, now_ms, fencing_token=self._fencing_token)
-        if updated is None or (updated.is_terminal and not self._has_recovered):
+        updated_delivery = advance(
+            open_delivery.delivery, trigger, now_ms, fencing_token=self._fencing_token
+        )
+        if updated_delivery is None or (updated_delivery.is_terminal and not self._has_recovered):
             return
-        tracked.delivery = updated
-        tracked.is_recorded = True
-        if updated.is_terminal:
-            self._untrack(tracked)
-            self._finished_deliveries[updated.target] = updated
-        yield RecordDelivery(updated)
+        open_delivery.delivery = updated_delivery
+        open_delivery.is_recorded = True
+        if updated_delivery.is_terminal:
+            self._untrack(open_delivery)
+            self._finished_deliveries[updated_delivery.target] = updated_delivery
+        yield RecordDelivery(updated_delivery)
 
-    def _track(self, tracked: _OpenDelivery) -> None:
-        target = tracked.delivery.target
-        self._open_deliveries[target] = tracked
-        self._by_node.setdefault(target.node, {})[target] = tracked
-        self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = tracked
-        self._set_timer(tracked.command.expire_ms, target)
+    def _track(self, open_delivery: _OpenDelivery) -> None:
+        target = open_delivery.delivery.target
+        self._open_deliveries[target] = open_delivery
+        self._by_node.setdefault(target.node, {})[target] = open_delivery
+        self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = (
+            open_delivery
+        )
+        self._set_timer(open_delivery.command.expire_ms, target)
 
-    def _untrack(self, tracked: _OpenDelivery) -> None:
-        target = tracked.delivery.target
+    def _untrack(self, open_delivery: _OpenDelivery) -> None:
+        target = open_delivery.delivery.target
         command = (target.domain, target.command_id)
         self._window.release(target)
         del self._open_deliveries[target]
@@ -490,20 +515,20 @@ class Deliverer:
         if not self._by_command[command]:
             del self._by_command[command]
 
-    def _schedule_send(self, tracked: _OpenDelivery, due_ms: int) -> None:
-        if tracked.due_ms != due_ms:
-            tracked.due_ms = due_ms
-            self._set_timer(due_ms, tracked.delivery.target)
+    def _schedule_send(self, open_delivery: _OpenDelivery, due_ms: int) -> None:
+        if open_delivery.due_ms != due_ms:
+            open_delivery.due_ms = due_ms
+            self._set_timer(due_ms, open_delivery.delivery.target)
 
     def _set_timer(self, due_ms: int, target: DeliveryTarget) -> None:
         """Sets a timer, first purging stale timers if too many have accumulated."""
         if len(self._timers) > MAX_TIMERS_IDLE + TIMERS_PER_DELIVERY * len(self._open_deliveries):
             self._timers = [
-                (time_ms, tracked.delivery.target)
-                for tracked in self._open_deliveries.values()
+                (time_ms, open_delivery.delivery.target)
+                for open_delivery in self._open_deliveries.values()
                 for time_ms in {
-                    tracked.command.expire_ms,
-                    tracked.due_ms or tracked.command.expire_ms,
+                    open_delivery.command.expire_ms,
+                    open_delivery.due_ms or open_delivery.command.expire_ms,
                 }
             ]
             heapq.heapify(self._timers)

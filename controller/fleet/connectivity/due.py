@@ -39,29 +39,31 @@ def find_due_evidence(
     Each array in `limits` has either a single threshold for all rows, or one threshold per row.
     """
     mode = columns["mode"]
-    linked = ~np.isnan(columns["linked_at"])
+    is_linked = ~np.isnan(columns["linked_at"])
     disconnected_s = now_s - columns["disconnected_at"]
-    live, delayed = mode == Mode.LIVE, mode == Mode.DELAYED
+    is_live, is_delayed = mode == Mode.LIVE, mode == Mode.DELAYED
     edge_cached = mode == Mode.EDGE_CACHED
-    reachable = live | delayed | (mode == Mode.RETURNING) | (mode == Mode.REPLAYING)
-    lost = ~linked & reachable & (disconnected_s >= limits["autonomous_after_s"])
-    if lost.any():
-        lost &= disconnected_s >= limits["autonomous_after_s"] + estimate_connect_s(columns["rtt"])
-    overdue = ~linked & edge_cached & (now_s >= columns["overdue_at"])
+    is_reachable = is_live | is_delayed | (mode == Mode.RETURNING) | (mode == Mode.REPLAYING)
+    is_lost = ~is_linked & is_reachable & (disconnected_s >= limits["autonomous_after_s"])
+    if is_lost.any():
+        is_lost &= disconnected_s >= limits["autonomous_after_s"] + estimate_connect_s(
+            columns["rtt"]
+        )
+    overdue = ~is_linked & edge_cached & (now_s >= columns["overdue_at"])
     silent_s = now_s - np.fmax(columns["last_seen"], columns["expected_at"])
-    silent = ~linked & (mode == Mode.AUTONOMOUS) & (silent_s >= limits["disconnected_after_s"])
+    silent = ~is_linked & (mode == Mode.AUTONOMOUS) & (silent_s >= limits["disconnected_after_s"])
     has_scheduled_connection = edge_cached & ~np.isnan(columns["expected_at"])
-    prolonged = has_scheduled_connection & (
+    is_prolonged = has_scheduled_connection & (
         now_s - columns["linked_at"] >= limits["steady_after_s"]
     )
     high_latency, low_latency = _detect_latency_changes(
-        columns, limits, linked, live, delayed, now_s
+        columns, limits, is_linked, is_live, is_delayed, now_s
     )
     return (
-        (LinkEvidence.LOST, lost),
+        (LinkEvidence.LOST, is_lost),
         (LinkEvidence.CONNECTION_OVERDUE, overdue),
         (LinkEvidence.SILENT_TOO_LONG, silent),
-        (LinkEvidence.CONNECTION_PROLONGED, prolonged),
+        (LinkEvidence.CONNECTION_PROLONGED, is_prolonged),
         (LinkEvidence.ROUND_TRIP_LONG, high_latency),
         (LinkEvidence.ROUND_TRIP_SHORT, low_latency),
     )
@@ -110,15 +112,22 @@ def format_measurement(
 
 
 def _detect_latency_changes(
-    columns: Columns, limits: Columns, linked: Mask, live: Mask, delayed: Mask, now_s: float
+    columns: Columns,
+    limits: Columns,
+    is_linked: Mask,
+    is_live: Mask,
+    is_delayed: Mask,
+    now_s: float,
 ) -> tuple[Mask, Mask]:
     """Returns two masks of connected nodes: those with sustained high latency, and those whose latency has recovered.
 
     Also updates the `rtt_crossed_at` column, which stores when the round-trip time crossed its threshold.
     """
     rtt, crossed_at = columns["rtt"], columns["rtt_crossed_at"]
-    high_latency = linked & live & (rtt > limits["delayed_rtt_s"])
-    low_latency = linked & delayed & (rtt < limits["delayed_rtt_s"] * limits["live_rtt_share"])
+    high_latency = is_linked & is_live & (rtt > limits["delayed_rtt_s"])
+    low_latency = (
+        is_linked & is_delayed & (rtt < limits["delayed_rtt_s"] * limits["live_rtt_share"])
+    )
     has_crossed = high_latency | low_latency
     just_crossed = has_crossed & np.isnan(crossed_at)
     crossed_at[just_crossed] = now_s

@@ -270,10 +270,12 @@ class InSyncPeriod(NamedTuple):
         return self.until_s - self.since_s
 
 
-def append_period(periods: Iterable[InSyncPeriod], latest: InSyncPeriod) -> list[InSyncPeriod]:
-    """Returns the periods with `latest` appended, dropping earlier periods that are not longer than `latest`."""
-    longer_periods = [period for period in periods if period.duration_s > latest.duration_s]
-    return [*longer_periods[: MAX_SPANS - 1], latest]
+def append_period(
+    periods: Iterable[InSyncPeriod], latest_period: InSyncPeriod
+) -> list[InSyncPeriod]:
+    """Returns the periods with `latest_period` appended, dropping earlier periods that are not longer than `latest_period`."""
+    longer_periods = [period for period in periods if period.duration_s > latest_period.duration_s]
+    return [*longer_periods[: MAX_SPANS - 1], latest_period]
 
 
 def known_until_s(periods: Iterable[InSyncPeriod], report_delay_s: float) -> float | None:

@@ -44,12 +44,14 @@ class Schedule(NamedTuple):
     interval_ms: int
 
     @classmethod
-    def from_record(cls, last: Timestamp, next_: Timestamp, interval: Duration) -> Schedule:
+    def from_record(
+        cls, last_time: Timestamp, next_time: Timestamp, interval: Duration
+    ) -> Schedule:
         """Builds a schedule from a record. Values are clamped, because any downstream controller may have
         written them.
         """
         last_ms, next_ms = (
-            min(timestamp.ToMilliseconds(), LATEST_MS) for timestamp in (last, next_)
+            min(timestamp.ToMilliseconds(), LATEST_MS) for timestamp in (last_time, next_time)
         )
         interval_ms = max(0, min(interval.ToMilliseconds(), int(MAX_INTERVAL_S * 1000)))
         return cls(last_ms, next_ms, interval_ms)

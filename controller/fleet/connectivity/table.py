@@ -311,7 +311,7 @@ class ConnectivityTable:
         self,
         rows: npt.NDArray[np.int64],
         rtts_s: npt.NDArray[np.float64],
-        backlog: npt.NDArray[np.int64],
+        backlogs: npt.NDArray[np.int64],
         now_s: float,
     ) -> None:
         """Records a batch of heartbeats.
@@ -324,22 +324,24 @@ class ConnectivityTable:
         """
         columns = self._columns
         columns["last_seen"][rows] = now_s
-        measured = ~np.isnan(rtts_s)
-        if measured.any():
-            new_rtts, measured_rows = rtts_s[measured], rows[measured]
+        has_rtt = ~np.isnan(rtts_s)
+        if has_rtt.any():
+            new_rtts, measured_rows = rtts_s[has_rtt], rows[has_rtt]
             previous_rtts = columns["rtt"][measured_rows]
-            smoothed = previous_rtts + self._rtt_weight * (new_rtts - previous_rtts)
-            columns["rtt"][measured_rows] = np.where(np.isnan(previous_rtts), new_rtts, smoothed)
-        columns["backlog"][rows] = backlog
-        columns["in_sync_at"][rows[backlog == 0]] = now_s
+            smoothed_rtts = previous_rtts + self._rtt_weight * (new_rtts - previous_rtts)
+            columns["rtt"][measured_rows] = np.where(
+                np.isnan(previous_rtts), new_rtts, smoothed_rtts
+            )
+        columns["backlog"][rows] = backlogs
+        columns["in_sync_at"][rows[backlogs == 0]] = now_s
 
-    def record_committed_reports(self, node: str, reports: int, now_s: float) -> None:
+    def record_committed_reports(self, node: str, report_count: int, now_s: float) -> None:
         """Subtracts newly committed reports from the node's backlog."""
         row = self._rows.get(node)
         if row is None:
             return
         self._columns["last_seen"][row] = now_s
-        self._set_backlog(row, max(0, int(self._columns["backlog"][row]) - reports), now_s)
+        self._set_backlog(row, max(0, int(self._columns["backlog"][row]) - report_count), now_s)
 
     def record_replay_start(self, node: str, now_s: float) -> None:
         """Records the start of the node's replay, from which the replay rate is measured."""
@@ -347,17 +349,19 @@ class ConnectivityTable:
         if row is not None and not self._columns["replay_done"][row]:
             self._columns["replay_at"][row] = now_s
 
-    def record_replay_progress(self, node: str, reports: int, now_s: float) -> ModeChange | None:
-        """Records replay progress. `reports` is the total number of reports received so far."""
+    def record_replay_progress(
+        self, node: str, report_count: int, now_s: float
+    ) -> ModeChange | None:
+        """Records replay progress. `report_count` is the total number of reports received so far."""
         row = self._rows.get(node)
         if row is None:
             return None
         columns = self._columns
         columns["last_seen"][row] = now_s
         total = int(columns["replay_total"][row])
-        if not total or not reports:
+        if not total or not report_count:
             return None
-        replayed_count = min(total, reports)
+        replayed_count = min(total, report_count)
         columns["replay_done"][row] = replayed_count
         evidence = f"received {replayed_count} of {total} buffered reports"
         return self._transition(row, LinkEvidence.BACKLOG_ARRIVES, evidence, now_s)
@@ -423,21 +427,23 @@ class ConnectivityTable:
 
     def sweep(self, now_s: float) -> Iterator[list[ModeChange]]:
         """Applies time-based mode changes and yields them in batches. The table may be modified between batches."""
-        first = 0
-        while first < len(self._nodes):
-            yield self._sweep_rows(first, min(first + SWEEP_BATCH_ROWS, len(self._nodes)), now_s)
-            first += SWEEP_BATCH_ROWS
+        first_row = 0
+        while first_row < len(self._nodes):
+            yield self._sweep_rows(
+                first_row, min(first_row + SWEEP_BATCH_ROWS, len(self._nodes)), now_s
+            )
+            first_row += SWEEP_BATCH_ROWS
 
-    def _sweep_rows(self, first: int, end: int, now_s: float) -> list[ModeChange]:
+    def _sweep_rows(self, first_row: int, end_row: int, now_s: float) -> list[ModeChange]:
         """Applies the time-based mode changes to the rows in the range [first, end)."""
-        columns = {name: column[first:end] for name, column in self._columns.items()}
+        columns = {name: column[first_row:end_row] for name, column in self._columns.items()}
         limits = self._limits
         if len(self._profiles) > 1:
             limits = {name: values[columns["profile"]] for name, values in limits.items()}
         changes = []
         for evidence, rows in find_due_evidence(columns, limits, now_s):
             for offset in np.flatnonzero(rows).tolist():
-                row = first + offset
+                row = first_row + offset
                 profile = self._profiles[columns["profile"][offset]]
                 disconnect = self._disconnects[row].evidence
                 text = format_measurement(evidence, columns, offset, profile, disconnect, now_s)
@@ -452,16 +458,16 @@ class ConnectivityTable:
         if row is None:
             return None
         columns = self._columns
-        linked = not math.isnan(columns["linked_at"].item(row))
+        is_linked = not math.isnan(columns["linked_at"].item(row))
         replayed_count = columns["replay_done"].item(row)
         elapsed_s = now_s - columns["replay_at"].item(row)
         return LinkMeasurements(
             Mode(columns["mode"].item(row)),
-            linked,
+            is_linked,
             _nan_to_none(columns["last_seen"].item(row)),
             _nan_to_none(columns["rtt"].item(row)),
             _nan_to_none(columns["interval"].item(row)),
-            None if linked else _nan_to_none(columns["expected_at"].item(row)),
+            None if is_linked else _nan_to_none(columns["expected_at"].item(row)),
             _nan_to_none(columns["in_sync_at"].item(row)),
             columns["backlog"].item(row),
             columns["replay_total"].item(row),

@@ -202,10 +202,10 @@ def estimate_update_s(report: node_pb2.ActualState) -> int:
 
 
 def _without_window(constraints: node_pb2.Constraints) -> node_pb2.Constraints:
-    remaining = node_pb2.Constraints()
-    remaining.CopyFrom(constraints)
-    remaining.ClearField("maintenance_window")
-    return remaining
+    other_constraints = node_pb2.Constraints()
+    other_constraints.CopyFrom(constraints)
+    other_constraints.ClearField("maintenance_window")
+    return other_constraints
 
 
 def _allowed_periods(level: ConstraintLevel, at_ms: int) -> Iterator[tuple[AllowedPeriod, str]]:

@@ -170,9 +170,9 @@ class NodeDeclaration(NamedTuple):
                 for governed_field, version in get_declared_versions(declaration).items()
                 if not supply_policy.admits(self.domain, version, governed_field.component)
             }
-        effective = _merge(sources, policies, blocked_versions)
-        effective.desired.policy = self.override.policy
-        return effective
+        merged_state = _merge(sources, policies, blocked_versions)
+        merged_state.desired.policy = self.override.policy
+        return merged_state
 
 
 def node_declaration(state_view: StateView, domain: str, subject: str) -> NodeDeclaration:
@@ -215,11 +215,11 @@ def sort_by_precedence(policies: Iterable[PolicyAtRevision]) -> list[PolicyAtRev
     by_domain: dict[str, list[PolicyAtRevision]] = {}
     for policy in policies:
         by_domain.setdefault(policy.domain, []).append(policy)
-    ordered = []
+    sorted_policies = []
     for group in by_domain.values():
         group.sort(key=lambda policy: (policy.spec.priority, policy.policy))
-        ordered += [*_enforced_policies(group), *_unenforced_policies(group)]
-    return ordered
+        sorted_policies += [*_enforced_policies(group), *_unenforced_policies(group)]
+    return sorted_policies
 
 
 def list_domain_policies(
@@ -232,10 +232,10 @@ def list_domain_policies(
         if (write := state_view.winner(Key(domain, subject, POLICY)))
         and exists(state_view, domain, subject)
     }
-    ordered = sort_by_precedence(
+    sorted_policies = sort_by_precedence(
         PolicyAtRevision(domain, name, write.body()) for name, write in writes.items()
     )
-    return [(policy.key.subject, writes[policy.policy], policy.spec) for policy in ordered]
+    return [(policy.key.subject, writes[policy.policy], policy.spec) for policy in sorted_policies]
 
 
 def select_node_policies(
@@ -300,9 +300,10 @@ def policy_to_follow(effective: EffectiveState) -> PolicyAtRevision | None:
         for policy in effective.policies
         if (policy.policy == referenced_id if referenced_id else not _has_only_rules(policy.spec))
     ]
-    nearest = [policy for policy in candidates if policy.domain == candidates[-1].domain]
+    nearest_policies = [policy for policy in candidates if policy.domain == candidates[-1].domain]
     return next(
-        (policy for policy in nearest if policy.spec.enforced), nearest[-1] if nearest else None
+        (policy for policy in nearest_policies if policy.spec.enforced),
+        nearest_policies[-1] if nearest_policies else None,
     )
 
 

@@ -82,44 +82,53 @@ def written_policies_on_path(state_view: StateView, domain: str) -> list[PolicyA
 
 
 def added_releases(
-    before: StateView, after: StateView, subject: str, source: str, target: str
+    old_view: StateView, new_view: StateView, subject: str, source_domain: str, target_domain: str
 ) -> set[DeclaredRelease]:
     """Returns the software that a node gains through a write, under either the current or the stable revisions.
 
-    `source` and `target` are the node's domain before and after the write.
+    `source_domain` and `target_domain` are the node's domain before and after the write.
     """
-    old, new = node_declaration(before, source, subject), node_declaration(after, target, subject)
+    old_declaration, new_declaration = (
+        node_declaration(old_view, source_domain, subject),
+        node_declaration(new_view, target_domain, subject),
+    )
     added: set[DeclaredRelease] = set()
     for load_policies in (policies_on_path, stable_policies_on_path):
         old_releases, new_releases = (
             declared_releases(
-                node.merge(node.select(load_policies(after, node.domain)), None).desired
+                node.merge(node.select(load_policies(new_view, node.domain)), None).desired
             )
-            for node in (old, new)
+            for node in (old_declaration, new_declaration)
         )
         added |= new_releases - old_releases
     return added
 
 
 def may_change_versions(
-    before: Sequence[PolicyAtRevision], after: Sequence[PolicyAtRevision]
+    old_policies: Sequence[PolicyAtRevision], new_policies: Sequence[PolicyAtRevision]
 ) -> bool:
     """Returns whether a policy change could give any existing or future node a different version.
 
     No nodes are read. Removing all versions from the lowest-precedence policy is safe, because that exposes no other
     version.
     """
-    old, new = _collect_policy_software(before), _collect_policy_software(after)
-    lowest_precedence = next((entry for entry in old if not entry.enforced), None)
+    old_software, new_software = (
+        _collect_policy_software(old_policies),
+        _collect_policy_software(new_policies),
+    )
+    lowest_precedence = next((entry for entry in old_software if not entry.enforced), None)
     if (
         lowest_precedence is None
         or any(
             release.updater in REMOVALS for release in lowest_precedence.releases
         )  # Dropping a removal can expose a declared version.
-        or [entry.policy for entry in old].count(lowest_precedence.policy) > 1
+        or [entry.policy for entry in old_software].count(lowest_precedence.policy) > 1
     ):
-        return new != old
-    return new not in (old, [entry for entry in old if entry is not lowest_precedence])
+        return new_software != old_software
+    return new_software not in (
+        old_software,
+        [entry for entry in old_software if entry is not lowest_precedence],
+    )
 
 
 def describe_exposed_purge(

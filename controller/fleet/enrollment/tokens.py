@@ -127,7 +127,7 @@ def is_revocable(record: Record, now_ms: int) -> bool:
 
 def authenticate_token(
     state_view: StateView,
-    presented: PresentedToken,
+    token: PresentedToken,
     own_domain: str,
     *kinds: enrollment_pb2.EnrollmentKind,
 ) -> Record:
@@ -137,15 +137,15 @@ def authenticate_token(
         EnrollmentRejected: If the token is unknown, does not belong to `own_domain`, is not one of `kinds`, or was
             created while a CA was compromised.
     """
-    if presented.domain != own_domain:
+    if token.domain != own_domain:
         raise EnrollmentRejected(
             "JOIN_TOKEN_WRONG_DOMAIN",
-            f"the token belongs to domain {presented.domain}, but this controller serves "
-            f"{own_domain}; connect to the controller for {presented.domain}",
+            f"the token belongs to domain {token.domain}, but this controller serves "
+            f"{own_domain}; connect to the controller for {token.domain}",
             domain=own_domain,
         )
-    record: Record | None = JOIN_TOKEN.read(state_view, own_domain, presented.subject)
-    if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
+    record: Record | None = JOIN_TOKEN.read(state_view, own_domain, token.subject)
+    if record is None or not hmac.compare_digest(record.secret_hash, token.secret_hash):
         raise EnrollmentRejected(
             "JOIN_TOKEN_UNKNOWN",
             "unknown token; check that the whole token was copied and that it belongs to this federation",
@@ -163,13 +163,13 @@ def authenticate_token(
             "JOIN_TOKEN_REVOKED",
             "the token was created while a CA was compromised; request a new token after the CA "
             "rotation has finished",
-            subject=resource_name(presented.domain, presented.subject),
+            subject=resource_name(token.domain, token.subject),
         )
     return record
 
 
 def redeem(
-    record: Record, presented: PresentedToken, key_hash: bytes, now_ms: int
+    record: Record, token: PresentedToken, key_hash: bytes, now_ms: int
 ) -> tuple[Record, bool]:
     """Consumes a token that was issued to a single named holder.
 
@@ -187,15 +187,15 @@ def redeem(
     """
     if is_used_up(record):
         if record.key_hash != key_hash:
-            raise used_up_error(record, presented)
+            raise used_up_error(record, token)
         return record, True
-    check_active(record, presented, now_ms)
+    check_active(record, token, now_ms)
     record = record_use(record, record.spec.name, now_ms)
     record.key_hash = key_hash
     return record, False
 
 
-def used_up_error(record: Record, presented: PresentedToken) -> EnrollmentRejected:
+def used_up_error(record: Record, token: PresentedToken) -> EnrollmentRejected:
     """Builds the error for a token that has no uses left."""
     count, kind = use_count(record), enum_field_name(record.spec, "kind").lower()
     last_use = f"at {record.use_time.ToJsonString()} for {kind} {record.used_by}"
@@ -204,13 +204,13 @@ def used_up_error(record: Record, presented: PresentedToken) -> EnrollmentReject
         f"the token has reached its limit of {count} uses (last used {last_use}); request a new token"
         if count > 1
         else f"the token was already used {last_use}; if this machine did not use it, the token has leaked",
-        subject=resource_name(presented.domain, presented.subject),
+        subject=resource_name(token.domain, token.subject),
     )
 
 
-def check_active(record: Record, presented: PresentedToken, now_ms: int) -> None:
+def check_active(record: Record, token: PresentedToken, now_ms: int) -> None:
     """Raises `EnrollmentRejected` if a token is revoked or expired. Does not check for remaining uses."""
-    subject = resource_name(presented.domain, presented.subject)
+    subject = resource_name(token.domain, token.subject)
     match state_at(record, now_ms):
         case enrollment_pb2.JOIN_TOKEN_STATE_REVOKED:
             raise EnrollmentRejected(

@@ -222,16 +222,18 @@ class TpmAdmission:
 
     def _validate_token(self) -> tokens.Record | None:
         """Returns the presented token's record, or None if there is no token or this TPM has already used it."""
-        presented = self._applicant.token
-        if presented is None or any(
-            record.token == presented.id for record in self._records.values()
+        presented_token = self._applicant.token
+        if presented_token is None or any(
+            record.token == presented_token.id for record in self._records.values()
         ):
             return None
         kind = enrollment_pb2.ENROLLMENT_KIND_NODE
-        token = tokens.authenticate_token(self._state_view, presented, self._context.domain, kind)
+        token = tokens.authenticate_token(
+            self._state_view, presented_token, self._context.domain, kind
+        )
         if tokens.is_used_up(token):
-            raise tokens.used_up_error(token, presented)
-        tokens.check_active(token, presented, self._now_ms)
+            raise tokens.used_up_error(token, presented_token)
+        tokens.check_active(token, presented_token, self._now_ms)
         return token
 
     def _resolve_node_name(self) -> str:

@@ -153,6 +153,6 @@ def _describe_certificate(
         if trust_reason.reason in ("CERTIFICATE_REVOKED", "AUTHORITY_REVOKED"):
             return TRUST_BASIS_FAILED, trust_reason.message
     leaf = chain.certificates[0]
-    expired = leaf.valid_until_time.ToMilliseconds() <= now_ms
-    note = "; the last known certificate has expired" if expired else ""
+    is_expired = leaf.valid_until_time.ToMilliseconds() <= now_ms
+    note = "; the last known certificate has expired" if is_expired else ""
     return basis, f"issued for the node's TLS key by {leaf.issuer}{note}"

@@ -17,15 +17,15 @@ _TERMINAL_STAGES: Final = frozenset({
 
 
 def next_step(
-    recorded: lifecycle_pb2.LifecycleState | None,
+    lifecycle: lifecycle_pb2.LifecycleState | None,
 ) -> lifecycle_pb2.DecommissionStep | None:
     """Returns the first incomplete step of a node's checklist, or None if there is none."""
     if (
-        recorded is None
-        or get_lifecycle_stage(recorded) is not LifecycleStage.DECOMMISSIONING_GRACEFUL
+        lifecycle is None
+        or get_lifecycle_stage(lifecycle) is not LifecycleStage.DECOMMISSIONING_GRACEFUL
     ):
         return None
-    return next((step for step in CHECKLIST if step not in recorded.completed_steps), None)
+    return next((step for step in CHECKLIST if step not in lifecycle.completed_steps), None)
 
 
 def decommission_start_ms(history: Sequence[Write]) -> int:

@@ -64,7 +64,9 @@ AUTOMATIC_STAGES: Final = frozenset(
     }
 )
 
-_UNHEALTHY: Final = frozenset({node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED})
+_UNHEALTHY_STATES: Final = frozenset(
+    {node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED}
+)
 
 #: Health values that allow activation. A node is not required to report its health.
 _ACTIVATION_HEALTH: Final = frozenset(
@@ -111,7 +113,7 @@ def read_lifecycle_evidence(
     state_view: StateView,
     domain: str,
     subject: str,
-    history: Callable[[str, Aspect], Sequence[Write]],
+    read_history: Callable[[str, Aspect], Sequence[Write]],
     now_ms: int,
 ) -> LifecycleEvidence | None:
     """Reads the evidence for a node's automatic transitions, or returns None if its stage has no such transitions.
@@ -147,7 +149,7 @@ def read_lifecycle_evidence(
         key = Key(domain, subject, LIFECYCLE)
         provisioned_stamps += [
             effective_stamp(key, write)
-            for write in history(subject, LIFECYCLE)
+            for write in read_history(subject, LIFECYCLE)
             if get_lifecycle_stage(write.body()) is LifecycleStage.PROVISIONING
         ]
     return LifecycleEvidence(*lifecycle, max(provisioned_stamps), *link, *report)
@@ -157,7 +159,7 @@ def is_stable(lifecycle: lifecycle_pb2.LifecycleState, report: node_pb2.ActualSt
     """Returns whether a node will stay in its stage until its report or link state changes."""
     stage = get_lifecycle_stage(lifecycle)
     return stage not in AUTOMATIC_STAGES or (
-        stage is LifecycleStage.ACTIVE and report.runtime.health not in _UNHEALTHY
+        stage is LifecycleStage.ACTIVE and report.runtime.health not in _UNHEALTHY_STATES
     )
 
 
@@ -218,7 +220,7 @@ def pending_transition(
         lifecycle.decided_by.startswith("controller:")
         and lifecycle.previous_phase == LifecycleStage.ACTIVE.phase
     )
-    if stage is LifecycleStage.ACTIVE and runtime.health in _UNHEALTHY:
+    if stage is LifecycleStage.ACTIVE and runtime.health in _UNHEALTHY_STATES:
         transition, after_s = LifecycleTrigger.DEGRADE, automation.degrade_after_s
     elif (
         stage is LifecycleStage.DEGRADED

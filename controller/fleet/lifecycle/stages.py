@@ -31,8 +31,8 @@ class LifecycleStage(enum.Enum):
     @property
     def phase(self) -> lifecycle_pb2.LifecyclePhase:
         """The phase as a protobuf enum value."""
-        number = lifecycle_pb2.LifecyclePhase.Value(f"LIFECYCLE_PHASE_{self.value[0]}")
-        return cast(lifecycle_pb2.LifecyclePhase, number)
+        enum_value = lifecycle_pb2.LifecyclePhase.Value(f"LIFECYCLE_PHASE_{self.value[0]}")
+        return cast(lifecycle_pb2.LifecyclePhase, enum_value)
 
     @property
     def state(self) -> str:
@@ -159,16 +159,16 @@ _STAGES: Final = {
 }
 
 
-def get_lifecycle_stage(recorded: lifecycle_pb2.LifecycleState | None) -> LifecycleStage:
+def get_lifecycle_stage(lifecycle: lifecycle_pb2.LifecycleState | None) -> LifecycleStage:
     """Returns the stage for a recorded lifecycle state.
 
     A missing record maps to PROVISIONING, an unknown substate to its phase's first stage, and an unknown phase to
     QUARANTINED.
     """
-    if recorded is None or not recorded.phase:
+    if lifecycle is None or not lifecycle.phase:
         return LifecycleStage.PROVISIONING
-    phase = recorded.phase
-    return _STAGES.get((phase, recorded.state)) or _STAGES.get(
+    phase = lifecycle.phase
+    return _STAGES.get((phase, lifecycle.state)) or _STAGES.get(
         (phase, ""), LifecycleStage.QUARANTINED
     )
 

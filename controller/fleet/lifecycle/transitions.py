@@ -201,9 +201,9 @@ def _validate_request(request: TransitionRequest, now_ms: int) -> None:
     if request.expire_ms is None:
         return
     if not now_ms < request.expire_ms <= now_ms + MAX_MAINTENANCE_S * 1000:
-        days = MAX_MAINTENANCE_S // 86_400
+        max_days = MAX_MAINTENANCE_S // 86_400
         raise InvalidWrite(
-            f"expire_time must be in the future and within {days} days", field="expire_time"
+            f"expire_time must be in the future and within {max_days} days", field="expire_time"
         )
 
 
@@ -242,18 +242,18 @@ def _advance_checklist(
         WrongState: If the step is not on the checklist or is already confirmed, or if the node is retired with steps
             remaining.
     """
-    completed = list(current_state.completed_steps)
+    completed_steps = list(current_state.completed_steps)
     step_enum = lifecycle_pb2.DecommissionStep
     if request.step:
         if request.step == _WIPED:
             raise WrongState("a wipe can only be confirmed after an emergency decommissioning")
-        if request.step in completed:
+        if request.step in completed_steps:
             raise WrongState(
                 f"{step_enum.Name(request.step)} is already confirmed",
                 step=step_enum.Name(request.step),
             )
-        completed.append(request.step)
-    remaining_steps = [step_enum.Name(step) for step in CHECKLIST if step not in completed]
+        completed_steps.append(request.step)
+    remaining_steps = [step_enum.Name(step) for step in CHECKLIST if step not in completed_steps]
     if request.transition is _Trigger.RETIRE and remaining_steps:
         raise WrongState(
             f"cannot retire the node while decommissioning steps remain: {', '.join(remaining_steps)}; "
@@ -262,7 +262,7 @@ def _advance_checklist(
             state=LifecycleStage.DECOMMISSIONING_GRACEFUL.name,
             missing=",".join(remaining_steps),
         )
-    new_state.completed_steps.extend(completed)
+    new_state.completed_steps.extend(completed_steps)
 
 
 def _track_wipe(

@@ -31,30 +31,36 @@ def is_replaced_soak(update: node_pb2.ComponentUpdate) -> bool:
 def failed_updates(report: node_pb2.ActualState) -> dict[str, node_pb2.ComponentUpdate]:
     """Returns the latest update of each component whose latest update failed, by component name."""
     return {
-        component.name: last
+        component.name: last_update
         for component in report.components
-        for last in started_updates(component)[:1]
-        if last.state in UNSUCCESSFUL_STATES and not is_replaced_soak(last)
+        for last_update in started_updates(component)[:1]
+        if last_update.state in UNSUCCESSFUL_STATES and not is_replaced_soak(last_update)
     }
 
 
 def format_update(component: str, update: node_pb2.ComponentUpdate) -> str:
     """Describes an update, for example "gateway from 1.0 to 2.0"."""
-    before, after = update.previous_version, update.version
-    if after in ("", before):
-        return f"{component} {after}".strip() + (" (configuration)" if update.config_hash else "")
-    return f"{component} from {before} to {after}" if before else f"{component} to {after}"
+    old_version, new_version = update.previous_version, update.version
+    if new_version in ("", old_version):
+        return f"{component} {new_version}".strip() + (
+            " (configuration)" if update.config_hash else ""
+        )
+    return (
+        f"{component} from {old_version} to {new_version}"
+        if old_version
+        else f"{component} to {new_version}"
+    )
 
 
 def display_lifecycle(
-    recorded: lifecycle_pb2.LifecycleState, report: node_pb2.ActualState | None
+    stored_lifecycle: lifecycle_pb2.LifecycleState, report: node_pb2.ActualState | None
 ) -> lifecycle_pb2.LifecycleState:
     """Returns the lifecycle state to display for a node.
 
-    This is `recorded`, unless the node is ACTIVE and has an update that is in progress or has failed.
+    This is `stored_lifecycle`, unless the node is ACTIVE and has an update that is in progress or has failed.
     """
-    if report is None or recorded.phase != lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE:
-        return recorded
+    if report is None or stored_lifecycle.phase != lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE:
+        return stored_lifecycle
     causes = [
         (LifecycleStage.UPDATE, update.start_time, component.name, update)
         for component in report.components
@@ -63,14 +69,14 @@ def display_lifecycle(
     ] or [
         (LifecycleStage.DEGRADED, update.update_time, name, update)
         for name, update in failed_updates(report).items()
-        if recorded.accepted_failures.get(name) != update.start_time
+        if stored_lifecycle.accepted_failures.get(name) != update.start_time
     ]
     if not causes:
-        return recorded
-    stage, since, name, update = min(causes, key=lambda cause: cause[1].ToNanoseconds())
+        return stored_lifecycle
+    stage, start_time, name, update = min(causes, key=lambda cause: cause[1].ToNanoseconds())
     return lifecycle_pb2.LifecycleState(
         phase=stage.phase,
-        last_transition_time=since if since.seconds else None,
+        last_transition_time=start_time if start_time.seconds else None,
         reason=f"update of {format_update(name, update)}: {enum_field_name(update, 'state')}",
-        accepted_failures=recorded.accepted_failures,
+        accepted_failures=stored_lifecycle.accepted_failures,
     )

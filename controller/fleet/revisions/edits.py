@@ -168,15 +168,17 @@ def release_digests(state_view: StateView, owner: str, spec: PolicySpec) -> dict
 
 def domain_views(state_view: StateView, history: PolicyHistory) -> list[PolicyHistory]:
     """Returns `history`, followed by the same history as seen by each downstream domain that requires approval."""
-    upstream = path_to(state_view, history.domain)
-    downstream = (
-        domain for domain in approval_domains(state_view, history.domain) if domain not in upstream
+    upstream_domains = path_to(state_view, history.domain)
+    downstream_domains = (
+        domain
+        for domain in approval_domains(state_view, history.domain)
+        if domain not in upstream_domains
     )
     return [
         history,
         *(
             read_policy_history(state_view, history.owner, history.policy, descendant)
-            for descendant in downstream
+            for descendant in downstream_domains
         ),
     ]
 
@@ -193,12 +195,12 @@ def _inherited_revisions(state_view: StateView, owner: str, spec: PolicySpec) ->
     """Returns the stable revision IDs of the ancestor policies that set a version for a component that `spec` also
     versions.
     """
-    versioned = _versioned_components(spec)
+    versioned_components = _versioned_components(spec)
     return [
         history.stable.id
         for ancestor in path_to(state_view, owner)[:-1]
         for history in histories_in(state_view, ancestor, owner)
-        if history.stable and versioned & _versioned_components(history.stable.spec)
+        if history.stable and versioned_components & _versioned_components(history.stable.spec)
     ]
 
 
@@ -206,14 +208,14 @@ def _versioned_components(spec: PolicySpec) -> set[str]:
     return {name for name, component in spec.components.items() if component.target_version}
 
 
-def _inherits_approval_requirement(previous: Revision | None) -> bool:
-    """Returns whether the revision after `previous` needs approval.
+def _inherits_approval_requirement(previous_revision: Revision | None) -> bool:
+    """Returns whether the revision after `previous_revision` needs approval.
 
     A revision that turns off `needs_approval` must itself be approved.
     """
-    return previous is not None and (
-        previous.spec.strategy.needs_approval
-        or (previous.record.needs_approval and not previous.is_approved)
+    return previous_revision is not None and (
+        previous_revision.spec.strategy.needs_approval
+        or (previous_revision.record.needs_approval and not previous_revision.is_approved)
     )
 
 

@@ -324,9 +324,9 @@ def read_policy_history(
     """
     domain = domain or owner
     cache = _CACHES.setdefault(committed_state(state_view).table, {})
-    cached = cache.get((owner, policy, domain))
-    if cached is not None and cached[1].are_unchanged_in(state_view):
-        return cached[0]
+    cache_entry = cache.get((owner, policy, domain))
+    if cache_entry is not None and cache_entry[1].are_unchanged_in(state_view):
+        return cache_entry[0]
     recorder = _ReadRecorder(state_view, domain)
     history = _build_history(recorder, owner, policy, domain)
     if recorder.inputs.are_unchanged_in(committed_state(state_view)):
@@ -470,19 +470,27 @@ def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> 
         return indexes[0] if indexes else RevisionIndex()
     digest = spec_digest(spec)
     winner, *losing_indexes = sorted(indexes, key=lambda index: index.spec_digest != digest)
-    order, losers = list(winner.revisions), {loser for index in indexes for loser in index.losers}
+    ordered_ids, losing_ids = (
+        list(winner.revisions),
+        {loser for index in indexes for loser in index.losers},
+    )
     for losing_index in losing_indexes:
         ids = list(losing_index.revisions)
         common_index = next(
-            (offset for offset, revision_id in enumerate(ids) if revision_id in order), len(ids)
+            (offset for offset, revision_id in enumerate(ids) if revision_id in ordered_ids),
+            len(ids),
         )
-        position = max(1, order.index(ids[common_index])) if common_index < len(ids) else len(order)
-        order[position:position] = ids[:common_index]
-        losers.update(ids[:common_index])
+        position = (
+            max(1, ordered_ids.index(ids[common_index]))
+            if common_index < len(ids)
+            else len(ordered_ids)
+        )
+        ordered_ids[position:position] = ids[:common_index]
+        losing_ids.update(ids[:common_index])
     return RevisionIndex(
         spec_digest=winner.spec_digest,
-        revisions=order,
-        losers=[revision_id for revision_id in order[1:] if revision_id in losers],
+        revisions=ordered_ids,
+        losers=[revision_id for revision_id in ordered_ids[1:] if revision_id in losing_ids],
         authors=dict.fromkeys(
             author for index in (*losing_indexes, winner) for author in index.authors
         ),

@@ -104,8 +104,8 @@ def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> M
     """
     marks = _merge_marks(state_view, rollout.key_in(rollout.owner))
     path = path_to(state_view, domain) if domain else ()
-    downstream = path[path.index(rollout.owner) + 1 :] if rollout.owner in path else ()
-    _add_stops(marks, _stops_in(state_view, rollout, downstream))
+    downstream_domains = path[path.index(rollout.owner) + 1 :] if rollout.owner in path else ()
+    _add_stops(marks, _stops_in(state_view, rollout, downstream_domains))
     stops = sorted(
         marks.stops, key=lambda stop: (not stop.abort, stop.time.ToMilliseconds(), stop.id)
     )
@@ -239,7 +239,7 @@ def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
     def collect_field(field: Any) -> list[Any]:
         return [getattr(value, field) for value in values if value.HasField(field)]
 
-    merged = RolloutMarks(
+    merged_marks = RolloutMarks(
         approval=max(
             collect_field("approval"),
             key=lambda approval: approval.approve_time.ToMilliseconds(),
@@ -256,8 +256,8 @@ def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
         emergency=next(reversed(collect_field("emergency")), None),
         is_exempt=any(value.is_exempt for value in values),
     )
-    _add_stops(merged, (stop for value in values for stop in value.stops))
-    return merged
+    _add_stops(merged_marks, (stop for value in values for stop in value.stops))
+    return merged_marks
 
 
 def _add_stops(marks: RolloutMarks, stops: Iterable[RolloutStop]) -> None:
@@ -279,21 +279,23 @@ def _with_stops(
         _merge_marks(state_view, key),
         set(_owner_marks(state_view, rollout)[1].resumed_stops),
     )
-    active = [existing for existing in marks.stops if existing.id not in resumed_ids]
-    previous_count = len(active)
+    active_stops = [
+        existing_stop for existing_stop in marks.stops if existing_stop.id not in resumed_ids
+    ]
+    previous_count = len(active_stops)
     for stop in stops:
         is_adopted = stop.domain != domain
         is_redundant = any(
-            existing.id == stop.id or (is_adopted and existing.abort >= stop.abort)
-            for existing in active
+            existing_stop.id == stop.id or (is_adopted and existing_stop.abort >= stop.abort)
+            for existing_stop in active_stops
         )
         if not is_redundant and stop.id not in resumed_ids:
-            active.append(stop)
-    if len(active) == previous_count:
+            active_stops.append(stop)
+    if len(active_stops) == previous_count:
         return None
-    added = RolloutMarks(stops=active)
+    new_marks = RolloutMarks(stops=active_stops)
     marks.ClearField("stops")
-    marks.MergeFrom(added)
+    marks.MergeFrom(new_marks)
     return key, marks
 
 

@@ -313,8 +313,8 @@ class RevokedCallers:
         """Yields the callers seen within the last `CALLER_TTL_MS`."""
         now_ms = self._now_ms()
         while self._callers:
-            oldest = next(iter(self._callers.values()))
-            if now_ms - oldest.last_ms <= CALLER_TTL_MS:
+            oldest_caller = next(iter(self._callers.values()))
+            if now_ms - oldest_caller.last_ms <= CALLER_TTL_MS:
                 break
             self._callers.popitem(last=False)
         yield from list(self._callers.values())

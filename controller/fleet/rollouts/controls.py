@@ -167,10 +167,12 @@ class _PolicyAction:
     def resume(self) -> str:
         """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
         targets = (view.target for view in domain_views(self.state_view, self.history))
-        paused = _first(
+        paused_revision = _first(
             candidate for candidate in (*targets, self.latest) if candidate and candidate.is_paused
         )
-        revision = self._requested_revision() or paused or self.history.current or self.latest
+        revision = (
+            self._requested_revision() or paused_revision or self.history.current or self.latest
+        )
         self._require_staged(revision)
         if revision.is_aborted:
             raise self._wrong_state_error(

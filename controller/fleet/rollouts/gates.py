@@ -32,9 +32,9 @@ def revision_constraints(
         levels = inherited_constraints(state_view, domain)
     else:
         levels = inherited_freezes(state_view, domain, revision.emergency.domain)
-    suspended = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
+    suspension_reason = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
     if (
-        blocker := suspended
+        blocker := suspension_reason
         or why_release_changed(state_view, revision)
         or why_release_missing(state_view, revision, domain)
     ):

@@ -102,12 +102,12 @@ def is_same_verdict(
     left: artifact_pb2.ArtifactVerdict, right: artifact_pb2.ArtifactVerdict
 ) -> bool:
     """Returns whether two verdicts are equal, ignoring their time, verifier and signature."""
-    first, second = artifact_pb2.ArtifactVerdict(), artifact_pb2.ArtifactVerdict()
-    for verdict, stripped in ((left, first), (right, second)):
-        stripped.CopyFrom(verdict)
+    left_copy, right_copy = artifact_pb2.ArtifactVerdict(), artifact_pb2.ArtifactVerdict()
+    for verdict, verdict_copy in ((left, left_copy), (right, right_copy)):
+        verdict_copy.CopyFrom(verdict)
         for name in ("verify_time", "verifier", "summary"):
-            stripped.ClearField(name)
-    return first == second
+            verdict_copy.ClearField(name)
+    return left_copy == right_copy
 
 
 def collect_summary_trust(
@@ -173,10 +173,10 @@ class AdmissionPolicy:
 
     def coverage(self, domain: str, version: str, component: str) -> Coverage:
         """Returns the verification status of a version's best artifact, regardless of the enforcement mode."""
-        ranked = self._rank_artifacts(domain, version, component)
+        ranked_artifacts = self._rank_artifacts(domain, version, component)
         return (
-            ranked[0][0]
-            if ranked
+            ranked_artifacts[0][0]
+            if ranked_artifacts
             else Coverage("", 0, f"no artifact is registered for version {version}")
         )
 
@@ -193,15 +193,15 @@ class AdmissionPolicy:
             measured: The digest that a node measured. Artifacts for the same image can list different platforms, and an
                 artifact that contains this digest is preferred.
         """
-        ranked = self._rank_artifacts(domain, version, component)
-        if measured and len(ranked) > 1:
-            ranked = [
+        ranked_artifacts = self._rank_artifacts(domain, version, component)
+        if measured and len(ranked_artifacts) > 1:
+            ranked_artifacts = [
                 (coverage, candidate)
-                for coverage, candidate in ranked
-                if candidate.claim.digest == ranked[0][1].claim.digest
+                for coverage, candidate in ranked_artifacts
+                if candidate.claim.digest == ranked_artifacts[0][1].claim.digest
                 and measured in map(installed_digest, release_contents(candidate.write.body()))
-            ] or ranked
-        for coverage, artifact in ranked[:1]:
+            ] or ranked_artifacts
+        for coverage, artifact in ranked_artifacts[:1]:
             if component or version != artifact.claim.version:
                 verdict = ARTIFACT_VERDICT.read(
                     self.state_view, artifact.claim.domain, artifact.subject
@@ -217,16 +217,20 @@ class AdmissionPolicy:
         self, domain: str, version: str, component: str
     ) -> list[DeclaredArtifact]:
         """Returns all artifacts of the release that a version resolves to in a domain, from the root down."""
-        ranked = self._rank_artifacts(domain, version, component)
+        ranked_artifacts = self._rank_artifacts(domain, version, component)
         artifacts = self.index.artifacts(domain, version, component)
         return [
-            artifact for artifact in artifacts if artifact.claim.digest == ranked[0][1].claim.digest
+            artifact
+            for artifact in artifacts
+            if artifact.claim.digest == ranked_artifacts[0][1].claim.digest
         ]
 
     def verified_digests(self, domain: str, version: str, component: str) -> set[str]:
         """Returns the digests of a version's verified releases in a domain."""
-        ranked = self._rank_artifacts(domain, version, component)
-        return {artifact.claim.digest for coverage, artifact in ranked if coverage.is_verified}
+        ranked_artifacts = self._rank_artifacts(domain, version, component)
+        return {
+            artifact.claim.digest for coverage, artifact in ranked_artifacts if coverage.is_verified
+        }
 
     def digests(self, domain: str, version: str, component: str) -> set[str]:
         """Returns the digests of all of a version's releases in a domain, verified or not."""
@@ -298,8 +302,8 @@ class AdmissionPolicy:
         if verdict.state != artifact_pb2.VERIFICATION_STATE_VERIFIED:
             return Coverage(name, verdict.state, f"{name} is {state_name}")
         policy = self._policy(domain)
-        missing = set(policy.requirements) - set(verdict.fulfilled)
-        if missing or verdict.slsa_build_level < policy.min_slsa_build_level:
+        unmet_requirements = set(policy.requirements) - set(verdict.fulfilled)
+        if unmet_requirements or verdict.slsa_build_level < policy.min_slsa_build_level:
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
             return Coverage(
                 name, unverifiable, f"{name} is not VERIFIED under the supply policy of {domain}"

@@ -67,8 +67,8 @@ def describe_file_drift(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) 
     """
     if files.changed_paths:
         return "changed", ", ".join(files.changed_paths)
-    differing = select_labels(files.label_names, labels).items() ^ dict(files.labels).items()
-    names = ", ".join(sorted({name for name, _ in differing}))
+    differing_labels = select_labels(files.label_names, labels).items() ^ dict(files.labels).items()
+    names = ", ".join(sorted({name for name, _ in differing_labels}))
     return (OTHER_LABELS, f"label {names}") if names else ("", "")
 
 

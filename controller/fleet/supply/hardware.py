@@ -22,14 +22,14 @@ NO_SERIAL: Final = "none"
 
 
 def preserve_first_hardware(
-    inventory: observation_pb2.Inventory, previous: observation_pb2.Inventory | None
+    inventory: observation_pb2.Inventory, previous_inventory: observation_pb2.Inventory | None
 ) -> None:
     """Sets `first_hardware` in a new inventory to the first values ever reported, discarding any
     node-supplied value.
     """
     inventory.ClearField("first_hardware")
     for field in REPORTED_FIELDS:
-        first = getattr(previous.first_hardware, field) if previous else ""
+        first = getattr(previous_inventory.first_hardware, field) if previous_inventory else ""
         if value := first or getattr(inventory.hardware, field):
             setattr(inventory.first_hardware, field, value[:MAX_CHARACTERS])
 
@@ -55,15 +55,15 @@ def check_hardware(
     """Compares reported and expected hardware. Only a matching serial number confirms that the machine is the same."""
     check = supply_chain_pb2.HardwareCheck(state=supply_chain_pb2.HARDWARE_STATE_UNKNOWN)
     for field in REPORTED_FIELDS:
-        reported = getattr(inventory.hardware, field)[:MAX_CHARACTERS]
-        registered = getattr(spec.hardware, field)[:MAX_CHARACTERS]
-        expected = registered or getattr(inventory.first_hardware, field)
-        if not reported or not expected:
+        reported_value = getattr(inventory.hardware, field)[:MAX_CHARACTERS]
+        registered_value = getattr(spec.hardware, field)[:MAX_CHARACTERS]
+        expected_value = registered_value or getattr(inventory.first_hardware, field)
+        if not reported_value or not expected_value:
             continue
-        if reported != expected:
+        if reported_value != expected_value:
             check.state = supply_chain_pb2.HARDWARE_STATE_DIFFERENT
-            check.differences.add(field=field, expected=expected, reported=reported)
-        elif field == "serial" and registered:
+            check.differences.add(field=field, expected=expected_value, reported=reported_value)
+        elif field == "serial" and registered_value:
             check.state = supply_chain_pb2.HARDWARE_STATE_AS_REGISTERED
         elif field == "serial":
             check.state = supply_chain_pb2.HARDWARE_STATE_UNCHANGED

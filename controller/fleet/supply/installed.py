@@ -134,16 +134,16 @@ def has_content_mismatch(
 
     `versions` maps component names to their expected versions.
     """
-    measured = [
+    measured_components = [
         installed
         for installed in map(to_installed_component, actual.components)
         if installed.digest
     ]
-    if not measured:
+    if not measured_components:
         return False
     supply_policy = AdmissionPolicy(state_view, 0)
     return any(
         compare_content(supply_policy, domain, installed).match is ContentMatch.OTHER
-        for installed in measured
+        for installed in measured_components
         if installed.version == versions.get(installed.component)
     )

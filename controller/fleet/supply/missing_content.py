@@ -19,18 +19,18 @@ from souverix.v1.artifact_pb2 import MissingContent
 def missing_content(state_view: StateView, domain: str, subject: str) -> list[MissingContent]:
     """Returns the content of an artifact that was uploaded but is no longer stored by any controller."""
     lost_by: dict[str, str] = {}
-    stored: set[str] = set()
+    stored_digests: set[str] = set()
     for write in state_view.siblings(Key(domain, subject, ARTIFACT_CONTENT)):
         record = write.body()
         lost_by.update(dict.fromkeys(record.missing_digests, write.origin.controller))
-        stored.update(record.stored_digests)
+        stored_digests.update(record.stored_digests)
     spec = ARTIFACT.read(state_view, domain, subject) if lost_by else None
     if spec is None or not exists(state_view, domain, subject):
         return []
     blobs = {blob.digest for blob in referenced_blobs(spec)}
     return [
         MissingContent(digest=digest, controller=lost_by[digest], payload=digest not in blobs)
-        for digest in sorted(referenced_digests(spec).intersection(lost_by) - stored)
+        for digest in sorted(referenced_digests(spec).intersection(lost_by) - stored_digests)
     ]
 
 

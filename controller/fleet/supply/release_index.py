@@ -169,12 +169,14 @@ class ReleaseIndex:
                 Key(artifact.claim.domain, artifact.subject, ARTIFACT)
             )
             for value in values if artifact.exists else ():
-                other = VersionClaim(
+                other_claim = VersionClaim(
                     artifact.claim.domain, *_decode_artifact_identity(value.raw)[1:]
                 )
-                if other.digest != claim.digest and matches_version(other, version, component):
+                if other_claim.digest != claim.digest and matches_version(
+                    other_claim, version, component
+                ):
                     return (
-                        f"{claim}, but {artifact.name} declares {other.digest}; delete that artifact or "
+                        f"{claim}, but {artifact.name} declares {other_claim.digest}; delete that artifact or "
                         "resolve its conflict"
                     )
         return ""
@@ -190,12 +192,12 @@ class ReleaseIndex:
             *(content.digest for content in spec.platforms if not content.image_id),
         }
         for owner in self.path(domain):
-            unclaimed = [
+            candidate_claims = [
                 artifact.claim
                 for artifact in self.all_artifacts(owner)
                 if not self.is_claimed(artifact.claim)
             ]
-            for claim in (*unclaimed, *self._load_claims(owner)[""]):
+            for claim in (*candidate_claims, *self._load_claims(owner)[""]):
                 digests = (claim.digest, *self._content_digests.get(claim, ()))
                 if claim.component == spec.component and not signable_digests.isdisjoint(digests):
                     return "" if claim.version == spec.version else claim.version
@@ -240,13 +242,13 @@ class ReleaseIndex:
                 for subject in state.subjects_of(domain, "releases")
             )
             # A claim by the master-of-record takes precedence over a claim written on its behalf.
-            ranked = sorted(
+            ranked_claims = sorted(
                 (write.unconfirmed, state.effective_stamp(key, write), _decode_claim(write.raw))
                 for key in keys
                 for write in self._state_view.siblings(key)
             )
             by_version = self._claims[domain] = {"": []}
-            for _, _, (component, version, digest, contents) in ranked:
+            for _, _, (component, version, digest, contents) in ranked_claims:
                 claim = VersionClaim(domain, component, version, digest)
                 self._content_digests[claim] = contents
                 for alias in ("", *_version_aliases(claim)):

@@ -95,31 +95,35 @@ def policy_events_on_path(state_view: StateView, domain: str) -> tuple[bytes, ..
 @lru_cache(MERGE_CACHE_SIZE)
 def _merge_policies(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
     """Merges encoded supply policy events, ordered from the root down."""
-    merged = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_OFF)
+    merged_policy = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_OFF)
     requirements = set(BASE_REQUIREMENTS)
     for event in events:
         spec = event_pb2.Event.FromString(event).supply_policy
-        merged.enforcement = max(merged.enforcement, spec.enforcement)
+        merged_policy.enforcement = max(merged_policy.enforcement, spec.enforcement)
         requirements.update(spec.requirements)
-        merged.min_slsa_build_level = max(merged.min_slsa_build_level, spec.min_slsa_build_level)
-        if limits := [policy.severity_limit for policy in (merged, spec) if policy.severity_limit]:
-            merged.severity_limit = min(limits)
-        if not merged.closed:
-            merged.signers.extend(spec.signers)
-            merged.closed = spec.closed
-    merged.requirements.extend(sorted(requirements))
-    return merged
+        merged_policy.min_slsa_build_level = max(
+            merged_policy.min_slsa_build_level, spec.min_slsa_build_level
+        )
+        if limits := [
+            policy.severity_limit for policy in (merged_policy, spec) if policy.severity_limit
+        ]:
+            merged_policy.severity_limit = min(limits)
+        if not merged_policy.closed:
+            merged_policy.signers.extend(spec.signers)
+            merged_policy.closed = spec.closed
+    merged_policy.requirements.extend(sorted(requirements))
+    return merged_policy
 
 
 def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
     """Returns an effective policy's digest, excluding the enforcement mode and severity limit, which do not affect
     verdicts.
     """
-    relevant = artifact_pb2.SupplyPolicySpec()
-    relevant.CopyFrom(policy)
-    relevant.enforcement = artifact_pb2.ENFORCEMENT_MODE_UNSPECIFIED
-    relevant.ClearField("severity_limit")
-    return sha256_digest(relevant.SerializeToString(deterministic=True))
+    hashed_fields = artifact_pb2.SupplyPolicySpec()
+    hashed_fields.CopyFrom(policy)
+    hashed_fields.enforcement = artifact_pb2.ENFORCEMENT_MODE_UNSPECIFIED
+    hashed_fields.ClearField("severity_limit")
+    return sha256_digest(hashed_fields.SerializeToString(deterministic=True))
 
 
 def load_supply_trust(state_view: StateView, domain: str) -> SupplyTrust:

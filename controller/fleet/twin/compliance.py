@@ -93,7 +93,7 @@ class ComplianceChecker:
         self,
         effective: EffectiveState,
         fields: Iterable[GovernedField],
-        differing: Mapping[str, drift_pb2.DriftSeverity],
+        severity_by_field: Mapping[str, drift_pb2.DriftSeverity],
         unknown: Collection[str],
         limits: Iterable[str],
     ) -> Compliance:
@@ -108,11 +108,13 @@ class ComplianceChecker:
         """
         rules: dict[str, bool] = {}
         for field in fields if effective.policies else ():
-            rules.update(self._iter_rules(effective, field, differing, unknown))
+            rules.update(self._iter_rules(effective, field, severity_by_field, unknown))
         rules.update((f"{MEASURED_FIELD}.{name}", MEASURED_FIELD not in unknown) for name in limits)
         policies = tuple(sorted({policy.policy for policy in effective.policies}))
         checked_count = sum(rules.values())
-        if severities := [severity for field, severity in differing.items() if rules.get(field)]:
+        if severities := [
+            severity for field, severity in severity_by_field.items() if rules.get(field)
+        ]:
             state = drift_pb2.COMPLIANCE_STATE_VIOLATING
             return Compliance(state, policies, checked_count, len(severities), max(severities))
         if checked_count < len(rules) or (
@@ -127,19 +129,19 @@ class ComplianceChecker:
         self,
         effective: EffectiveState,
         field: GovernedField,
-        differing: Collection[str],
-        unknown: Collection[str],
+        differing_fields: Collection[str],
+        unknown_fields: Collection[str],
     ) -> Iterator[tuple[str, bool]]:
         """Yields a (path, is_checkable) pair for each part of `field` that is set by a policy."""
         name, source_is_policy = str(field), [*map(is_policy, find_field_sources(effective, field))]
         if not any(source_is_policy):
             return
-        is_known = name not in unknown
+        is_known = name not in unknown_fields
         if field.name == VERSION_FIELD:
-            yield name, is_known and str(field._replace(name=DIGEST_FIELD)) not in unknown
+            yield name, is_known and str(field._replace(name=DIGEST_FIELD)) not in unknown_fields
         elif field.name != CONFIGURATION_FIELD:
             yield name, is_known
-        elif name in differing:
+        elif name in differing_fields:
             # The node reported only a hash, so the differing key cannot be attributed to a policy or to the override.
             yield name, all(source_is_policy)
         else:

@@ -85,9 +85,9 @@ class ComponentComparison:
         self.fields: list[GovernedField] = []
         #: The fields that the node has not reported.
         self.unknown: list[GovernedField] = []
-        reported = {component.name: component for component in actual.components}
+        reported_components = {component.name: component for component in actual.components}
         for name, spec in sorted(specs.items()):
-            state = reported.get(name) or node_pb2.ComponentState(name=name)
+            state = reported_components.get(name) or node_pb2.ComponentState(name=name)
             if spec.target_version:
                 self._compare_version(spec.target_version, state)
             if spec.HasField("configuration") or is_configuration_withdrawn(spec, state):

@@ -26,10 +26,10 @@ def find_primary_component(
     `declared_names` is only used if the node reports no components, so that the target version and the reported version
     refer to the same component.
     """
-    reported = actual.components if actual is not None else ()
-    names = [component.name for component in reported if component.updater not in REMOVALS] or [
-        *declared_names
-    ]
+    reported_components = actual.components if actual is not None else ()
+    names = [
+        component.name for component in reported_components if component.updater not in REMOVALS
+    ] or [*declared_names]
     if component_type in names:
         return component_type
     return names[0] if len(names) == 1 else ""

@@ -235,8 +235,8 @@ def _fill_sync_debt(
         return
     debt.replayed_messages = measurements.replay_done
     if measurements.replay_per_s:
-        remaining = measurements.replay_total - measurements.replay_done
-        duration_ms = int(remaining / measurements.replay_per_s * 1000)
+        remaining_reports = measurements.replay_total - measurements.replay_done
+        duration_ms = int(remaining_reports / measurements.replay_per_s * 1000)
         set_duration(debt.estimated_duration, duration_ms)
         set_time(debt.replay_eta, now_ms + duration_ms)
 

@@ -173,8 +173,8 @@ class NodeDrift:
             policy.values.extend(value_drifts[:MAX_DETAILS])
             if self.compliance.rules:
                 policy.compliance_score = drift.compliance.score
-        for waived, waiver in self.waived[:MAX_DETAILS]:
-            drift.waived.append(_waived_message(waived, waiver))
+        for waived_difference, waiver in self.waived[:MAX_DETAILS]:
+            drift.waived.append(_waived_message(waived_difference, waiver))
 
 
 class DriftAnalyzer:
@@ -214,9 +214,11 @@ class DriftAnalyzer:
         policy = self._policy_to_follow(desired, actual)
         differences = components.differences + _compare_policy(policy, actual)
         if differences and (rendered.guarded or node.outdated_policies()):
-            assigned = compare(rendered.components).differences
-            assigned += _compare_policy(self._policy_to_follow(node.effective, actual), actual)
-            assigned_fields = {item.field for item in assigned}
+            assigned_differences = compare(rendered.components).differences
+            assigned_differences += _compare_policy(
+                self._policy_to_follow(node.effective, actual), actual
+            )
+            assigned_fields = {item.field for item in assigned_differences}
             differences = [
                 item._replace(is_assigned=item.field in assigned_fields) for item in differences
             ]
@@ -233,22 +235,22 @@ class DriftAnalyzer:
             differences.extend(limit_violations)
 
         waivers = Waivers(DRIFT_WAIVER.read(state_view, domain, subject), self.now_ms)
-        unwaived, waived = [], []
+        unwaived_differences, waived_differences = [], []
         for difference in differences:
             waiver = waivers.find_matching(difference.field, difference.actual)
             if waiver is None:
-                unwaived.append(difference)
+                unwaived_differences.append(difference)
             else:
-                waived.append((difference, waiver))
+                waived_differences.append((difference, waiver))
         severities = {
             violation.field: violation.severity
-            for violation in _violations(node, unwaived, rendered.guarded)
+            for violation in _violations(node, unwaived_differences, rendered.guarded)
         }
         return NodeDrift(
             self.now_ms,
             None if report is None else effective_ms(state_view, key, report),
-            tuple(unwaived),
-            tuple(waived),
+            tuple(unwaived_differences),
+            tuple(waived_differences),
             tuple(unknown),
             self._compliance.check(desired, components.fields, severities, unknown, limits),
             policy,
@@ -265,10 +267,10 @@ class DriftAnalyzer:
         """Returns the measured values that violate their limits, and the time at which the next value will cross its
         limit.
         """
-        measured = collect_measured_values(actual)
+        measured_values = collect_measured_values(actual)
         violations, next_violation_ms = [], sys.maxsize
         for name, (policy, limit) in sorted(limits.items()):
-            value = measured.get(name)
+            value = measured_values.get(name)
             until_ms = limit_deadline_ms(limit, value)
             if until_ms > self.now_ms:
                 next_violation_ms = min(next_violation_ms, until_ms)
@@ -289,14 +291,14 @@ class DriftAnalyzer:
         self, effective: EffectiveState, actual: node_pb2.ActualState
     ) -> drift_pb2.PolicyDrift:
         """Builds a `PolicyDrift` message with the node's expected policy and its reported policy."""
-        nearest = policy_to_follow(effective)
+        nearest_policy = policy_to_follow(effective)
         drift = drift_pb2.PolicyDrift(
             actual_version=actual.policy_version, actual_policy=actual.policy
         )
-        if nearest is not None:
-            drift.policy = nearest.policy
-            drift.policy_version = nearest.spec.version
-            drift.stale_by.FromMilliseconds(max(0, self.now_ms - nearest.time_ms))
+        if nearest_policy is not None:
+            drift.policy = nearest_policy.policy
+            drift.policy_version = nearest_policy.spec.version
+            drift.stale_by.FromMilliseconds(max(0, self.now_ms - nearest_policy.time_ms))
         return drift
 
 
@@ -331,8 +333,8 @@ def _applicable_components(
 ) -> dict[str, node_pb2.ComponentSpec]:
     """Returns the specs to compare. A policy that declares only a version does not apply if the component is absent."""
     specs = dict(desired.desired.components)
-    if reported := {component.name for component in actual.components}:
-        for name in specs.keys() - reported:
+    if reported_names := {component.name for component in actual.components}:
+        for name in specs.keys() - reported_names:
             spec = specs[name]
             source = desired.decided_by.get(str(GovernedField(VERSION_FIELD, name)), "")
             if is_policy(source) and not (spec.updater or spec.HasField("configuration")):

@@ -28,17 +28,19 @@ def explain_delays(drift: NodeDrift) -> list[DriftDelay]:
 
 
 def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
-    node, unassigned = drift.node, [item for item in drift.objects if not item.is_assigned]
+    node, unassigned_drift = drift.node, [item for item in drift.objects if not item.is_assigned]
     if blocker := node.blocker:
-        fields = [item.field for item in unassigned]
+        fields = [item.field for item in unassigned_drift]
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=blocker, fields=fields)
         return
     for component, message in sorted(drift.guarded.items()):
-        fields = [item.field for item in unassigned if item.governed.component == component]
+        fields = [item.field for item in unassigned_drift if item.governed.component == component]
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_GUARDED, message=message, fields=fields)
-    unassigned = [item for item in unassigned if item.governed.component not in drift.guarded]
+    unassigned_drift = [
+        item for item in unassigned_drift if item.governed.component not in drift.guarded
+    ]
     lagging_policies = set(node.outdated_policies())
-    causes = _find_delay_causes(node, unassigned, lagging_policies)
+    causes = _find_delay_causes(node, unassigned_drift, lagging_policies)
     for policy, history in node.assignments.staged.items():
         if policy in lagging_policies and (revision := history.current) is not None:
             reason, text = _explain_policy_lag(node, policy, revision, drift.now_ms)
@@ -48,7 +50,7 @@ def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
 
 
 def _find_delay_causes(
-    node: AssignedNode, unassigned: list[DriftObject], lagging_policies: set[str]
+    node: AssignedNode, unassigned_drift: list[DriftObject], lagging_policies: set[str]
 ) -> dict[str, set[str]]:
     """Maps each drifting field that awaits a rollout to the policies that it is waiting for.
 
@@ -57,9 +59,9 @@ def _find_delay_causes(
     change is indirect, and the field maps to all lagging policies.
     """
     desired_sources, assigned_sources = (
-        find_drift_sources(state, unassigned) for state in (node.desired, node.effective)
+        find_drift_sources(state, unassigned_drift) for state in (node.desired, node.effective)
     )
-    for difference in unassigned:
+    for difference in unassigned_drift:
         if isinstance(difference.detail, FieldDifference) and difference.detail.desired is None:
             desired_sources[difference.field] = (
                 assigned_sources[difference.field] & lagging_policies

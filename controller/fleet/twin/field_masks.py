@@ -30,16 +30,16 @@ def apply_read_mask(mask: FieldMask, message: M) -> M:
     """Returns the part of `message` that a validated mask selects. An empty mask selects all fields."""
     if not mask.paths or "*" in mask.paths:
         return message
-    part = type(message)()
-    mask.MergeMessage(message, part)
-    return part
+    masked_message = type(message)()
+    mask.MergeMessage(message, masked_message)
+    return masked_message
 
 
 def apply_read_mask_in_place(mask: FieldMask, message: Message) -> None:
     """Applies a read mask to `message` in place."""
-    part = apply_read_mask(mask, message)
-    if part is not message:
-        message.CopyFrom(part)
+    masked_message = apply_read_mask(mask, message)
+    if masked_message is not message:
+        message.CopyFrom(masked_message)
 
 
 def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
@@ -58,10 +58,10 @@ def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
         for descriptor, entries in new.ListFields():
             if _is_map_of_messages(descriptor):
                 for key, entry in getattr(old, descriptor.name).items():
-                    updated = (
+                    updated_entry = (
                         apply_update_mask(mask, entry, entries[key]) if key in entries else entry
                     )
-                    getattr(merged, descriptor.name)[key].CopyFrom(updated)
+                    getattr(merged, descriptor.name)[key].CopyFrom(updated_entry)
         return merged
     if "*" in mask.paths:
         return new
@@ -85,14 +85,14 @@ def split_update_mask(request: Any, resource: Message, *fields: str) -> dict[str
     check_mask(request.update_mask, type(resource), "update_mask")
     masks: dict[str, FieldMask] = {}
     for path in request.update_mask.paths:
-        first, dot, subpath = path.partition(".")
-        if path != "*" and first not in fields:
+        first_segment, dot, subpath = path.partition(".")
+        if path != "*" and first_segment not in fields:
             raise InvalidWrite(
                 f"update_mask path {path[:80]!r} cannot be changed; paths must start with "
                 f"{' or '.join(fields)}",
                 field="update_mask",
             )
-        for field in fields if path == "*" else (first,):
+        for field in fields if path == "*" else (first_segment,):
             masks.setdefault(field, FieldMask()).paths.append(subpath if dot else "*")
     masks = masks or {field: FieldMask() for field in fields if resource.HasField(field)}
     if not masks:

@@ -108,8 +108,8 @@ def check_domain_spec(spec: domain_pb2.DomainSpec) -> None:
         raise _invalid_field(
             "spec.freezes", f"has more than {MAX_FREEZES} freezes; remove past freezes"
         )
-    for number, freeze in enumerate(spec.freezes):
-        _check_freeze(freeze, f"spec.freezes[{number}]")
+    for index, freeze in enumerate(spec.freezes):
+        _check_freeze(freeze, f"spec.freezes[{index}]")
     _check_child_limits(spec)
 
 
@@ -117,8 +117,8 @@ def _check_child_limits(spec: domain_pb2.DomainSpec) -> None:
     if len(spec.child_limits) > MAX_CHILD_LIMITS:
         raise _invalid_field("spec.child_limits", f"has more than {MAX_CHILD_LIMITS} limits")
     seen_domains = set()
-    for number, limit in enumerate(spec.child_limits):
-        field = f"spec.child_limits[{number}]"
+    for index, limit in enumerate(spec.child_limits):
+        field = f"spec.child_limits[{index}]"
         if limit.domain:
             check_id(limit.domain, f"{field}.domain")
         if limit.domain in seen_domains:
@@ -138,8 +138,8 @@ def _check_freeze(freeze: domain_pb2.ChangeFreeze, field: str) -> None:
 
 def _check_quarantine_after(duration: Duration, field: str) -> None:
     if not 0 < duration.seconds + duration.nanos / 1e9 <= MAX_QUARANTINE_AFTER_S:
-        days = MAX_QUARANTINE_AFTER_S // 86_400
-        raise _invalid_field(field, f"must be positive and at most {days} days")
+        max_days = MAX_QUARANTINE_AFTER_S // 86_400
+        raise _invalid_field(field, f"must be positive and at most {max_days} days")
 
 
 def check_desired_state(desired: node_pb2.DesiredState, field: str = "desired_state") -> None:
@@ -256,10 +256,10 @@ def check_relationship(spec: graph_pb2.RelationshipSpec) -> None:
 def _check_tags(tags: Sequence[str], field: str) -> None:
     if len(tags) > MAX_TAGS:
         raise _invalid_field(f"{field}.tags", f"has more than {MAX_TAGS} tags")
-    for number, tag in enumerate(tags):
+    for index, tag in enumerate(tags):
         if not tag or len(tag.encode()) > MAX_WORD_BYTES:
             detail = f"is empty or longer than {MAX_WORD_BYTES} bytes"
-            raise _invalid_field(f"{field}.tags[{number}]", detail)
+            raise _invalid_field(f"{field}.tags[{index}]", detail)
 
 
 def check_labels(labels: Mapping[str, str], field: str) -> None:

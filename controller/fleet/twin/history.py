@@ -103,10 +103,10 @@ class Histories:
 
 def trim_transitions(writes: Iterable[Write]) -> list[Write]:
     """Returns the last `MAX_TRANSITIONS` writes of each aspect, in their original order."""
-    retained: list[Write] = []
+    retained_writes: list[Write] = []
     count: Counter[str] = Counter()
     for write in reversed(list(writes)):
         count[write.aspect] += 1
         if count[write.aspect] <= MAX_TRANSITIONS:
-            retained.append(write)
-    return retained[::-1]
+            retained_writes.append(write)
+    return retained_writes[::-1]

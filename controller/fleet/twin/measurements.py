@@ -92,6 +92,8 @@ def _build_nested_action(field: FieldDescriptor, actions: list[_Action]) -> _Act
     return act_within
 
 
-_REPORT: Final = node_pb2.ActualState.DESCRIPTOR
-_CLEARERS: Final = _build_actions(_REPORT, lambda field: methodcaller("ClearField", field.name))
-_REMOVERS: Final = _build_actions(_REPORT, build_field_sanitizer)
+_REPORT_DESCRIPTOR: Final = node_pb2.ActualState.DESCRIPTOR
+_CLEARERS: Final = _build_actions(
+    _REPORT_DESCRIPTOR, lambda field: methodcaller("ClearField", field.name)
+)
+_REMOVERS: Final = _build_actions(_REPORT_DESCRIPTOR, build_field_sanitizer)

@@ -74,18 +74,22 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
     write = winners.get(ATTESTATION)
     if write is None:
         return
-    recorded: attestation_pb2.NodeAttestation = write.body()
-    state = integrity_at(recorded, now_ms)
+    stored_attestation: attestation_pb2.NodeAttestation = write.body()
+    state = integrity_at(stored_attestation, now_ms)
     attestation = node.trust.runtime_attestation
     attestation.integrity_state = int(state)  # type: ignore[assignment]
-    attestation.reason = recorded.reason if state is recorded_integrity(recorded) else "TOO_OLD"
+    attestation.reason = (
+        stored_attestation.reason if state is recorded_integrity(stored_attestation) else "TOO_OLD"
+    )
     attestation.transition_time.CopyFrom(
-        recorded.transition_time if state is recorded_integrity(recorded) else recorded.expire_time
+        stored_attestation.transition_time
+        if state is recorded_integrity(stored_attestation)
+        else stored_attestation.expire_time
     )
     for field in ("initial_time", "last_verified_time", "expire_time"):
-        if recorded.HasField(field):
-            getattr(attestation, field).CopyFrom(getattr(recorded, field))
-    attestation.failed_registers.extend(finding.register for finding in recorded.findings)
+        if stored_attestation.HasField(field):
+            getattr(attestation, field).CopyFrom(getattr(stored_attestation, field))
+    attestation.failed_registers.extend(finding.register for finding in stored_attestation.findings)
 
 
 def fill_authority(
@@ -391,8 +395,8 @@ class NodeCache:
         `state`.
         """
         aspects = state.table.get_if_hot(node_at.home.domain, node_at.subject)
-        cached = self._nodes.get(node_at.subject)
-        if cached is None or cached.node_at != node_at or cached.aspects != aspects:
+        cached_node = self._nodes.get(node_at.subject)
+        if cached_node is None or cached_node.node_at != node_at or cached_node.aspects != aspects:
             if (
                 aspects is None
                 or node_at.home.disputed
@@ -402,18 +406,18 @@ class NodeCache:
                 # result.
                 fill_node(node, state, node_at, freshness)
                 return
-            cached = self._compose(state, node_at, aspects)
+            cached_node = self._compose(state, node_at, aspects)
         self._nodes.move_to_end(node_at.subject)
-        node.MergeFrom(cached.partial_node)
-        fill_dynamic_fields(node, state, cached.winners, freshness)
+        node.MergeFrom(cached_node.partial_node)
+        fill_dynamic_fields(node, state, cached_node.winners, freshness)
 
     def _compose(self, state: FederationState, node_at: NodeAt, aspects: Aspects) -> _CachedNode:
         values = siblings_by_key(state, node_at.home.domain, node_at.subject, NODE_ASPECTS)
         winners, partial_node = select_winners(state, values), node_pb2.Node()
         fill_stored_fields(partial_node, state, node_at, values, winners)
-        cached = self._nodes[node_at.subject] = _CachedNode(
+        cached_node = self._nodes[node_at.subject] = _CachedNode(
             node_at, dict(aspects), partial_node, winners
         )
         if len(self._nodes) > NODE_CACHE_SIZE:
             self._nodes.popitem(last=False)
-        return cached
+        return cached_node

@@ -102,7 +102,7 @@ def _fill_software(
     if component.name == find_primary_component(node.spec.component_type, node.actual_state):
         software.artifact, software.signature = component.artifact, signature
         software.attestations.extend(
-            f"{component.artifact}/envelopes/{number}" for number in range(len(spec.envelopes))
+            f"{component.artifact}/envelopes/{index}" for index in range(len(spec.envelopes))
         )
     if spec.kind == supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE:
         if not software.HasField("container"):

@@ -43,8 +43,8 @@ def merge_value_limits(policies: Iterable[PolicyAtRevision]) -> ValueLimits:
     limits: ValueLimits = {}
     for policy in policies:
         for limit in policy.spec.value_limits:
-            existing = limits.get(limit.value)
-            if existing is None or not existing[0].spec.enforced:
+            existing_limit = limits.get(limit.value)
+            if existing_limit is None or not existing_limit[0].spec.enforced:
                 limits[limit.value] = policy, limit
     return limits
 
@@ -109,15 +109,15 @@ def check_value_limits(limits: Sequence[policy_pb2.ValueLimit]) -> None:
             f"spec.value_limits has more than {MAX_VALUE_LIMITS} limits",
             field="spec.value_limits",
         )
-    seen = set()
-    for number, limit in enumerate(limits):
-        problem = "is set twice" if limit.value in seen else _find_limit_error(limit)
+    seen_names = set()
+    for index, limit in enumerate(limits):
+        problem = "is set twice" if limit.value in seen_names else _find_limit_error(limit)
         if problem:
-            field = f"spec.value_limits[{number}]"
+            field = f"spec.value_limits[{index}]"
             raise InvalidWrite(
                 f"{field}: the limit for {limit.value[:80]!r} {problem}", field=field
             )
-        seen.add(limit.value)
+        seen_names.add(limit.value)
 
 
 def _find_limit_error(limit: policy_pb2.ValueLimit) -> str:

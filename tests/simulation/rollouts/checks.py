@@ -13,7 +13,7 @@ from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, Step, find_step
-from controller.fleet.assignment.states import BROKEN
+from controller.fleet.assignment.states import BROKEN_PHASES
 from controller.fleet.assignment.states import StepPhase as StepState
 from controller.fleet.revisions.history import Revision, read_policy_history
 from controller.fleet.rollouts.runs import DomainRun
@@ -218,7 +218,7 @@ class Checks:
             return
         described = f"{node.name} gets {name} {revision.id}"
         require(not revision.is_paused, "I29", f"{described}, which is paused")
-        if last.state in BROKEN or revision.skips_waves:
+        if last.state in BROKEN_PHASES or revision.skips_waves:
             return
         lead = read_run_record(
             new.facts, DomainRun(policy.owner, policy.owner, policy.subject), policy.owner

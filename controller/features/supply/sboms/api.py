@@ -113,19 +113,21 @@ class SbomQueries(ServicePart):
                 field="component",
                 subject=subject,
             )
-        requested = [version for version in versions if version.digest == request.compare_with]
-        if request.compare_with and not requested:
+        requested_versions = [
+            version for version in versions if version.digest == request.compare_with
+        ]
+        if request.compare_with and not requested_versions:
             raise InvalidWrite(
                 f"{request.compare_with} is not in the SBOM history of {subject}",
                 field="compare_with",
                 subject=subject,
             )
-        if baselines := requested or versions[1:]:
-            new = await self._load_sbom(node_at, versions[0])
-            old = await self._load_sbom(node_at, baselines[0])
-            if new is not None and old is not None:
+        if baselines := requested_versions or versions[1:]:
+            new_sbom = await self._load_sbom(node_at, versions[0])
+            old_sbom = await self._load_sbom(node_at, baselines[0])
+            if new_sbom is not None and old_sbom is not None:
                 reply.compared = True
-                reply.changes.extend(_diff_sboms(old, new))
+                reply.changes.extend(_diff_sboms(old_sbom, new_sbom))
         return reply
 
     def _build_node_exposure(
@@ -178,8 +180,8 @@ class SbomQueries(ServicePart):
         """Yields the running components whose current SBOM is unknown or not yet in the node's SBOM history."""
         row = self._replica.nodes.columns.ids.find_row(subject.partition("/")[2])
         for component, release, _ in self._sboms.running_components(row) if row is not None else ():
-            newest = [version.digest for version in sbom_history(lineage, component)[:1]]
-            if release.sbom is None or newest != [release.sbom.digest]:
+            newest_digests = [version.digest for version in sbom_history(lineage, component)[:1]]
+            if release.sbom is None or newest_digests != [release.sbom.digest]:
                 yield component
 
     async def _load_sbom(self, node_at: NodeAt, version: artifact_pb2.SbomVersion) -> Sbom | None:
@@ -218,17 +220,17 @@ def exposure_counts(result: Ranks) -> artifact_pb2.ExposureCounts:
 
 
 def _diff_sboms(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:
-    before, after = _versions_by_package(old), _versions_by_package(new)
-    changed = sorted(
+    old_versions, new_versions = _versions_by_package(old), _versions_by_package(new)
+    changed_packages = sorted(
         candidate
-        for candidate in {*before, *after}
-        if before.get(candidate) != after.get(candidate)
+        for candidate in {*old_versions, *new_versions}
+        if old_versions.get(candidate) != new_versions.get(candidate)
     )
-    for package in changed[:MAX_CHANGES]:
+    for package in changed_packages[:MAX_CHANGES]:
         yield artifact_pb2.ComponentChange(
             purl=package.purl(),
-            versions_before=before.get(package, []),
-            versions_after=after.get(package, []),
+            versions_before=old_versions.get(package, []),
+            versions_after=new_versions.get(package, []),
         )
 
 

@@ -45,8 +45,8 @@ _CODE_NAMES: Final = {
 _WITHOUT_MINOR: Final = frozenset({"amazon", "debian", "raspbian"})
 
 _NAME: Final = re.compile(r"([a-z][a-z ._-]*?)[ :-]v?\d.*")
-_NUMBERS: Final = re.compile(r"(\d{1,8})(\.\d{1,8})?")
-_WORD: Final = re.compile(r"[a-z]+")
+_RELEASE_NUMBER_PATTERN: Final = re.compile(r"(\d{1,8})(\.\d{1,8})?")
+_WORD_PATTERN: Final = re.compile(r"[a-z]+")
 
 
 def distribution_name(name: str) -> str:
@@ -57,7 +57,9 @@ def distribution_name(name: str) -> str:
 def parse_distribution(text: str) -> str:
     """Extracts the distribution from a string such as "rhel-9.3". Returns "" for "3.19.1" or "bookworm"."""
     text = text.lower()
-    if distribution := next((word for word in _WORD.findall(text) if word in _CODE_NAMES), ""):
+    if distribution := next(
+        (word for word in _WORD_PATTERN.findall(text) if word in _CODE_NAMES), ""
+    ):
         return distribution
     match = _NAME.fullmatch(text)
     return distribution_name(match[1].replace(" ", "-")) if match else ""
@@ -70,20 +72,20 @@ def matches_os_name(distribution: str, name: str) -> bool:
 
 def parse_distro_release(text: str, distribution: str) -> str:
     """Extracts a release number, such as "12" or "9.4", or returns an empty string if there is none."""
-    words = _WORD.findall(text.lower())
+    words = _WORD_PATTERN.findall(text.lower())
     if "sid" in words:
         return ""  # "trixie/sid" could be testing or unstable.
     code_names = _CODE_NAMES.get(distribution, {})
-    if numbers := _NUMBERS.search(text):
+    if numbers := _RELEASE_NUMBER_PATTERN.search(text):
         return numbers[1] if distribution in _WITHOUT_MINOR else numbers[0]
     return next((code_names[word] for word in words if word in code_names), "")
 
 
-def matches_release(release: str, expected: str) -> bool | None:
-    """Returns whether `release` matches `expected`, or None if `release` is not specific enough to tell.
+def matches_release(release: str, expected_release: str) -> bool | None:
+    """Returns whether `release` matches `expected_release`, or None if `release` is not specific enough to tell.
 
     For example, "9.4" matches an expected "9", but "9" may or may not be an expected "9.4".
     """
-    if not expected or f"{release}.".startswith(f"{expected}."):
+    if not expected_release or f"{release}.".startswith(f"{expected_release}."):
         return True
-    return None if not release or expected.startswith(f"{release}.") else False
+    return None if not release or expected_release.startswith(f"{release}.") else False

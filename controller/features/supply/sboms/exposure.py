@@ -131,11 +131,11 @@ class NodeDocuments:
         self._reserve(row + 1)
         self._releases[row] = self._sets.code(tuple(sorted(set(documents))))
         if len(self._sets.sets) > self._max_sets:
-            used, positions = np.unique(self._releases, return_inverse=True)
+            used_codes, positions = np.unique(self._releases, return_inverse=True)
             sets, self._sets = self._sets.sets.values, _DocumentSets()
-            codes = [self._sets.code(sets[code]) for code in used.tolist()]
+            codes = [self._sets.code(sets[code]) for code in used_codes.tolist()]
             self._releases = np.array(codes, np.int32)[positions]
-            self._max_sets = 2 * len(used) + SPARE_SETS
+            self._max_sets = 2 * len(used_codes) + SPARE_SETS
 
     def host_document(self, row: int) -> int:
         """Returns the document number of a node's host SBOM, or a sentinel."""
@@ -148,14 +148,14 @@ class NodeDocuments:
         observed_ms = observed_ms[observed_ms > NEVER]
         return self._host[rows], int(observed_ms.min()) if len(observed_ms) else None
 
-    def evaluate(self, ranks: DocumentRanks, selected: npt.NDArray[np.bool_]) -> Ranks:
+    def evaluate(self, ranks: DocumentRanks, is_selected: npt.NDArray[np.bool_]) -> Ranks:
         """Returns each row's exposure rank, or `UNSELECTED` for rows that are not selected."""
         rows = len(self._columns)
         self._reserve(rows)
         release_ranks = self._sets.max_ranks(ranks).take(self._releases[:rows])
-        highest = np.maximum(ranks.lookup(self._host[:rows]), release_ranks)
+        highest_ranks = np.maximum(ranks.lookup(self._host[:rows]), release_ranks)
         # Arithmetic is several times faster than masked assignment.
-        result: Ranks = (highest - UNSELECTED) * selected + UNSELECTED
+        result: Ranks = (highest_ranks - UNSELECTED) * is_selected + UNSELECTED
         return result
 
     def documents_in(self, domains: set[str]) -> npt.NDArray[np.int32]:
@@ -163,10 +163,10 @@ class NodeDocuments:
         self._reserve(len(self._columns))
         rows = np.flatnonzero(self._columns.in_domains(domains))
         sets = (self._sets.sets.values[code] for code in np.unique(self._releases[rows]).tolist())
-        numbers = np.concatenate(
+        document_numbers = np.concatenate(
             [self._host[rows], *(np.array(members, np.int32) for members in sets)]
         )
-        return np.compress(numbers >= 0, numbers)
+        return np.compress(document_numbers >= 0, document_numbers)
 
     def oldest_ms(self, ranks: Ranks) -> int | None:
         """Returns the oldest observation time (ms) among the SBOMs of the queried hosts, or None if there is none."""

@@ -172,18 +172,18 @@ class LiveSboms:
     async def load_host_sbom(self, domain: str, claim: SbomClaim) -> Sbom | None:
         """Loads and parses a host SBOM. Returns None if it is invalid, or is not stored locally for `domain`."""
         content = await self._read_content((domain, claim.reference))
-        parsed = (
+        parsed_sbom = (
             await asyncio.to_thread(verify_and_parse, content, claim.digest) if content else None
         )
-        return parsed if isinstance(parsed, Sbom) else None
+        return parsed_sbom if isinstance(parsed_sbom, Sbom) else None
 
     async def load_release_sbom(self, sbom: DeclaredSbom) -> Sbom | None:
         """Loads and parses a release SBOM. Returns None if it is invalid or is not stored locally."""
         content = await self._exchange.read(sbom)
-        parsed = (
+        parsed_sbom = (
             await asyncio.to_thread(verify_and_parse, content, sbom.digest) if content else None
         )
-        return parsed if isinstance(parsed, Sbom) else None
+        return parsed_sbom if isinstance(parsed_sbom, Sbom) else None
 
     async def release_number(self, sbom: DeclaredSbom) -> int:
         """Indexes a release SBOM, even if no node runs the release, and returns its document number or a sentinel.
@@ -197,8 +197,8 @@ class LiveSboms:
 
     async def fetch_releases(self, sboms: Iterable[DeclaredSbom]) -> None:
         """Indexes release SBOMs, waiting briefly for peers to send missing documents. Raises `OSError`."""
-        missing = [sbom for sbom in sboms if sbom not in self._release_documents]
-        for sbom in await self._exchange.wait_for_available(missing):
+        missing_sboms = [sbom for sbom in sboms if sbom not in self._release_documents]
+        for sbom in await self._exchange.wait_for_available(missing_sboms):
             await self.release_number(sbom)
 
     def running_components(self, row: int) -> list[RunningComponent]:
@@ -209,11 +209,13 @@ class LiveSboms:
             for installed in self._column_value("installed", row)
         ]
 
-    def resolve_component(self, domain: str, installed: InstalledComponent) -> RunningComponent:
+    def resolve_component(
+        self, domain: str, installed_component: InstalledComponent
+    ) -> RunningComponent:
         """Resolves an installed component to its release and SBOM, as seen from `domain`."""
-        release = self._releases.get(domain, installed)
+        release = self._releases.get(domain, installed_component)
         document = self._release_documents.get(release.sbom) if release.sbom else None
-        return RunningComponent(installed.component, release, document)
+        return RunningComponent(installed_component.component, release, document)
 
     def read_host_claim(self, subject: str) -> tuple[str, SbomClaim | None]:
         """Returns a node's domain and host SBOM reference. The domain may be empty if there is no SBOM."""
@@ -250,8 +252,10 @@ class LiveSboms:
         """Requeues the nodes whose installed components changed. Most reports leave them unchanged."""
         columns = self._replica.nodes.columns
         if NodeChange.FACTS in change:
-            changed = rows[self._get_indexed_codes()[rows] != columns.column("installed", rows)]
-            self._queue.add_all(columns.subjects(changed))
+            changed_rows = rows[
+                self._get_indexed_codes()[rows] != columns.column("installed", rows)
+            ]
+            self._queue.add_all(columns.subjects(changed_rows))
 
     def _get_indexed_codes(self) -> npt.NDArray[np.int32]:
         """Returns the last indexed "installed" code of each node, growing the array if nodes were added."""
@@ -329,9 +333,9 @@ class LiveSboms:
     def _index_releases(self, row: int) -> list[SbomObservation]:
         """Records the SBOMs of a node's components, queues missing SBOMs, and returns the indexed SBOMs."""
         self._get_indexed_codes()[row] = self._replica.nodes.columns.column("installed")[row]
-        running, observations = self.running_components(row), []
-        self.nodes.put_releases(row, (entry.number for entry in running))
-        for component, (_, artifact, version, sbom), document in running:
+        running_components, observations = self.running_components(row), []
+        self.nodes.put_releases(row, (entry.number for entry in running_components))
+        for component, (_, artifact, version, sbom), document in running_components:
             if sbom is not None and document is not None:
                 observations.append(
                     SbomObservation(sbom.digest, document, 0, component, artifact, version)
@@ -363,9 +367,9 @@ class LiveSboms:
         if content:
             document = (await asyncio.to_thread(self.store.lookup, [sbom.digest])).get(sbom.digest)
         if document is None:
-            parsed = await asyncio.to_thread(verify_and_parse, content, sbom.digest)
-            added = await self._add([(sbom.digest, parsed or _MISMATCH.reason)])
-            if (document := added.get(sbom.digest)) is None:
+            parsed_sbom = await asyncio.to_thread(verify_and_parse, content, sbom.digest)
+            added_documents = await self._add([(sbom.digest, parsed_sbom or _MISMATCH.reason)])
+            if (document := added_documents.get(sbom.digest)) is None:
                 return None
         self._release_documents[sbom] = document
         if len(self._release_documents) > DOCUMENT_CACHE_SIZE:
@@ -394,11 +398,11 @@ class LiveSboms:
                 # Move it to the back, so that other documents are tried first next time.
                 self._waiting[claim] = self._waiting.pop(claim)
                 continue
-            parsed = await asyncio.to_thread(verify_and_parse, content, claim[1].digest)
-            if parsed is None:
+            parsed_sbom = await asyncio.to_thread(verify_and_parse, content, claim[1].digest)
+            if parsed_sbom is None:
                 self._mark_invalid(claim)
                 continue
-            batch[claim] = parsed
+            batch[claim] = parsed_sbom
             if len(batch) >= BATCH_SIZE:
                 await self._index_batch(batch)
                 batch = {}
@@ -431,7 +435,9 @@ class LiveSboms:
         """Adds parsed host SBOMs to the index, and requeues the nodes that were waiting for them."""
         content_claims = {claim: ContentClaim(claim[0], claim[1].digest) for claim in batch}
         await self._blobs.owners.reported.add(content_claims.values())
-        documents = [(content_claims[claim].digest, parsed) for claim, parsed in batch.items()]
+        documents = [
+            (content_claims[claim].digest, parsed_sbom) for claim, parsed_sbom in batch.items()
+        ]
         entries = await self._add(documents)
         for claim, content_claim in content_claims.items():
             if content_claim.digest in entries:
@@ -439,10 +445,10 @@ class LiveSboms:
                 self._queue.add_all(self._waiting.pop(claim, ()))
 
     async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, IndexedSbom]:
-        added = await asyncio.to_thread(self.store.add, documents)
-        if len(added) < len({digest for digest, _ in documents}):
+        added_documents = await asyncio.to_thread(self.store.add, documents)
+        if len(added_documents) < len({digest for digest, _ in documents}):
             _log.error("SBOM index is full", extra={"path": str(self._path)})
-        return added
+        return added_documents
 
 
 def _document_number(document: IndexedSbom | None) -> int:

@@ -69,9 +69,9 @@ class LineageRecorder(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Adds a node's newly observed SBOMs to its SBOM history."""
-        observed = self._pending.get(key, ())
-        if observed and self._find_unrecorded(self.state, key, observed)[1]:
-            return partial(self._write, subject=key, observed=observed)
+        observations = self._pending.get(key, ())
+        if observations and self._find_unrecorded(self.state, key, observations)[1]:
+            return partial(self._write, subject=key, observed=observations)
         self._pending.pop(key, None)
         return None
 
@@ -90,22 +90,23 @@ class LineageRecorder(Reconciler[str]):
         return placement.domain, [sbom for sbom in observed if not _is_newest(lineage, sbom)]
 
     def _write(self, proposal: Proposal, subject: str, observed: Sequence[SbomObservation]) -> None:
-        domain, unrecorded = self._find_unrecorded(proposal, subject, observed)
-        if not unrecorded:
+        domain, new_observations = self._find_unrecorded(proposal, subject, observed)
+        if not new_observations:
             return
-        previous = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
+        previous_lineage = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
         actual = ACTUAL_STATE.read(proposal, domain, subject)
         spec = NODE_SPEC.read(proposal, domain, subject) or NODE_SPEC.message()
         node_version = reported_version(spec.component_type, actual) if actual is not None else ""
         new_entries = [
-            _build_history_entry(sbom, node_version, proposal.wall_ms) for sbom in unrecorded
+            _build_history_entry(sbom, node_version, proposal.wall_ms) for sbom in new_observations
         ]
         lineage = facts_pb2.NodeSbom(
-            versions=[*(entry for entry in new_entries if not entry.component), *previous.versions][
-                :MAX_VERSIONS
-            ],
+            versions=[
+                *(entry for entry in new_entries if not entry.component),
+                *previous_lineage.versions,
+            ][:MAX_VERSIONS],
             releases=_trim_history(
-                [*(entry for entry in new_entries if entry.component), *previous.releases],
+                [*(entry for entry in new_entries if entry.component), *previous_lineage.releases],
                 (sbom.component for sbom in observed),
             ),
         )
@@ -113,8 +114,8 @@ class LineageRecorder(Reconciler[str]):
 
 
 def _is_newest(lineage: facts_pb2.NodeSbom, observed: SbomObservation) -> bool:
-    newest = sbom_history(lineage, observed.component)[:1]
-    return [(entry.digest, entry.artifact) for entry in newest] == [
+    newest_entries = sbom_history(lineage, observed.component)[:1]
+    return [(entry.digest, entry.artifact) for entry in newest_entries] == [
         (observed.digest, observed.artifact)
     ]
 
@@ -138,10 +139,10 @@ def _build_history_entry(
 
 
 def _trim_history(
-    versions: Sequence[artifact_pb2.SbomVersion], running: Iterable[str]
+    versions: Sequence[artifact_pb2.SbomVersion], running_components: Iterable[str]
 ) -> list[artifact_pb2.SbomVersion]:
     """Drops the oldest entries beyond `MAX_VERSIONS`, but keeps the newest entry of every running component."""
     components = [version.component for version in versions]
-    newest = {components.index(component) for component in running if component}
-    by_priority = sorted(range(len(versions)), key=lambda index: index not in newest)
+    newest_indexes = {components.index(component) for component in running_components if component}
+    by_priority = sorted(range(len(versions)), key=lambda index: index not in newest_indexes)
     return [versions[index] for index in sorted(by_priority[:MAX_VERSIONS])]

@@ -103,25 +103,25 @@ def read_purl(text: str) -> Purl | None:
     if not text or len(text) > MAX_PURL_BYTES:
         return None
     try:
-        parsed = PackageURL.from_string(text)
+        package_url = PackageURL.from_string(text)
     except ValueError:
         return None
-    kind, namespace, name = parsed.type, parsed.namespace or "", parsed.name
-    qualifiers: dict[str, str] = parsed.qualifiers
+    kind, namespace, name = package_url.type, package_url.namespace or "", package_url.name
+    qualifiers: dict[str, str] = package_url.qualifiers
     if kind in _CASELESS_NAMESPACES:
         namespace = namespace.lower()
     if kind in _CASELESS_NAMES:
         name = name.lower()
-    version = parsed.version or ""
+    version = package_url.version or ""
     candidates, distro = [], ""
     if kind == "pypi":
         name = pypi_name(name)
-    elif kind == "golang" and parsed.subpath:
+    elif kind == "golang" and package_url.subpath:
         # Tools write the module github.com/a/b/v2 either with the name "v2" or with "v2" as a subpath of b. Any other
         # subpath may also be a package within module b.
-        if not re.fullmatch(r"v\d+", parsed.subpath):
+        if not re.fullmatch(r"v\d+", package_url.subpath):
             candidates.append(Package(kind, namespace, name))
-        path = f"{namespace}/{name}/{parsed.subpath.lower()}"
+        path = f"{namespace}/{name}/{package_url.subpath.lower()}"
         namespace, _, name = path.strip("/").rpartition("/")
     elif kind in DISTRIBUTION_TYPES:
         distro = qualifiers.get("distro", "")

@@ -71,16 +71,16 @@ def parse_package_query(package: str, version_range: str) -> PackageQuery:
 def _parse_package(text: str) -> Purl:
     if len(text) <= MAX_PURL_BYTES and (plain := _PLAIN_NAME.fullmatch(text.lower())):
         return Purl(Package("", plain[1] or "", plain[2]), "")
-    purl, quoted = read_purl(text), repr(text[:80])
+    purl, quoted_text = read_purl(text), repr(text[:80])
     if purl is None:
         raise InvalidField(
             "purl",
-            f"{quoted} is neither a name, such as openssl, nor a package URL, such as pkg:deb/debian/openssl",
+            f"{quoted_text} is neither a name, such as openssl, nor a package URL, such as pkg:deb/debian/openssl",
         )
     if missing := missing_namespace(purl.package):
         raise InvalidField(
             "purl",
-            f"{quoted} is missing the {missing}; use "
+            f"{quoted_text} is missing the {missing}; use "
             f"pkg:{purl.package.type}/{missing.upper()}/{purl.package.name}",
         )
     if purl.distro and not purl.distro_release:

@@ -112,7 +112,7 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
     """Extracts the packages and coverage from a validated document. `items` is its flattened component list."""
     component_count = len(items)
     components: dict[SbomComponent, None] = {}
-    incomplete: dict[SbomComponent, None] = {}
+    incomplete_components: dict[SbomComponent, None] = {}
     with_sources: set[str] = set()
     unidentified_count = 0
     root = document.get("metadata", {}).get("component", {})
@@ -132,10 +132,10 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
         else:
             unidentified_count += 1
             if component is not None:
-                incomplete[component] = None
+                incomplete_components[component] = None
         if component is not None and component.source:
             with_sources.add(component.package.type)
-    types = frozenset(entry.package.type for entry in (*components, *incomplete)) - {""}
+    types = frozenset(entry.package.type for entry in (*components, *incomplete_components)) - {""}
     declared_coverage = _properties(document.get("metadata", {})).get(COVERS)
     if declared_coverage is not None:
         with_sources.update(declared_coverage)
@@ -148,7 +148,7 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
         _with_default_sources(components, with_sources - separate_sources),
         component_count,
         unidentified_count,
-        tuple(sorted(incomplete)),
+        tuple(sorted(incomplete_components)),
         frozenset(declared_coverage) - {""}
         if declared_coverage is not None
         else _composition_coverage(document, types),
@@ -246,18 +246,18 @@ def _with_default_sources(
 def _composition_coverage(document: Mapping[str, Any], types: frozenset[str]) -> frozenset[str]:
     """Returns the package types covered according to document-level compositions, defaulting to `types`."""
     root = document.get("metadata", {}).get("component", {}).get("bom-ref")
-    covers = types
+    covered_types = types
     for composition in document.get("compositions", ()):
         parts = [composition.get(name, ()) for name in ("assemblies", "dependencies")]
         is_document_level = not any(parts) and not composition.get("vulnerabilities")
         if composition["aggregate"] == "complete":
             if is_document_level or root in parts[0]:
-                covers = frozenset({ALL_TYPES})
+                covered_types = frozenset({ALL_TYPES})
         elif composition["aggregate"] != "not_specified" and (
             is_document_level or any(root in part for part in parts)
         ):
             return frozenset()
-    return covers
+    return covered_types
 
 
 def _properties(item: Mapping[str, Any]) -> dict[str, list[str]]:

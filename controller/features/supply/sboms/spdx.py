@@ -16,7 +16,7 @@ MEDIA_TYPE: Final = "application/spdx+json"
 SPEC_VERSION: Final = "SPDX-2.3"
 
 #: SPDX placeholders for a missing value.
-_ABSENT: Final = frozenset({"NOASSERTION", "NONE"})
+_ABSENT_VALUES: Final = frozenset({"NOASSERTION", "NONE"})
 
 
 def parse_components(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
@@ -34,7 +34,7 @@ def parse_components(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         component = {
             "type": purpose.lower().replace("_", "-"),
             "name": _get_string(package, "name", path),
-            "version": "" if version in _ABSENT else version,
+            "version": "" if version in _ABSENT_VALUES else version,
         }
         purls = [
             _get_string(reference, "referenceLocator", reference_path)

@@ -55,7 +55,7 @@ CACHE_KIB: Final = 32 * 1024
 #: Maximum number of bound parameters per query, well below SQLite's limit.
 MAX_QUERY_VALUES: Final = 500
 
-_TABLES: Final = """
+_SCHEMA_SQL: Final = """
 CREATE TABLE package (
     id INTEGER PRIMARY KEY, type TEXT NOT NULL, namespace TEXT NOT NULL, name TEXT NOT NULL,
     UNIQUE (name, type, namespace));
@@ -183,26 +183,30 @@ class SbomStore:
         Returns the entries of the given documents, including any that were already indexed. Adds nothing if the file
         has reached its maximum size.
         """
-        added: dict[str, IndexedSbom] = {}
-        existing = self.lookup(digest for digest, _ in documents)
+        added_documents: dict[str, IndexedSbom] = {}
+        existing_documents = self.lookup(digest for digest, _ in documents)
         with self._lock, self._db:
             if self._size_bytes() >= self._max_bytes:
-                return existing
-            number = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
+                return existing_documents
+            document_number = self._db.execute(
+                "SELECT ifnull(max(id), -1) + 1 FROM document"
+            ).fetchone()[0]
             open_bitmaps: dict[int, bytearray] = {}
             for digest, sbom in documents:
-                if digest in existing or digest in added:
+                if digest in existing_documents or digest in added_documents:
                     continue
-                if number % SEGMENT_SIZE == 0:
-                    self._write_bitmaps(number - 1, open_bitmaps)
+                if document_number % SEGMENT_SIZE == 0:
+                    self._write_bitmaps(document_number - 1, open_bitmaps)
                     open_bitmaps = {}
-                added[digest] = self._insert(number, digest, sbom)
+                added_documents[digest] = self._insert(document_number, digest, sbom)
                 if isinstance(sbom, Sbom):
-                    self._add_to_bitmaps(number, _components_and_markers(sbom), open_bitmaps)
-                number += 1
-            self._write_bitmaps(number - 1, open_bitmaps)
-            self.added_count += len(added)
-        return existing | added
+                    self._add_to_bitmaps(
+                        document_number, _components_and_markers(sbom), open_bitmaps
+                    )
+                document_number += 1
+            self._write_bitmaps(document_number - 1, open_bitmaps)
+            self.added_count += len(added_documents)
+        return existing_documents | added_documents
 
     def find(self, query: PackageQuery) -> PackageMatches:
         """Returns the documents that contain a package within a version range.
@@ -210,33 +214,44 @@ class SbomStore:
         Packages built from a matching source package also match. A plain name can be ruled out only by documents that
         cover all package types.
         """
-        affected: dict[int, VersionMatch] = {}
-        unknown: dict[int, VersionMatch] = {}
+        affected_matches: dict[int, VersionMatch] = {}
+        unknown_matches: dict[int, VersionMatch] = {}
         purl = query.purl
         type_, queried_release = purl.package.type, purl.distro_release
         with self._lock:
-            count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
+            document_count = self._db.execute(
+                "SELECT ifnull(max(id), -1) + 1 FROM document"
+            ).fetchone()[0]
             evaluate = functools.cache(query.evaluate)
             for row, version, is_certain in self._candidates(query):
                 result = evaluate(row.type, version)
                 in_release = matches_release(row.distro_release, queried_release)
-                if result is not InRange.NO and in_release is not False and row.id not in affected:
+                if (
+                    result is not InRange.NO
+                    and in_release is not False
+                    and row.id not in affected_matches
+                ):
                     is_affected = result is InRange.YES and is_certain and in_release
-                    (affected if is_affected else unknown)[row.id] = VersionMatch(
+                    (affected_matches if is_affected else unknown_matches)[row.id] = VersionMatch(
                         Package(*row[:3]).purl(row.version, row.distro_release),
                         self._load_postings(row.id),
                     )
-            covered = [
-                self._documents_with_marker(kind, COVERED, count) for kind in (type_, ALL_TYPES)
+            coverage_masks = [
+                self._documents_with_marker(kind, COVERED, document_count)
+                for kind in (type_, ALL_TYPES)
             ]
-            uncovered = ~(covered[0] | covered[1])
+            uncovered_mask = ~(coverage_masks[0] | coverage_masks[1])
             if purl.is_source:
-                uncovered |= self._documents_with_marker(type_, _SOURCELESS, count)
-        affected_mask = _union_postings((match.members for match in affected.values()), count)
-        unknown_mask = _union_postings((match.members for match in unknown.values()), count)
-        matches = (*affected.values(), *unknown.values())
+                uncovered_mask |= self._documents_with_marker(type_, _SOURCELESS, document_count)
+        affected_mask = _union_postings(
+            (match.members for match in affected_matches.values()), document_count
+        )
+        unknown_mask = _union_postings(
+            (match.members for match in unknown_matches.values()), document_count
+        )
+        matches = (*affected_matches.values(), *unknown_matches.values())
         return PackageMatches(
-            affected_mask, unknown_mask & ~affected_mask, uncovered, matches, count
+            affected_mask, unknown_mask & ~affected_mask, uncovered_mask, matches, document_count
         )
 
     def _candidates(self, query: PackageQuery) -> Iterator[tuple[_Row, str, bool]]:
@@ -281,14 +296,16 @@ class SbomStore:
     def components_after(self, last_id: int) -> tuple[dict[int, SbomComponent], int]:
         """Returns the components and markers with an ID greater than `last_id`, and the current document count."""
         with self._lock:
-            count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
+            document_count = self._db.execute(
+                "SELECT ifnull(max(id), -1) + 1 FROM document"
+            ).fetchone()[0]
             rows = self._db.execute(
                 "SELECT component.id, own.type, own.namespace, own.name, version, ifnull(origin.name, ''),"
                 " source_version, distro_release FROM component JOIN package AS own ON own.id = package"
                 " LEFT JOIN package AS origin ON origin.id = source WHERE component.id > ?",
                 (last_id,),
             ).fetchall()
-        return {row[0]: SbomComponent(Package(*row[1:4]), *row[4:]) for row in rows}, count
+        return {row[0]: SbomComponent(Package(*row[1:4]), *row[4:]) for row in rows}, document_count
 
     def postings(
         self, components: Sequence[int], segments: range
@@ -345,7 +362,7 @@ class SbomStore:
 
     def _create(self, database: Path | str) -> sqlite3.Connection:
         with close_on_error(self._connect(database)) as db:
-            db.executescript(f"{_TABLES} PRAGMA user_version = {SCHEMA_VERSION};")
+            db.executescript(f"{_SCHEMA_SQL} PRAGMA user_version = {SCHEMA_VERSION};")
         return db
 
     def _connect(self, database: Path | str) -> sqlite3.Connection:
@@ -361,28 +378,31 @@ class SbomStore:
         size: int = self._db.execute("PRAGMA page_size").fetchone()[0]
         return pages * size
 
-    def _insert(self, number: int, digest: str, sbom: Sbom | str) -> IndexedSbom:
+    def _insert(self, document_number: int, digest: str, sbom: Sbom | str) -> IndexedSbom:
         document = (
-            IndexedSbom(number, "", sbom.component_count, sbom.unidentified_count)
+            IndexedSbom(document_number, "", sbom.component_count, sbom.unidentified_count)
             if isinstance(sbom, Sbom)
-            else IndexedSbom(number, sbom, 0, 0)
+            else IndexedSbom(document_number, sbom, 0, 0)
         )
         self._db.execute(
-            "INSERT INTO document VALUES (?, ?, ?, ?, ?)", (number, digest, *document[1:])
+            "INSERT INTO document VALUES (?, ?, ?, ?, ?)", (document_number, digest, *document[1:])
         )
         return document
 
     def _add_to_bitmaps(
-        self, number: int, components: Iterable[SbomComponent], open_bitmaps: dict[int, bytearray]
+        self,
+        document_number: int,
+        components: Iterable[SbomComponent],
+        open_bitmaps: dict[int, bytearray],
     ) -> None:
         """Sets a document's bit in the open segment bitmap of each of its components."""
-        segment, index_in_segment = divmod(number, SEGMENT_SIZE)
+        segment, index_in_segment = divmod(document_number, SEGMENT_SIZE)
         byte, bit = index_in_segment >> 3, 1 << (index_in_segment & 7)
         for component in components:
-            id_ = self._component_id(component)
-            bits = open_bitmaps.get(id_)
+            component_id = self._component_id(component)
+            bits = open_bitmaps.get(component_id)
             if bits is None:
-                bits = open_bitmaps[id_] = self._load_bitmap(id_, segment)
+                bits = open_bitmaps[component_id] = self._load_bitmap(component_id, segment)
             bits[byte] |= bit
 
     def _component_id(self, component: SbomComponent) -> int:
@@ -443,12 +463,12 @@ class SbomStore:
         return int(cursor.lastrowid or 0)
 
     def _load_bitmap(self, component: int, segment: int) -> bytearray:
-        stored = self._db.execute(
+        stored_row = self._db.execute(
             "SELECT members FROM posting WHERE component = ? AND segment = ?", (component, segment)
         ).fetchone()
-        if stored is None:
+        if stored_row is None:
             return bytearray(BITMAP_BYTES)
-        return bytearray(np.packbits(_decode_segment(stored[0]), bitorder="little").tobytes())
+        return bytearray(np.packbits(_decode_segment(stored_row[0]), bitorder="little").tobytes())
 
     def _write_bitmaps(self, last: int, open_bitmaps: Mapping[int, bytearray]) -> None:
         """Writes the bitmaps of the segment that contains the document `last`."""
@@ -468,11 +488,11 @@ class SbomStore:
         )
         return dict(rows.fetchall())
 
-    def _documents_with_marker(self, type_: str, marker: str, count: int) -> BoolMask:
+    def _documents_with_marker(self, type_: str, marker: str, document_count: int) -> BoolMask:
         """Returns a mask of the documents that have `marker` for a package type."""
         rows = self._query_components(Package(type_, "", ""), "package")
         return _union_postings(
-            (self._load_postings(row.id) for row in rows if row.version == marker), count
+            (self._load_postings(row.id) for row in rows if row.version == marker), document_count
         )
 
 
@@ -495,17 +515,17 @@ def _decode_segment(members: bytes) -> BoolMask:
     return bits
 
 
-def _union_postings(posting_lists: Iterable[Mapping[int, bytes]], count: int) -> BoolMask:
-    """Returns the union of posting lists as a mask over `count` documents."""
-    mask = np.zeros(count + SEGMENT_SIZE, np.bool_)
+def _union_postings(posting_lists: Iterable[Mapping[int, bytes]], document_count: int) -> BoolMask:
+    """Returns the union of posting lists as a mask over `document_count` documents."""
+    mask = np.zeros(document_count + SEGMENT_SIZE, np.bool_)
     for members in posting_lists:
-        for segment, packed in members.items():
+        for segment, encoded_segment in members.items():
             offset = segment * SEGMENT_SIZE
-            if len(packed) == BITMAP_BYTES:
-                mask[offset : offset + SEGMENT_SIZE] |= _decode_segment(packed)
+            if len(encoded_segment) == BITMAP_BYTES:
+                mask[offset : offset + SEGMENT_SIZE] |= _decode_segment(encoded_segment)
             else:
-                mask[offset + np.frombuffer(packed, np.uint16).astype(np.int64)] = True
-    return mask[:count]
+                mask[offset + np.frombuffer(encoded_segment, np.uint16).astype(np.int64)] = True
+    return mask[:document_count]
 
 
 def _encode_segment(bits: bytearray) -> bytes:

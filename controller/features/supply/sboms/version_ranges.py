@@ -36,20 +36,22 @@ _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 }
 #: The operator that compares versions as strings.
 _STRING_EQUALITY: Final = "==="
-_LOWER: Final = (">", ">=")
-_UPPER: Final = ("<", "<=")
+_LOWER_BOUND_COMPARATORS: Final = (">", ">=")
+_UPPER_BOUND_COMPARATORS: Final = ("<", "<=")
 
 _CONSTRAINT: Final = re.compile(
     r"(===|<=|>=|!=|==|<<|>>|<>|~>|~=|=|<|>|\^|~)?\s*([0-9A-Za-z][^\s,|<>=!()\[\]]*)"
 )
 _BARE_VERSION: Final = re.compile(r"[0-9A-Za-z][^\s,|<>=!()\[\]]*")
 _SEPARATOR: Final = re.compile(r"\s*,\s*|\s+|(?=[<>=!])")
-_HYPHENS: Final = re.compile(r"(\S+)\s+-\s+(\S+)")
+_HYPHEN_RANGE_PATTERN: Final = re.compile(r"(\S+)\s+-\s+(\S+)")
 _INTERVAL: Final = re.compile(r"([\[(])\s*([^\s,()\[\]]*)\s*(,?)\s*([^\s,()\[\]]*)\s*([\])])")
 #: Comparators in brackets, as written by Conan, "[>=1.0 <2.0]", and Debian, "(>= 1.0)".
-_WRAPPED: Final = re.compile(r"\[(\s*[<>=^~][^\[\]()]*)\]|\((\s*[<>=^~][^\[\]()]*)\)")
-_SERIES: Final = re.compile(r"(\d+(?:\.\d+)*)(?:\.[xX*])+")
-_NUMBERS: Final = re.compile(r"v?(\d+(?:\.\d+)*)(.*)")
+_BRACKETED_RANGE_PATTERN: Final = re.compile(
+    r"\[(\s*[<>=^~][^\[\]()]*)\]|\((\s*[<>=^~][^\[\]()]*)\)"
+)
+_WILDCARD_VERSION_PATTERN: Final = re.compile(r"(\d+(?:\.\d+)*)(?:\.[xX*])+")
+_NUMERIC_PREFIX_PATTERN: Final = re.compile(r"v?(\d+(?:\.\d+)*)(.*)")
 
 
 class InRange(enum.Enum):
@@ -106,15 +108,15 @@ class VersionRange:
                 constraint.text == version for constraint, *_ in self._conjunctions
             )
             return InRange.YES if is_exact_match else InRange.UNKNOWN
-        remaining = list(_apply_string_equality(self._conjunctions, version))
-        if () in remaining:
+        conjunctions = list(_apply_string_equality(self._conjunctions, version))
+        if () in conjunctions:
             return InRange.YES
-        if not remaining:
+        if not conjunctions:
             return InRange.NO
         try:
             key = self._scheme.key(version)
             is_in_range = any(
-                _satisfies(conjunction, key, self._scheme) for conjunction in remaining
+                _satisfies(conjunction, key, self._scheme) for conjunction in conjunctions
             )
         except (TypeError, ValueError):
             return InRange.UNKNOWN
@@ -166,9 +168,9 @@ def parse_range(text: str, scheme: VersionScheme) -> VersionRange:
     if len(_CONSTRAINT.findall(text)) > MAX_CONSTRAINTS:
         raise InvalidRange(f"too many constraints (limit {MAX_CONSTRAINTS})")
     parser = _RangeParser(scheme)
-    wrapped = _WRAPPED.fullmatch(text)
-    if wrapped is not None:
-        text = wrapped[1] or wrapped[2]
+    bracket_match = _BRACKETED_RANGE_PATTERN.fullmatch(text)
+    if bracket_match is not None:
+        text = bracket_match[1] or bracket_match[2]
     elif _INTERVAL.match(text):
         return VersionRange(scheme, tuple(parser.parse_intervals(text)))
     return VersionRange(
@@ -189,29 +191,31 @@ def parse_constraints(text: str, scheme: VersionScheme) -> VersionRange:
                 f"{str(first)!r} and {str(second)!r} refer to the same version; VERS allows only one "
                 "constraint per version"
             )
-    excluded = tuple(constraint for constraint in constraints if constraint.comparator == "!=")
-    included = [constraint for constraint in constraints if constraint.comparator != "!="]
-    for first, second in pairwise(included):
-        if first.comparator == "=" and second.comparator in _UPPER:
+    exclusions = tuple(constraint for constraint in constraints if constraint.comparator == "!=")
+    inclusions = [constraint for constraint in constraints if constraint.comparator != "!="]
+    for first, second in pairwise(inclusions):
+        if first.comparator == "=" and second.comparator in _UPPER_BOUND_COMPARATORS:
             raise InvalidRange(
                 f"{str(first)!r} is already included in {str(second)!r}; VERS does not allow redundant "
                 "constraints"
             )
-    bounds = [constraint for constraint in included if constraint.comparator != "="]
+    bounds = [constraint for constraint in inclusions if constraint.comparator != "="]
     for first, second in pairwise(bounds):
-        if (first.comparator in _LOWER) == (second.comparator in _LOWER):
+        if (first.comparator in _LOWER_BOUND_COMPARATORS) == (
+            second.comparator in _LOWER_BOUND_COMPARATORS
+        ):
             raise InvalidRange(
                 f"{str(first)!r} is followed by {str(second)!r}, but VERS requires lower and upper "
                 "bounds to alternate; remove the redundant bound"
             )
     conjunctions: list[Conjunction] = [
-        (constraint,) for constraint in included if constraint.comparator == "="
+        (constraint,) for constraint in inclusions if constraint.comparator == "="
     ]
-    if bounds and bounds[0].comparator in _UPPER:
+    if bounds and bounds[0].comparator in _UPPER_BOUND_COMPARATORS:
         conjunctions.append((bounds.pop(0),))
     conjunctions.extend(tuple(bounds[index : index + 2]) for index in range(0, len(bounds), 2))
     return VersionRange(
-        scheme, tuple((*conjunction, *excluded) for conjunction in conjunctions or [()])
+        scheme, tuple((*conjunction, *exclusions) for conjunction in conjunctions or [()])
     )
 
 
@@ -266,7 +270,7 @@ class _RangeParser:
 
     def parse_conjunction(self, text: str) -> Conjunction:
         """Parses comparators that must all hold, separated by spaces or commas."""
-        hyphens = _HYPHENS.fullmatch(text)
+        hyphens = _HYPHEN_RANGE_PATTERN.fullmatch(text)
         if hyphens and self._notation.hyphens:
             low, high = hyphens.groups()
             return _require_satisfiable(
@@ -301,7 +305,7 @@ class _RangeParser:
         comparator = "=" if operator in ("", "==") else notation.comparators.get(operator, operator)
         if comparator == _STRING_EQUALITY and operator in notation.comparators:
             return (Constraint(_STRING_EQUALITY, None, text),)
-        series = _SERIES.fullmatch(text)
+        series = _WILDCARD_VERSION_PATTERN.fullmatch(text)
         if series is not None and notation.wildcards:
             if comparator != "=":
                 raise InvalidRange(
@@ -359,10 +363,13 @@ def _require_satisfiable(bounds: Conjunction) -> Conjunction:
     """Returns `bounds` unchanged, or raises `InvalidRange` if no version can satisfy them all."""
     for low in bounds:
         for high in bounds:
-            if low.comparator not in (*_LOWER, "=") or high.comparator not in (*_UPPER, "="):
+            if low.comparator not in (*_LOWER_BOUND_COMPARATORS, "=") or high.comparator not in (
+                *_UPPER_BOUND_COMPARATORS,
+                "=",
+            ):
                 continue
-            strict = low.comparator == ">" or high.comparator == "<"
-            if high.key < low.key or (strict and not low.key < high.key):
+            is_strict = low.comparator == ">" or high.comparator == "<"
+            if high.key < low.key or (is_strict and not low.key < high.key):
                 raise InvalidRange(
                     f"no version satisfies both {str(low)!r} and {str(high)!r}; use '||' to separate "
                     "alternatives"
@@ -371,7 +378,7 @@ def _require_satisfiable(bounds: Conjunction) -> Conjunction:
 
 
 def _parse_numbers(version: str) -> list[int]:
-    match = _NUMBERS.fullmatch(version)
+    match = _NUMERIC_PREFIX_PATTERN.fullmatch(version)
     return [int(number) for number in match[1].split(".")] if match is not None else []
 
 

@@ -74,7 +74,7 @@ def _align_rpm(key: Any, bound: Any) -> Any:
     return key if bound.release else key._replace(release="")
 
 
-_APK: Final = re.compile(
+_APK_VERSION_PATTERN: Final = re.compile(
     r"(\d+(?:\.\d+)*)([a-z]?)((?:_(?:alpha|beta|pre|rc|cvs|svn|git|hg|p)\d*)*)(?:-r(\d+))?"
 )
 #: The order of apk version suffixes. A version without a suffix sorts after pre-releases and before all others.
@@ -85,21 +85,27 @@ _PRE, _END, _REVISION, _POST, _LETTER, _NUMBER = range(6)
 
 def _apk_key(version: str) -> tuple[tuple[int, ...], ...]:
     """Returns a sort key that orders versions like apk-tools (src/version.c)."""
-    match = _APK.fullmatch(version)
+    match = _APK_VERSION_PATTERN.fullmatch(version)
     if match is None:
         raise ValueError("invalid apk version")
     numbers, letter, suffixes, revision = match.groups()
-    first, *others = numbers.split(".")
-    key: list[tuple[int, ...]] = [(_NUMBER, int(first), 0)]
-    for number in others:
+    first_number, *other_numbers = numbers.split(".")
+    key: list[tuple[int, ...]] = [(_NUMBER, int(first_number), 0)]
+    for number in other_numbers:
         # A number with leading zeros is compared as a fraction: 1.01 is less than 1.1.
-        zeros = len(number) - len(number.lstrip("0"))
-        key.append((_NUMBER, -zeros if zeros else int(number), int(number) if zeros else 0))
+        leading_zeros = len(number) - len(number.lstrip("0"))
+        key.append(
+            (
+                _NUMBER,
+                -leading_zeros if leading_zeros else int(number),
+                int(number) if leading_zeros else 0,
+            )
+        )
     if letter:
         key.append((_LETTER, ord(letter)))
-    for suffix, count in re.findall(r"_([a-z]+)(\d*)", suffixes):
+    for suffix, suffix_number in re.findall(r"_([a-z]+)(\d*)", suffixes):
         kind, suffix_order = (_PRE, _APK_PRE) if suffix in _APK_PRE else (_POST, _APK_POST)
-        key.append((kind, suffix_order.index(suffix), int(count or -1)))
+        key.append((kind, suffix_order.index(suffix), int(suffix_number or -1)))
     if revision is not None:
         key.append((_REVISION, int(revision)))
     return (*key, (_END,))
@@ -140,14 +146,14 @@ def _semver_key(version: str) -> Any:
     return Version(version.removeprefix("v")).truncate("prerelease").precedence_key
 
 
-_GO: Final = re.compile(
+_GO_VERSION_PATTERN: Final = re.compile(
     r"(?:go|v)?(\d+)(?:\.(\d+))?(?:\.(\d+))?(?:-([^+]+)|((?:rc|beta)\d+))?(?:\+.*)?"
 )
 
 
 def _golang_key(version: str) -> Any:
     """Returns the sort key for a Go module version, or a toolchain version such as go1.21 or go1.21rc2."""
-    match = _GO.fullmatch(version)
+    match = _GO_VERSION_PATTERN.fullmatch(version)
     if match is None:
         raise ValueError("invalid Go version")
     major, minor, patch, *pre_release_parts = match.groups()
@@ -155,7 +161,7 @@ def _golang_key(version: str) -> Any:
     return _semver_key(f"{major}.{minor or 0}.{patch or 0}{pre_release}")
 
 
-_COMPOSER: Final = re.compile(
+_COMPOSER_VERSION_PATTERN: Final = re.compile(
     r"v?(\d+(?:\.\d+){0,3})(?:[._-]?(stable|beta|b|rc|alpha|a|patch|pl|p)[.-]?(\d*))?([.-]?dev)?",
     re.IGNORECASE,
 )
@@ -164,13 +170,13 @@ _COMPOSER_SUFFIXES: Final = {"patch": "post", "pl": "post", "p": "post", "stable
 
 def _composer_key(version: str) -> Any:
     """Returns a Composer version's sort key by mapping its stability suffix to the PEP 440 equivalent."""
-    match = _COMPOSER.fullmatch(version)
+    match = _COMPOSER_VERSION_PATTERN.fullmatch(version)
     if match is None:
         raise ValueError("invalid Composer version")
-    numbers, suffix, count, dev = match.groups()
+    numbers, suffix, suffix_number, dev = match.groups()
     stability = _COMPOSER_SUFFIXES.get((suffix or "").lower(), suffix or "")
     return _pypi_key(
-        numbers + (stability and f".{stability}{count or 0}") + (".dev0" if dev else "")
+        numbers + (stability and f".{stability}{suffix_number or 0}") + (".dev0" if dev else "")
     )
 
 
