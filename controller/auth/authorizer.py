@@ -70,10 +70,10 @@ class Authorizer:
         self.version = 0
         self._grants: Grants | None = None
 
-    def on_commit(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Drops the cached grants if a commit changed role bindings or the domain tree."""
-        if applied.keys_for(*PERMISSION_ASPECTS) or any(
-            key.subject.startswith("bindings/") for key in applied.keys_for(EXISTENCE)
+        if applied_commit.keys_for(*PERMISSION_ASPECTS) or any(
+            key.subject.startswith("bindings/") for key in applied_commit.keys_for(EXISTENCE)
         ):
             self._grants = None
             self.version += 1
@@ -260,9 +260,9 @@ class Authorizer:
         """Returns the current grants of all principals."""
         if self._grants is None:
             root = find_root_domain(self._state, self._own_domain)
-            configured = [(admin, Grant(Role.FLEET_ADMIN, root, "")) for admin in self._admins]
+            admin_grants = [(admin, Grant(Role.FLEET_ADMIN, root, "")) for admin in self._admins]
             self._grants = Grants(
-                [*configured, *read_bindings(self._state)], self._state.authority, root
+                [*admin_grants, *read_bindings(self._state)], self._state.authority, root
             )
         return self._grants
 
@@ -295,11 +295,11 @@ class Authorizer:
 
 
 def _join_truncated(names: list[str]) -> str:
-    listed = ", ".join(names[:MAX_LISTED_DOMAINS])
+    joined_names = ", ".join(names[:MAX_LISTED_DOMAINS])
     return (
-        f"{listed} and {len(names) - MAX_LISTED_DOMAINS} more"
+        f"{joined_names} and {len(names) - MAX_LISTED_DOMAINS} more"
         if len(names) > MAX_LISTED_DOMAINS
-        else listed
+        else joined_names
     )
 
 

@@ -169,22 +169,22 @@ class CertificateAuthenticator:
             client = replace(client, key_proofs=extract_proofs(context.invocation_metadata() or ()))
         return self._run_checks(client)
 
-    def authenticate_pem(self, leaf: bytes) -> ClientIdentity:
+    def authenticate_pem(self, leaf_pem: bytes) -> ClientIdentity:
         """Verifies a PEM certificate and returns its identity, without requiring proof of possession of the key.
 
         Raises `ClientRejected`.
         """
-        if leaf in self._verified:
-            return self._authenticate_leaf(leaf)
+        if leaf_pem in self._verified:
+            return self._authenticate_leaf(leaf_pem)
         try:
             # Normalise the PEM, so that surrounding text cannot create additional cache entries.
-            leaf = to_pem(parse_pem(leaf, limit=1))
+            leaf_pem = to_pem(parse_pem(leaf_pem, limit=1))
         except CertificateRejected as error:
             raise _to_client_error(error) from error
-        return self._authenticate_leaf(leaf)
+        return self._authenticate_leaf(leaf_pem)
 
-    def _authenticate_leaf(self, leaf: bytes) -> ClientIdentity:
-        return self._run_checks(self._verify_cached(leaf))
+    def _authenticate_leaf(self, leaf_pem: bytes) -> ClientIdentity:
+        return self._run_checks(self._verify_cached(leaf_pem))
 
     def _run_checks(self, client: ClientIdentity) -> ClientIdentity:
         """Checks a client whose certificate is valid, and notifies the `on_rejection` listeners if it is rejected."""
@@ -209,10 +209,10 @@ class CertificateAuthenticator:
             return str(rejection)
         return ""
 
-    def _verify_cached(self, leaf: bytes) -> ClientIdentity:
-        client = self._verified.get(leaf)
+    def _verify_cached(self, leaf_pem: bytes) -> ClientIdentity:
+        client = self._verified.get(leaf_pem)
         if client is None or not client.not_before <= self._now() <= client.not_after:
-            client = self._verify(leaf)
+            client = self._verify(leaf_pem)
         return client
 
     def _recheck_client(self, client: ClientIdentity) -> None:
@@ -257,8 +257,8 @@ class CertificateAuthenticator:
     def authenticate_der(
         self,
         der: bytes,
-        recovery: timedelta = timedelta(0),
-        withdrawn: x509.Certificate | None = None,
+        recovery_period: timedelta = timedelta(0),
+        withdrawn_ca: x509.Certificate | None = None,
     ) -> ClientIdentity:
         """Verifies a certificate that was sent in a request body instead of the TLS handshake.
 
@@ -280,21 +280,21 @@ class CertificateAuthenticator:
             verify_time = min(
                 max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc
             )
-            verify_time = verify_time if abs(verify_time - now) <= recovery else now
-            issuer = withdrawn or self.former_domains.find_issuer(certificate)
+            verify_time = verify_time if abs(verify_time - now) <= recovery_period else now
+            issuer = withdrawn_ca or self.former_domains.find_issuer(certificate)
             client = self._build_identity(certificate, to_pem([certificate]), verify_time, issuer)
         except CertificateRejected as error:
             raise _to_client_error(error) from error
         return self._run_checks(self.former_domains.map_to_current_domain(client))
 
-    def _verify(self, leaf: bytes) -> ClientIdentity:
+    def _verify(self, leaf_pem: bytes) -> ClientIdentity:
         """Verifies a PEM certificate and caches its identity. Raises `ClientRejected`."""
         try:
-            client = self._build_identity(parse_pem(leaf)[0], leaf, self._now())
+            client = self._build_identity(parse_pem(leaf_pem)[0], leaf_pem, self._now())
         except CertificateRejected as error:
             # A new site that reuses a retired domain's ID has a different CA. Report the actual cause.
             if error.reason is Reason.UNKNOWN_ISSUER:
-                domain = certificate_identity(parse_pem(leaf)[0]).domain
+                domain = certificate_identity(parse_pem(leaf_pem)[0]).domain
                 if domain in self._state.authority.retired:
                     raise ClientRejected(
                         grpc.StatusCode.UNAUTHENTICATED,
@@ -355,7 +355,7 @@ class CertificateAuthenticator:
     def _build_identity(
         self,
         certificate: x509.Certificate,
-        leaf: bytes,
+        leaf_pem: bytes,
         verify_time: datetime,
         issuer_override: x509.Certificate | None = None,
     ) -> ClientIdentity:
@@ -366,7 +366,7 @@ class CertificateAuthenticator:
         return ClientIdentity(
             identity,
             fingerprint(certificate),
-            leaf,
+            leaf_pem,
             certificate.not_valid_before_utc,
             certificate.not_valid_after_utc,
             # A withdrawn CA may also be revoked. Omit it from the chain, so that its nodes can still recover.
@@ -441,13 +441,15 @@ class CertificateAuthenticator:
         self._ca_chains.clear()
         self._recheck_calls()
 
-    def on_commit(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Rechecks the active RPCs whose credentials a commit may have invalidated."""
-        if applied.keys_for(CERTIFICATE_AUTHORITY):
+        if applied_commit.keys_for(CERTIFICATE_AUTHORITY):
             self.recheck()
-        elif applied.keys_for(REVOCATION, RETIREMENT):
+        elif applied_commit.keys_for(REVOCATION, RETIREMENT):
             self._recheck_calls()
-        elif nodes := {key.subject.partition("/")[2] for key in applied.keys_for(TPM_BINDING)}:
+        elif nodes := {
+            key.subject.partition("/")[2] for key in applied_commit.keys_for(TPM_BINDING)
+        }:
             self._calls.recheck(only=lambda client: client.identity.name in nodes)
 
     def _recheck_calls(self) -> None:

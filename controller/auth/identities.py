@@ -46,8 +46,8 @@ class ClientIdentity:
     @property
     def lineage_start_s(self) -> int:
         """When the first certificate in the renewal lineage was issued, in seconds since the epoch."""
-        first = self.lineage.lineage_start if self.lineage is not None else self.not_before
-        return int((first + BACKDATE_MARGIN).timestamp())
+        start_time = self.lineage.lineage_start if self.lineage is not None else self.not_before
+        return int((start_time + BACKDATE_MARGIN).timestamp())
 
     @property
     def principal(self) -> str:

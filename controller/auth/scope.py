@@ -80,11 +80,11 @@ def infer_scope_rule(method: MethodDescriptor, scope: int) -> ScopeRule:
 
 
 def affected_domains(
-    scope: ScopeRule, request: Any, state: FederationState, own_domain: str, within: str = ""
+    scope: ScopeRule, request: Any, state: FederationState, own_domain: str, within_domain: str = ""
 ) -> set[str]:
     """Returns the domains that a request acts on. The set is empty for `ANYWHERE` and for a list of all domains.
 
-    `within` is the subtree that the request was forwarded from. Node names are resolved in that subtree.
+    `within_domain` is the subtree that the request was forwarded from. Node names are resolved in that subtree.
     """
     match scope:
         case ScopeRule.ANYWHERE:
@@ -96,20 +96,22 @@ def affected_domains(
         case ScopeRule.LISTED:
             return {request.domain} if request.domain else set()
         case ScopeRule.NAME:
-            return _resource_domains(request.name, state, own_domain, within)
+            return _resource_domains(request.name, state, own_domain, within_domain)
         case ScopeRule.UPDATED:
-            return _resource_domains(updated_resource(request).name, state, own_domain, within)
+            return _resource_domains(
+                updated_resource(request).name, state, own_domain, within_domain
+            )
         case ScopeRule.NODE:
             return _resource_domains(_node_name(request.node), state, own_domain)
         case ScopeRule.NAME_AND_DOMAIN:
             return {
-                *_resource_domains(request.name, state, own_domain, within),
+                *_resource_domains(request.name, state, own_domain, within_domain),
                 request.domain or own_domain,
             }
         case ScopeRule.PARENT:
             return {_parent_domain(request, state, own_domain)}
         case ScopeRule.ITEMS:
-            return _batch_domains(request.items, state, own_domain, within)
+            return _batch_domains(request.items, state, own_domain, within_domain)
         case ScopeRule.TARGETS:
             return _target_domains(request.targets, state, own_domain)
 
@@ -150,14 +152,14 @@ def find_root_domain(state: FederationState, own_domain: str) -> str:
 
 
 def _resource_domains(
-    name: str, state: FederationState, own_domain: str, within: str = ""
+    name: str, state: FederationState, own_domain: str, within_domain: str = ""
 ) -> set[str]:
-    """Returns the domains that contain a resource. Node names are resolved in the subtree `within`, if given."""
+    """Returns the domains that contain a resource. Node names are resolved in the subtree `within_domain`, if given."""
     kind, _, rest = name.partition("/")
     if kind == "domains":
         return {rest.partition("/")[0] or own_domain}
     if kind == "nodes":
-        placement = find_node_placement(state, name, within)
+        placement = find_node_placement(state, name, within_domain)
         return {placement.domain if placement is not None else UNKNOWN_DOMAIN}
     return set(state.domains_of_subject.get(name, ())) or {UNKNOWN_DOMAIN}
 
@@ -177,11 +179,15 @@ def _parent_domain(request: Any, state: FederationState, own_domain: str) -> str
     return (record.parent or domain) if record is not None else UNKNOWN_DOMAIN
 
 
-def _batch_domains(items: Any, state: FederationState, own_domain: str, within: str) -> set[str]:
+def _batch_domains(
+    items: Any, state: FederationState, own_domain: str, within_domain: str
+) -> set[str]:
     domains: set[str] = set()
     for item in items:
         if "update_mask" in item.DESCRIPTOR.fields_by_name:
-            domains |= _resource_domains(updated_resource(item).name, state, own_domain, within)
+            domains |= _resource_domains(
+                updated_resource(item).name, state, own_domain, within_domain
+            )
         else:
             domains.add(item.domain or own_domain)
     return domains or {own_domain}

@@ -534,8 +534,8 @@ class ControllerConfig:
     @property
     def archive_directory(self) -> Path:
         """The event log archive directory."""
-        configured = self.log.archive_dir
-        return Path(configured) if configured else self.controller.data_dir / "archive"
+        configured_dir = self.log.archive_dir
+        return Path(configured_dir) if configured_dir else self.controller.data_dir / "archive"
 
     @property
     def blob_directory(self) -> Path:

@@ -71,9 +71,9 @@ async def check_startup(config: ControllerConfig) -> StartupCheckResult:
     check_log_settings(config)
     for problem in position_problems(config):
         raise ConfigError(problem)
-    with tempfile.TemporaryDirectory(prefix="souverix-check-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="souverix-check-") as scratch_dir:
         try:
-            async with app.assemble(_redirect_to_scratch(config, Path(scratch))) as host:
+            async with app.assemble(_redirect_to_scratch(config, Path(scratch_dir))) as host:
                 replica = host.replica
                 findings = [*_compare_with_log(config, replica), *_find_runtime_problems(config)]
                 credentials = replica.credentials.current if replica.credentials else None
@@ -84,7 +84,7 @@ async def check_startup(config: ControllerConfig) -> StartupCheckResult:
                 )
         except ConfigError as error:
             raise ConfigError(
-                str(error).replace(scratch, str(config.controller.data_dir))
+                str(error).replace(scratch_dir, str(config.controller.data_dir))
             ) from error
 
 
@@ -108,23 +108,23 @@ def _check_host(config: ControllerConfig) -> None:
         raise ConfigError(str(error)) from error
 
 
-def _redirect_to_scratch(config: ControllerConfig, scratch: Path) -> ControllerConfig:
-    """Copies key files to `scratch` and returns a configuration that writes only to that directory. Raises
+def _redirect_to_scratch(config: ControllerConfig, scratch_dir: Path) -> ControllerConfig:
+    """Copies key files to `scratch_dir` and returns a configuration that writes only to that directory. Raises
     `ConfigError`.
     """
     data_dir, copies = config.controller.data_dir, config.history.copies
     for file in list_referenced_files(config):
         if file.path.is_relative_to(data_dir):
-            copy = scratch / file.path.relative_to(data_dir)
-            copy.parent.mkdir(parents=True, exist_ok=True)
+            scratch_path = scratch_dir / file.path.relative_to(data_dir)
+            scratch_path.parent.mkdir(parents=True, exist_ok=True)
             try:
                 with contextlib.suppress(FileNotFoundError):
-                    shutil.copy(file.path, copy)
+                    shutil.copy(file.path, scratch_path)
             except OSError as error:
                 raise ConfigError(f"failed to read {file.path}: {error.strerror}") from error
     return replace(
         config,
-        controller=replace(config.controller, data_dir=scratch),
+        controller=replace(config.controller, data_dir=scratch_dir),
         log=LogSection(kind="sqlite"),
         history=replace(config.history, copies=copies if "://" in copies else ""),
         telemetry=TelemetrySettings(),

@@ -109,11 +109,11 @@ class EmbeddedEtcd:
             raise LogUnavailable(f"embedded etcd cannot run in {self._directory}; {reason}")
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
-            tls, member = self._directory / "tls", self._member
+            tls_dir, member = self._directory / "tls", self._member
             self._tls = (
-                member.membership.issue_certificate(member.address, tls)
+                member.membership.issue_certificate(member.address, tls_dir)
                 if member
-                else create_certificates(tls)
+                else create_certificates(tls_dir)
             )
         except OSError as error:
             raise LogRequestRejected(
@@ -172,9 +172,11 @@ class EmbeddedEtcd:
             started_s = time.monotonic()
             process = self._process
             if process is not None:
-                status = await process.wait()
+                exit_code = await process.wait()
                 self._process = None
-                _log.warning("embedded etcd exited with status %d: %s", status, self._last_output())
+                _log.warning(
+                    "embedded etcd exited with status %d: %s", exit_code, self._last_output()
+                )
             if time.monotonic() - started_s > STABLE_AFTER_S:
                 backoff.reset()
             await asyncio.sleep(backoff.next_s())
@@ -206,7 +208,7 @@ class EmbeddedEtcd:
     def _build_command(self, executable: str) -> list[str]:
         client_url = f"https://127.0.0.1:{self._client_port}"
         peer_url = f"https://127.0.0.1:{self._peer_port}"
-        tls = self._directory / "tls"
+        tls_dir = self._directory / "tls"
         single_member_flags = [
             "--name=embedded",
             f"--listen-peer-urls={peer_url}",
@@ -219,13 +221,13 @@ class EmbeddedEtcd:
             f"--data-dir={self._directory / 'data'}",
             f"--listen-client-urls={client_url}",
             f"--advertise-client-urls={client_url}",
-            f"--cert-file={tls / 'cert.pem'}",
-            f"--key-file={tls / 'key.pem'}",
-            f"--trusted-ca-file={tls / 'ca.pem'}",
+            f"--cert-file={tls_dir / 'cert.pem'}",
+            f"--key-file={tls_dir / 'key.pem'}",
+            f"--trusted-ca-file={tls_dir / 'ca.pem'}",
             "--client-cert-auth",
-            f"--peer-cert-file={tls / 'cert.pem'}",
-            f"--peer-key-file={tls / 'key.pem'}",
-            f"--peer-trusted-ca-file={tls / 'ca.pem'}",
+            f"--peer-cert-file={tls_dir / 'cert.pem'}",
+            f"--peer-key-file={tls_dir / 'key.pem'}",
+            f"--peer-trusted-ca-file={tls_dir / 'ca.pem'}",
             "--peer-client-cert-auth",
             f"--snapshot-count={SNAPSHOT_COUNT}",
             f"--max-wals={RETAINED_FILES}",
@@ -282,10 +284,10 @@ def _member_environment(executable: str) -> dict[str, str]:
 
 
 def _find_free_ports() -> tuple[int, int]:
-    with socket.socket() as first, socket.socket() as second:
-        for probe in (first, second):
+    with socket.socket() as first_socket, socket.socket() as second_socket:
+        for probe in (first_socket, second_socket):
             probe.bind(("127.0.0.1", 0))
-        return first.getsockname()[1], second.getsockname()[1]
+        return first_socket.getsockname()[1], second_socket.getsockname()[1]
 
 
 def create_certificates(directory: Path) -> TlsFiles:

@@ -22,21 +22,21 @@ def encode_head(head: Head) -> bytes:
     return _HEAD.pack(_HEAD_FORMAT, head.next_offset, head.hash, head.nonce)
 
 
-def decode_head(stored: bytes) -> Head:
+def decode_head(stored_bytes: bytes) -> Head:
     """Parse a stored head. Raises LogRequestRejected for an older format, and LogCorrupt if it is malformed."""
-    if len(stored) == _HEAD.size and 0 < stored[0] < _HEAD_FORMAT:
+    if len(stored_bytes) == _HEAD.size and 0 < stored_bytes[0] < _HEAD_FORMAT:
         raise LogRequestRejected(
-            f"the log uses format {stored[0]} from a pre-release build, but this build requires "
+            f"the log uses format {stored_bytes[0]} from a pre-release build, but this build requires "
             f"format {_HEAD_FORMAT}; the log was not modified. Run the build that wrote it, or set up "
             "the controller again with a different log.prefix"
         )
-    if len(stored) != _HEAD.size or stored[0] != _HEAD_FORMAT:
+    if len(stored_bytes) != _HEAD.size or stored_bytes[0] != _HEAD_FORMAT:
         raise LogCorrupt(
-            f"failed to parse the log head ({len(stored)} bytes, expected {_HEAD.size} bytes in "
+            f"failed to parse the log head ({len(stored_bytes)} bytes, expected {_HEAD.size} bytes in "
             f"format {_HEAD_FORMAT}); it may have been written by a newer release or by another "
             "application that uses the same prefix"
         )
-    _, next_offset, chain_hash, nonce = _HEAD.unpack(stored)
+    _, next_offset, chain_hash, nonce = _HEAD.unpack(stored_bytes)
     return Head(next_offset, chain_hash, nonce)
 
 
@@ -45,9 +45,9 @@ def encode_commit(hash_before: bytes, commit: bytes) -> bytes:
     return hash_before + commit
 
 
-def extract_previous_hash(stored: bytes) -> bytes:
+def extract_previous_hash(stored_bytes: bytes) -> bytes:
     """Return the chain hash that precedes a stored commit."""
-    return stored[:HASH_BYTES]
+    return stored_bytes[:HASH_BYTES]
 
 
 class ChainVerifier:
@@ -57,18 +57,18 @@ class ChainVerifier:
         self.next_offset = next_offset
         self._hash: bytes | None = None
 
-    def verify_next(self, offset: int, stored: bytes) -> CommitAt:
+    def verify_next(self, offset: int, stored_bytes: bytes) -> CommitAt:
         """Verify and decode the next commit. Raises LogCorrupt if it is out of sequence or breaks the hash chain."""
         if offset != self.next_offset:
             raise LogCorrupt(
                 f"commit {self.next_offset} is missing: the next stored commit is {offset}"
             )
-        if len(stored) < HASH_BYTES:
-            raise LogCorrupt(f"commit {offset} is truncated ({len(stored)} bytes)")
-        if self._hash is not None and extract_previous_hash(stored) != self._hash:
+        if len(stored_bytes) < HASH_BYTES:
+            raise LogCorrupt(f"commit {offset} is truncated ({len(stored_bytes)} bytes)")
+        if self._hash is not None and extract_previous_hash(stored_bytes) != self._hash:
             raise LogCorrupt(
                 f"hash chain mismatch at commit {offset}: the commit belongs to a different history"
             )
         self.next_offset = offset + 1
-        self._hash = hashlib.sha256(stored).digest()
-        return offset, stored[HASH_BYTES:]
+        self._hash = hashlib.sha256(stored_bytes).digest()
+        return offset, stored_bytes[HASH_BYTES:]

@@ -37,7 +37,7 @@ class EtcdImporter:
         source: StoredLog,
         records: Mapping[str, bytes],
         token: int,
-        progress: Callable[[int], None],
+        report_progress: Callable[[int], None],
     ) -> Head:
         """Copies a log into etcd, verifies the copy, and returns its head.
 
@@ -68,7 +68,7 @@ class EtcdImporter:
         while commits := await source.read(copied_head.next_offset, MAX_COMMIT_BYTES):
             for batch in _split_batches(commits):
                 copied_head = await self._copy_batch(claim, copied_head, batch)
-                progress(len(batch))
+                report_progress(len(batch))
         if copied_head != head:
             raise LogCorrupt(
                 f"the copied log does not match the source log's hash at offset {head.next_offset}"
@@ -122,13 +122,13 @@ class EtcdImporter:
         await self._write(claim, *writes)
         first_offset, end_offset = previous_head.next_offset, previous_head.next_offset + len(batch)
         with as_log_errors():
-            stored = (
+            stored_kvs = (
                 await self._etcd.range(
                     layout.commit_key(first_offset), layout.commit_key(end_offset)
                 )
             ).kvs
         verifier, head = ChainVerifier(first_offset), previous_head
-        for kv in stored:
+        for kv in stored_kvs:
             head = head.after(verifier.verify_next(layout.parse_offset(kv.key), kv.value)[1])
         if head != Head(end_offset, chain_hash, previous_head.nonce):
             raise LogCorrupt(

@@ -46,9 +46,9 @@ class EtcdLeadershipLease:
 
 
 async def campaign(
-    etcd: Etcd, key: bytes, candidate: str, ttl_s: float, token_base: int = 0
+    etcd: Etcd, key: bytes, candidate_id: str, ttl_s: float, token_base: int = 0
 ) -> EtcdLeadershipLease:
-    """Wait until `candidate` acquires the leadership key, retrying through etcd outages.
+    """Wait until `candidate_id` acquires the leadership key, retrying through etcd outages.
 
     The fencing token is the create_revision of `key` plus `token_base`. Raises EtcdRequestRejected.
     """
@@ -57,7 +57,7 @@ async def campaign(
         try:
             response = await etcd.range(key)
             if not response.kvs:
-                lease = await _try_to_acquire(etcd, key, candidate, ttl_s, token_base)
+                lease = await _try_to_acquire(etcd, key, candidate_id, ttl_s, token_base)
                 if lease is not None:
                     return lease
             else:
@@ -71,11 +71,11 @@ async def campaign(
 
 
 async def _try_to_acquire(
-    etcd: Etcd, key: bytes, candidate: str, ttl_s: float, token_base: int
+    etcd: Etcd, key: bytes, candidate_id: str, ttl_s: float, token_base: int
 ) -> EtcdLeadershipLease | None:
     lease = await etcd.grant(math.ceil(ttl_s))
     try:
-        token = await _claim(etcd, key, candidate, lease)
+        token = await _claim(etcd, key, candidate_id, lease)
     except BaseException:
         await lease.abandon()
         raise
@@ -86,13 +86,13 @@ async def _try_to_acquire(
     return EtcdLeadershipLease(lease, Leadership(token_base + token))
 
 
-async def _claim(etcd: Etcd, key: bytes, candidate: str, lease: Lease) -> int | None:
+async def _claim(etcd: Etcd, key: bytes, candidate_id: str, lease: Lease) -> int | None:
     """Create the leadership key and return its create_revision, or None if another candidate created it first."""
     while lease.valid:
         try:
             reply = await etcd.txn(
                 compare=[created_at(key, 0)],
-                success=[put(key, candidate.encode(), lease.lease_id)],
+                success=[put(key, candidate_id.encode(), lease.lease_id)],
                 failure=[get(key)],
             )
         except OutcomeUnknown:

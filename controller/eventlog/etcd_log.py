@@ -179,13 +179,13 @@ class EtcdLog:
         new_head = expected.after(commit)
         key = self._layout.commit_key(expected.next_offset)
         encoded_commit = encode_commit(expected.hash, commit)
-        compare = [
+        conditions = [
             self._leadership_condition(leadership),
             value_is(self._layout.head, encode_head(expected)),
         ]
-        success = [put(key, encoded_commit), put(self._layout.head, encode_head(new_head))]
-        failure = [get(key), get(self._layout.leadership), get(self._layout.head)]
-        reply = await self._propose_until_resolved(compare, success, failure)
+        success_ops = [put(key, encoded_commit), put(self._layout.head, encode_head(new_head))]
+        failure_ops = [get(key), get(self._layout.leadership), get(self._layout.head)]
+        reply = await self._propose_until_resolved(conditions, success_ops, failure_ops)
         if not reply.succeeded:
             self._raise_unless_stored(reply, leadership, expected, encoded_commit)
         self._reader.record_append(expected.next_offset, len(commit))
@@ -194,8 +194,8 @@ class EtcdLog:
     async def _propose_until_resolved(
         self,
         compare: list[pb.Compare],
-        success: list[pb.RequestOp],
-        failure: list[pb.RequestOp],
+        success_ops: list[pb.RequestOp],
+        failure_ops: list[pb.RequestOp],
     ) -> pb.TxnResponse:
         """Retry the same transaction until an attempt gets a response.
 
@@ -208,13 +208,13 @@ class EtcdLog:
         last_error: EtcdError | None = None
         while True:
             try:
-                return await self._etcd.txn(compare, success, failure)
+                return await self._etcd.txn(compare, success_ops, failure_ops)
             except EtcdOutcomeUnknown as error:
                 last_error = error
             except SpaceExceeded as error:
                 if (
                     last_error is None
-                    and (is_committed := await self._is_committed(success[0].request_put))
+                    and (is_committed := await self._is_committed(success_ops[0].request_put))
                     is not None
                 ):
                     if is_committed:
@@ -281,29 +281,31 @@ class EtcdLog:
             return decode_head(reply.kvs[0].value)
         return Head(0, EMPTY_HASH, (await self.head()).nonce)
 
-    async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
-        """Implements StoredLog.trim. Raises `HeadMoved` if the log does not start at `expected`."""
+    async def trim(self, leadership: Leadership, expected_head: Head, start: Head) -> None:
+        """Implements StoredLog.trim. Raises `HeadMoved` if the log does not start at `expected_head`."""
         key, encoded_head = self._layout.start, encode_head(start)
-        is_first_trim = expected.next_offset == 0
-        compare = [
+        is_first_trim = expected_head.next_offset == 0
+        conditions = [
             self._leadership_condition(leadership),
-            created_at(key, 0) if is_first_trim else value_is(key, encode_head(expected)),
+            created_at(key, 0) if is_first_trim else value_is(key, encode_head(expected_head)),
         ]
         delete_commits = delete_range(
             self._layout.commits, self._layout.commit_key(start.next_offset)
         )
-        failure = [get(key), get(self._layout.leadership)]
+        failure_ops = [get(key), get(self._layout.leadership)]
         reply = await self._propose_until_resolved(
-            compare, [put(key, encoded_head), delete_commits], failure
+            conditions, [put(key, encoded_head), delete_commits], failure_ops
         )
         if reply.succeeded:
             return
-        kvs, leader = (response.response_range.kvs for response in reply.responses)
+        kvs, leader_kvs = (response.response_range.kvs for response in reply.responses)
         if kvs and kvs[0].value == encoded_head:
             return
-        self._check_leadership(leader, leadership)
+        self._check_leadership(leader_kvs, leadership)
         start_offset = decode_head(kvs[0].value).next_offset if kvs else 0
-        raise HeadMoved(f"the log starts at offset {start_offset}, expected {expected.next_offset}")
+        raise HeadMoved(
+            f"the log starts at offset {start_offset}, expected {expected_head.next_offset}"
+        )
 
     async def reclaim(self) -> ReclaimResult:
         """Implements StoredLog.reclaim. Does nothing on an external cluster, which its operator maintains.
@@ -323,19 +325,19 @@ class EtcdLog:
             with suppress(Compacted):
                 # The start key was written by the trim transaction, so its revision is that of the deletions.
                 await self._etcd.compact(start[0].mod_revision, COMPACT_TIMEOUT_S)
-            before = await self.space()
+            space_before = await self.space()
             should_defragment = (
-                before.free_bytes
-                >= max(MIN_DEFRAG_FREE_BYTES, MIN_DEFRAG_FREE_FRACTION * before.file_bytes)
-                and before.file_bytes - before.free_bytes <= MAX_DEFRAG_IN_USE_BYTES
+                space_before.free_bytes
+                >= max(MIN_DEFRAG_FREE_BYTES, MIN_DEFRAG_FREE_FRACTION * space_before.file_bytes)
+                and space_before.file_bytes - space_before.free_bytes <= MAX_DEFRAG_IN_USE_BYTES
             )
             if not should_defragment:
                 return ReclaimResult(0, 0.0)
             started_s = time.monotonic()
             await self._etcd.defragment(DEFRAG_TIMEOUT_S)
             stalled_s = time.monotonic() - started_s
-        after = await self.space()
-        return ReclaimResult(max(0, before.file_bytes - after.file_bytes), stalled_s)
+        space_after = await self.space()
+        return ReclaimResult(max(0, space_before.file_bytes - space_after.file_bytes), stalled_s)
 
     async def space(self) -> StoreUsage:
         """Implements StoredLog.space for the connected member."""
@@ -396,11 +398,11 @@ class EtcdLog:
         """Implements Log.follow."""
         return self._reader.follow(first_offset)
 
-    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
+    async def campaign(self, candidate_id: str, ttl_s: float) -> LeadershipLease:
         """Implements Log.campaign."""
         with as_log_errors():
             return await campaign(
-                self._etcd, self._layout.leadership, candidate, ttl_s, self._token_base
+                self._etcd, self._layout.leadership, candidate_id, ttl_s, self._token_base
             )
 
     async def current_leader(self) -> str | None:
@@ -424,27 +426,31 @@ class EtcdLog:
         return created_at(self._layout.leadership, (leadership.token - self._token_base) or -1)
 
     def _raise_unless_stored(
-        self, reply: pb.TxnResponse, leadership: Leadership, expected: Head, encoded_commit: bytes
+        self,
+        reply: pb.TxnResponse,
+        leadership: Leadership,
+        expected_head: Head,
+        encoded_commit: bytes,
     ) -> None:
         """Raise the error for a failed append transaction, unless an earlier attempt already stored the commit."""
-        kvs, leader, head = (response.response_range.kvs for response in reply.responses)
+        kvs, leader_kvs, head = (response.response_range.kvs for response in reply.responses)
         if kvs and kvs[0].value == encoded_commit:
             return
-        self._check_leadership(leader, leadership)
+        self._check_leadership(leader_kvs, leadership)
         if not head:
             raise LogCorrupt("the log's head key is missing from etcd")
         actual_head = decode_head(head[0].value)
-        if actual_head.nonce != expected.nonce:
+        if actual_head.nonce != expected_head.nonce:
             raise LogCorrupt("the log was replaced after it was opened (nonce mismatch)")
         raise HeadMoved(
-            f"the log ends at offset {actual_head.next_offset}, expected {expected.next_offset}"
+            f"the log ends at offset {actual_head.next_offset}, expected {expected_head.next_offset}"
         )
 
-    def _check_leadership(self, leader: Sequence[pb.KeyValue], leadership: Leadership) -> None:
-        if not leader or self._token_base + leader[0].create_revision != leadership.token:
+    def _check_leadership(self, leader_kvs: Sequence[pb.KeyValue], leadership: Leadership) -> None:
+        if not leader_kvs or self._token_base + leader_kvs[0].create_revision != leadership.token:
             leader_status = (
-                f"the current leader is {leader[0].value.decode()}"
-                if leader
+                f"the current leader is {leader_kvs[0].value.decode()}"
+                if leader_kvs
                 else "there is currently no leader"
             )
             raise Fenced(f"leadership lost (fencing token {leadership.token}); {leader_status}")

@@ -99,9 +99,9 @@ class CommitReader:
         self._prefetch: asyncio.Task[pb.RangeResponse] | None = None
         self._read_until = 0
 
-    def record_append(self, offset: int, size: int) -> None:
+    def record_append(self, offset: int, size_bytes: int) -> None:
         """Record the size of a newly appended commit, so that later reads can size their pages accurately."""
-        self._sizes.record(offset, size)
+        self._sizes.record(offset, size_bytes)
 
     async def read_page(self, first_offset: int, max_bytes: int = PAGE_BYTES) -> pb.RangeResponse:
         """Read about `max_bytes` of stored commits starting at `first_offset`. Raises EtcdError, Trimmed."""
@@ -114,9 +114,9 @@ class CommitReader:
         """Raise Trimmed if the commit at `offset` has been trimmed from etcd. Also raises EtcdError."""
         reply = await self._etcd.range(self._layout.start)
         if reply.kvs:
-            start = decode_head(reply.kvs[0].value).next_offset
-            if offset < start:
-                raise Trimmed(start)
+            start_offset = decode_head(reply.kvs[0].value).next_offset
+            if offset < start_offset:
+                raise Trimmed(start_offset)
 
     async def _fetch_page(self, first_offset: int, max_bytes: int) -> pb.RangeResponse:
         key = self._layout.commit_key(first_offset)
@@ -187,8 +187,8 @@ class CommitReader:
             return ()
         if not kvs:
             return ()
-        skipped = first_offset - self._layout.parse_offset(kvs[0].key)
-        return kvs[skipped:] if 0 <= skipped < len(kvs) else ()
+        skip_count = first_offset - self._layout.parse_offset(kvs[0].key)
+        return kvs[skip_count:] if 0 <= skip_count < len(kvs) else ()
 
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow. Raises `LogRequestRejected` if etcd rejects the request."""

@@ -71,9 +71,9 @@ class Leadership:
     token: int
 
 
-def hash_after(previous: bytes, commit: bytes) -> bytes:
+def hash_after(previous_hash: bytes, commit: bytes) -> bytes:
     """Return the chain's hash after `commit`, given the hash before it."""
-    hasher = hashlib.sha256(previous)
+    hasher = hashlib.sha256(previous_hash)
     hasher.update(commit)
     return hasher.digest()
 
@@ -152,10 +152,10 @@ class Log(Protocol):
         Existing commits are read in pages first. Retries through store outages. Raises LogCorrupt, LogRequestRejected.
         """
 
-    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
+    async def campaign(self, candidate_id: str, ttl_s: float) -> LeadershipLease:
         """Wait until this candidate is elected leader, retrying through store outages.
 
-        `candidate` contains the replica ID and advertised address, and is what `current_leader` returns. The store may
+        `candidate_id` contains the replica ID and advertised address, and is what `current_leader` returns. The store may
         grant a longer lease than `ttl_s`. Raises LogRequestRejected.
         """
 
@@ -190,8 +190,8 @@ class StoredLog(Log, Protocol):
     async def start(self) -> Head:
         """Return the position of the first commit in the store. Raises LogUnavailable, LogCorrupt."""
 
-    async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
-        """Atomically delete all commits before `start`, provided that the log currently starts at `expected`.
+    async def trim(self, leadership: Leadership, expected_head: Head, start: Head) -> None:
+        """Atomically delete all commits before `start`, provided that the log currently starts at `expected_head`.
 
         Trim at most a few thousand commits at a time, because they are deleted in one transaction. The operation is
         idempotent, and an unknown outcome is resolved as in `append`, or else raises OutcomeUnknown. Fenced, HeadMoved,

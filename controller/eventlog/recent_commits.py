@@ -36,8 +36,8 @@ class RecentCommits:
         if not self._commits or first_offset < self._commits[0][0].offset:
             return None
         commits, total_bytes = [], 0
-        skipped = first_offset - self._commits[0][0].offset
-        for commit, size_bytes in islice(self._commits, skipped, None):
+        skip_count = first_offset - self._commits[0][0].offset
+        for commit, size_bytes in islice(self._commits, skip_count, None):
             commits.append(commit)
             total_bytes += size_bytes
             if total_bytes >= max_bytes:

@@ -122,11 +122,11 @@ def measure_usage(connection: sqlite3.Connection) -> StoreUsage:
 
 def vacuum_step(connection: sqlite3.Connection) -> bool:
     """Release a batch of free pages. Return True if progress was made and more free pages remain."""
-    before = measure_usage(connection).free_bytes
-    if before:
+    free_bytes_before = measure_usage(connection).free_bytes
+    if free_bytes_before:
         # Use a script: for a statement without columns, `execute` takes one step only, which frees one page.
         connection.executescript(f"PRAGMA incremental_vacuum({VACUUM_PAGES})")
-    return 0 < measure_usage(connection).free_bytes < before
+    return 0 < measure_usage(connection).free_bytes < free_bytes_before
 
 
 def truncate_wal(connection: sqlite3.Connection) -> None:

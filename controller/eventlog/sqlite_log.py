@@ -178,18 +178,20 @@ class SqliteLog:
         """Implements StoredLog.start."""
         return await self._run(self._read_start)
 
-    async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
+    async def trim(self, leadership: Leadership, expected_head: Head, start: Head) -> None:
         """Implements StoredLog.trim."""
-        await self._run(lambda: self._trim(leadership, expected, start))
+        await self._run(lambda: self._trim(leadership, expected_head, start))
 
     async def reclaim(self) -> ReclaimResult:
         """Implements StoredLog.reclaim. Works in small steps, so that appends can run in between."""
-        before = await self.space()
+        space_before = await self.space()
         while await self._run(lambda: sqlite_file.vacuum_step(self._connection)):
             pass
         await self._run(lambda: sqlite_file.truncate_wal(self._connection))
-        after = await self.space()
-        return ReclaimResult(max(0, before.file_bytes - after.file_bytes), stalled_s=0.0)
+        space_after = await self.space()
+        return ReclaimResult(
+            max(0, space_before.file_bytes - space_after.file_bytes), stalled_s=0.0
+        )
 
     async def space(self) -> StoreUsage:
         """Implements StoredLog.space."""
@@ -233,12 +235,12 @@ class SqliteLog:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(append_event.wait(), POLL_INTERVAL_S)
 
-    async def campaign(self, candidate: str, ttl_s: float) -> SqliteLeadershipLease:
+    async def campaign(self, candidate_id: str, ttl_s: float) -> SqliteLeadershipLease:
         """Implements Log.campaign. `ttl_s` is ignored, because a file lock does not expire."""
         logged_error = ""
         while True:
             try:
-                return await self._campaign(candidate)
+                return await self._campaign(candidate_id)
             except LogUnavailable as error:
                 if self._closed:
                     raise
@@ -249,12 +251,12 @@ class SqliteLog:
                     )
                 await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _campaign(self, candidate: str) -> SqliteLeadershipLease:
+    async def _campaign(self, candidate_id: str) -> SqliteLeadershipLease:
         cleanup = ExitStack()
         try:
             while (lock := await self._run(lambda: self._try_exclusive_lock(cleanup))) is None:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_INTERVAL_S)
-            token = await self._run(lambda: self._elect(candidate))
+            token = await self._run(lambda: self._elect(candidate_id))
         except BaseException:
             # Queue the release behind all pending work, because a cancelled attempt may still acquire the lock.
             if self._closed:
@@ -346,13 +348,13 @@ class SqliteLog:
     def _read_head(self) -> Head:
         return decode_head(self._connection.execute("SELECT head FROM log").fetchone()[0])
 
-    def _append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
+    def _append(self, leadership: Leadership, expected_head: Head, commit: bytes) -> Head:
         """Append a commit, retrying if the outcome is unknown. The head check prevents duplicates."""
-        new_head = expected.after(commit)
-        encoded_commit = encode_commit(expected.hash, commit)
+        new_head = expected_head.after(commit)
+        encoded_commit = encode_commit(expected_head.hash, commit)
         for attempt in range(1, COMMIT_ATTEMPTS + 1):
             try:
-                self._propose(leadership, expected, new_head, encoded_commit)
+                self._propose(leadership, expected_head, new_head, encoded_commit)
                 return new_head
             except sqlite3.Error as error:
                 is_rejected = attempt == 1 and is_definitely_not_written(error)
@@ -364,25 +366,25 @@ class SqliteLog:
         )
 
     def _propose(
-        self, leadership: Leadership, expected: Head, new_head: Head, encoded_commit: bytes
+        self, leadership: Leadership, expected_head: Head, new_head: Head, encoded_commit: bytes
     ) -> None:
         connection = self._connection
         with transaction(connection):
             head = self._read_head()
             if (
-                head != expected
-                and self._read_stored_commit(expected.next_offset) == encoded_commit
+                head != expected_head
+                and self._read_stored_commit(expected_head.next_offset) == encoded_commit
             ):
                 return
             self._check_leadership(leadership)
-            if head.nonce != expected.nonce:
+            if head.nonce != expected_head.nonce:
                 raise LogCorrupt("the log was replaced after it was opened (nonce mismatch)")
-            if head != expected:
+            if head != expected_head:
                 raise HeadMoved(
-                    f"the log ends at offset {head.next_offset}, expected {expected.next_offset}"
+                    f"the log ends at offset {head.next_offset}, expected {expected_head.next_offset}"
                 )
             connection.execute(
-                "INSERT INTO commits VALUES (?, ?)", (expected.next_offset, encoded_commit)
+                "INSERT INTO commits VALUES (?, ?)", (expected_head.next_offset, encoded_commit)
             )
             connection.execute("UPDATE log SET head = ?", (encode_head(new_head),))
 
@@ -415,13 +417,13 @@ class SqliteLog:
             (chain.next_offset,),
         )
         with closing(rows):
-            for offset, stored in rows:
-                if commits and len(stored) > remaining_bytes:
+            for offset, stored_commit in rows:
+                if commits and len(stored_commit) > remaining_bytes:
                     break
                 if not commits and offset != chain.next_offset:
                     self._require_not_trimmed(chain.next_offset)
-                commits.append(chain.verify_next(offset, stored))
-                remaining_bytes -= len(stored)
+                commits.append(chain.verify_next(offset, stored_commit))
+                remaining_bytes -= len(stored_commit)
         if not commits:
             self._require_not_trimmed(chain.next_offset)
         return commits
@@ -435,19 +437,19 @@ class SqliteLog:
         head, start = self._connection.execute("SELECT head, start FROM log").fetchone()
         return decode_head(start) if start else Head(0, EMPTY_HASH, decode_head(head).nonce)
 
-    def _trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
+    def _trim(self, leadership: Leadership, expected_head: Head, new_start: Head) -> None:
         connection = self._connection
         with transaction(connection):
-            actual = self._read_start()
-            if actual == start:
+            actual_start = self._read_start()
+            if actual_start == new_start:
                 return
             self._check_leadership(leadership)
-            if actual != expected:
+            if actual_start != expected_head:
                 raise HeadMoved(
-                    f"the log starts at offset {actual.next_offset}, expected {expected.next_offset}"
+                    f"the log starts at offset {actual_start.next_offset}, expected {expected_head.next_offset}"
                 )
-            connection.execute("UPDATE log SET start = ?", (encode_head(start),))
-            connection.execute("DELETE FROM commits WHERE log_offset < ?", (start.next_offset,))
+            connection.execute("UPDATE log SET start = ?", (encode_head(new_start),))
+            connection.execute("DELETE FROM commits WHERE log_offset < ?", (new_start.next_offset,))
 
     def _publish_archived_offset(self, replica: str, offset: int) -> None:
         with transaction(self._connection):
@@ -461,9 +463,9 @@ class SqliteLog:
             self._connection.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (name, record))
 
     def _hash_before(self, offset: int) -> bytes:
-        stored = self._read_stored_commit(offset)
-        if stored is not None:
-            return extract_previous_hash(stored)
+        stored_commit = self._read_stored_commit(offset)
+        if stored_commit is not None:
+            return extract_previous_hash(stored_commit)
         head = self._read_head()
         if offset == head.next_offset:
             return head.hash
@@ -492,11 +494,11 @@ class SqliteLog:
             return None
         return lock_fd
 
-    def _elect(self, candidate: str) -> int:
+    def _elect(self, candidate_id: str) -> int:
         """Allocate the next fencing token. The caller must hold the lock."""
         (last_token,) = self._connection.execute("SELECT token FROM log").fetchone()
         token: int = max(last_token, self._pending_election[0] if self._pending_election else 0) + 1
-        self._pending_election = (token, candidate)
+        self._pending_election = (token, candidate_id)
         with suppress(sqlite3.OperationalError), transaction(self._connection):
             self._check_leadership(Leadership(token))
         return token

@@ -87,8 +87,8 @@ def dev_command(port: int) -> None:
 
 async def _run_until_signal(address: str) -> None:
     stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)
     with tempfile.TemporaryDirectory(prefix="souverix-dev-") as directory:
         await first_done(stop.wait(), _run(Path(directory), address))
 
@@ -179,22 +179,22 @@ def _write_configs(directory: Path, address: str) -> None:
         (directory / f"{name}.toml").write_text(tomlkit.dumps(settings), encoding="utf-8")
 
 
-async def _wait_for_nodes(address: str, count: int) -> None:
-    """Waits until the controller responds and has at least `count` connected nodes."""
+async def _wait_for_nodes(address: str, node_count: int) -> None:
+    """Waits until the controller responds and has at least `node_count` connected nodes."""
     request = node_pb2.ListNodesRequest(domain=DOMAIN, filter="mode = LIVE")
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
             while True:
                 with contextlib.suppress(grpc.RpcError):
-                    dialed = await Dialer(environment={}).open([address], None, START_TIMEOUT_S)
-                    async with dialed.channel as channel:
+                    connection = await Dialer(environment={}).open([address], None, START_TIMEOUT_S)
+                    async with connection.channel as channel:
                         reply = await node_pb2_grpc.NodeServiceStub(channel).ListNodes(request)
-                    if len(reply.nodes) >= count:
+                    if len(reply.nodes) >= node_count:
                         return
                 await asyncio.sleep(POLL_INTERVAL_S)
     except TimeoutError:
         raise click.ClickException(
-            f"the {'node' if count else 'controller'} was not ready after {START_TIMEOUT_S:g} s"
+            f"the {'node' if node_count else 'controller'} was not ready after {START_TIMEOUT_S:g} s"
         ) from None
 
 
@@ -205,9 +205,9 @@ class _ChildProcess:
     log_path: Path
 
     async def fail_on_exit(self) -> None:
-        status = await self.process.wait()
+        exit_code = await self.process.wait()
         raise click.ClickException(
-            f"the {self.name} exited with status {status}:\n{self.log_tail()}"
+            f"the {self.name} exited with status {exit_code}:\n{self.log_tail()}"
         )
 
     async def first_line(self) -> str:

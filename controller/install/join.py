@@ -209,8 +209,8 @@ def _start_replacement(
         print_status(f"{heading}: {name_list.total}")
         for name in name_list.names:
             print_status(f"  {name}")
-        if omitted := name_list.total - len(name_list.names):
-            print_status(f"  and {omitted} more")
+        if omitted_count := name_list.total - len(name_list.names):
+            print_status(f"  and {omitted_count} more")
     if by_file:
         print_status(
             "if this domain syncs by bundle, export the first bundle from the parent with --full"
@@ -283,9 +283,11 @@ async def wait_until_in_sync(token: Token, wait_s: float) -> None:
     """Waits until the parent reports that the new child is in sync. Raises `JoinRejected` or `JoinUnavailable`."""
     deadline_s = time.monotonic() + wait_s
 
-    async def wait(verified: VerifiedController, stub: Any) -> bool:
+    async def wait(verified_controller: VerifiedController, stub: Any) -> bool:
         request = join_pb2.GetChildLinkRequest(token=token.secret)
-        while not (await call_join_method(verified.route, stub.GetChildLink, request)).in_sync:
+        while not (
+            await call_join_method(verified_controller.route, stub.GetChildLink, request)
+        ).in_sync:
             if time.monotonic() > deadline_s:
                 return False
             await asyncio.sleep(POLL_INTERVAL_S)

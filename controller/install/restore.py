@@ -96,7 +96,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
                 for candidate in referenced_files
                 if not (is_root and explain_unwritable(candidate.path.parent))
             ]
-            restored = asyncio.run(restore(reader, config, progress, writable_files))
+            restore_result = asyncio.run(restore(reader, config, progress, writable_files))
         members = takewhile(lambda member: member.name.startswith(FILES), reader.members())
         files = {
             member.name.removeprefix(FILES): member.content(MAX_FILE_BYTES) for member in members
@@ -105,9 +105,9 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
         for target in (entry for entry in referenced_files if entry not in writable_files):
             data = files.get(target.setting)
             if target.path.exists():
-                restored.existing_files += [target] if data is not None else []
+                restore_result.existing_files += [target] if data is not None else []
             elif data is None:
-                restored.missing_files += (
+                restore_result.missing_files += (
                     [target] if not target.is_optional or target.setting in omitted_settings else []
                 )
             elif not write_to_config_dir(target, data, path.absolute().parent, service.user_id):
@@ -116,10 +116,10 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
                     "its directory writable by the service user or choose a path in the "
                     "configuration directory, then rerun this command"
                 )
-    _print_restored(restored, config)
-    start = f"systemctl enable --now {service.unit.removesuffix('.service')}"
+    _print_restored(restore_result, config)
+    start_command = f"systemctl enable --now {service.unit.removesuffix('.service')}"
     click.echo(
-        f"next step: {start if service.unit else f'souverix-controller run --config {path}'}"
+        f"next step: {start_command if service.unit else f'souverix-controller run --config {path}'}"
     )
 
 
@@ -157,10 +157,10 @@ def _prepare_directories(config: ControllerConfig, service: Service) -> None:
                 )
 
 
-def _print_restored(restored: RestoreResult, config: ControllerConfig) -> None:
-    if restored.later_commits:
+def _print_restored(restore_result: RestoreResult, config: ControllerConfig) -> None:
+    if restore_result.later_commits:
         click.echo(
-            f"the event log already exists and has {restored.later_commits} commits newer than the "
+            f"the event log already exists and has {restore_result.later_commits} commits newer than the "
             "backup, so only missing files were restored. To roll back to the backup, "
             f"{log_removal_instructions(config)}, and restore again"
         )
@@ -176,14 +176,16 @@ def _print_restored(restored: RestoreResult, config: ControllerConfig) -> None:
             f"new controllers until {catch_up}you confirm the membership. Review it with:\n  "
             f"{PREVIEW_COMMAND}"
         )
-    if config.log.member_address and not restored.later_commits:
+    if config.log.member_address and not restore_result.later_commits:
         click.echo(
             "this replica is the first member of a new etcd cluster. Add the other replicas with "
             "`join` instead of restoring them"
         )
-    for file in (entry for entry in restored.existing_files if entry.setting != MOVES_SETTING):
+    for file in (
+        entry for entry in restore_result.existing_files if entry.setting != MOVES_SETTING
+    ):
         click.echo(f"  {file.setting}: kept the existing file {file.path}")
-    for file in restored.missing_files:
+    for file in restore_result.missing_files:
         click.echo(
             f"  {file.setting}: {file.path} is missing and is not in the backup; restore it manually"
         )

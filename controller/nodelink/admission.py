@@ -78,11 +78,11 @@ class AdmissionSlots:
         self._schedule()
         try:
             await slot
-            expiry = loop.call_later(MAX_HOLD_S, self._release, slot)
+            expiry_timer = loop.call_later(MAX_HOLD_S, self._release, slot)
             try:
                 yield
             finally:
-                expiry.cancel()
+                expiry_timer.cancel()
         finally:
             self._queues[stage].pop(slot, None)
             self._release(slot)

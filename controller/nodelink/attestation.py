@@ -170,17 +170,17 @@ class AttestationScheduler:
         except TimeoutError:
             return
 
-    def _on_commit(self, applied: AppliedCommit) -> None:
+    def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Schedules challenges after a commit that changes the attestation requirements or requests an attestation."""
-        for key in applied.keys_for(ATTESTATION_TRIGGER):
+        for key in applied_commit.keys_for(ATTESTATION_TRIGGER):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None:
                 self.link_opened(link)
-        if applied.authority_changed or applied.keys_for(ATTESTATION_POLICY):
+        if applied_commit.authority_changed or applied_commit.keys_for(ATTESTATION_POLICY):
             self._released_programs = None
             for link in self._links:
                 self.link_opened(link)
-        elif self._affects_boot_programs(applied):
+        elif self._affects_boot_programs(applied_commit):
             self._released_programs = None
             for link in self._links:
                 if (
@@ -189,16 +189,16 @@ class AttestationScheduler:
                 ):
                     self.link_opened(link)
 
-    def _affects_boot_programs(self, applied: AppliedCommit) -> bool:
+    def _affects_boot_programs(self, applied_commit: AppliedCommit) -> bool:
         """Returns whether a commit may change which kernels and boot loaders belong to verified releases."""
         aspects: tuple[Aspect, ...] = (ARTIFACT, ARTIFACT_VERDICT, EXISTENCE)
         specs = (
             ARTIFACT.read(self._replica.state, key.domain, key.subject)
             for aspect in aspects
-            for key in applied.keys_for(aspect)
+            for key in applied_commit.keys_for(aspect)
             if key.subject.startswith("artifacts/")
         )
-        return bool(applied.keys_for(SUPPLY_POLICY)) or any(
+        return bool(applied_commit.keys_for(SUPPLY_POLICY)) or any(
             spec.measurements.kernels or spec.measurements.boot_loaders for spec in specs if spec
         )
 
@@ -324,7 +324,9 @@ class AttestationScheduler:
             )
             for submission in submissions
         ]
-        changed = [submission for submission, decision in decisions if decision is not None]
+        changed_submissions = [
+            submission for submission, decision in decisions if decision is not None
+        ]
         for submission, decision in decisions:
             if decision is not None and decision.attestation is not None:
                 # Every new connection produces a statement. Charge it to the node's upload budget to throttle a node
@@ -332,32 +334,34 @@ class AttestationScheduler:
                 self._budgets.charge_upload(
                     submission.domain, submission.node, decision.attestation.ByteSize()
                 )
-        failed = [
+        failed_submissions = [
             submission
             for submission, decision in decisions
             if decision is not None and decision.has_failed
         ]
-        if failed:
+        if failed_submissions:
             # The desired version may have been installed manually. Record that version as a planned update before
             # re-evaluating the statement.
-            desired = DesiredStates(state)
-            planned = [
+            desired_states = DesiredStates(state)
+            planned_applies = [
                 PlannedApply(
-                    failure.domain, failure.node, desired.resolve_spec(failure.domain, failure.node)
+                    failure.domain,
+                    failure.node,
+                    desired_states.resolve_spec(failure.domain, failure.node),
                 )
-                for failure in failed
+                for failure in failed_submissions
             ]
-            await record_planned_updates(journal, state, desired, planned)
+            await record_planned_updates(journal, state, desired_states, planned_applies)
 
         def draft(proposal: Proposal) -> None:
-            for submission in changed:
+            for submission in changed_submissions:
                 decision = decide_attestation(
                     proposal, submission, now_ms, controller, released_programs
                 )
                 if decision is not None:
                     draft_decision(proposal, submission, decision)
 
-        if changed:
+        if changed_submissions:
             await commit(journal, draft)
 
     def _reject(self, node: str, domain: str, error: StatementRejected, source: str) -> None:

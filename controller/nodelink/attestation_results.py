@@ -114,14 +114,14 @@ def draft_decision(
     if request is not None:
         write(LIFECYCLE, apply_transition(lifecycle, request, proposal.wall_ms))
     state = recorded_integrity(attestation)
-    failed = state is Integrity.FAILED
-    recovered = attestation.previous_state == int(Integrity.FAILED)
+    has_failed = state is Integrity.FAILED
+    has_recovered = attestation.previous_state == int(Integrity.FAILED)
     if request is None and not (
-        not attestation.renewal and (failed or recovered or decision.updated_registers)
+        not attestation.renewal and (has_failed or has_recovered or decision.updated_registers)
     ):
         # Routine results need no audit entry in addition to the attestation event.
         return
-    outcome = audit_pb2.AUDIT_OUTCOME_DENIED if failed else audit_pb2.AUDIT_OUTCOME_ALLOWED
+    outcome = audit_pb2.AUDIT_OUTCOME_DENIED if has_failed else audit_pb2.AUDIT_OUTCOME_ALLOWED
     detail = f"{state.name}: {format_findings(attestation) or attestation.reason}"
     if decision.updated_registers and decision.new_baseline is not None:
         latest_update = max(

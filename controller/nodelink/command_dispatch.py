@@ -186,13 +186,13 @@ class Dispatcher:
         )
         effects: list[Effect] = []
         commands = [(write.stamp, key) for key, write in _iter_commands(state, self._domains)]
-        for number, (_, key) in enumerate(sorted(commands), 1):
+        for command_count, (_, key) in enumerate(sorted(commands), 1):
             command_seen = self._load_command(
                 key.domain, key.subject.partition("/")[2], journal, link_ids
             )
             if command_seen is not None:
                 effects += deliverer.step(command_seen, self._clock.now_ms())
-            if number % FACTS_PER_SLICE == 0:
+            if command_count % FACTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         for link in filter(self._can_send_commands, self._links):
             effects += deliverer.step(_build_link_opened(link), self._clock.now_ms())
@@ -201,15 +201,15 @@ class Dispatcher:
         deliverer.mark_committed()
         return deliverer
 
-    def _on_commit(self, applied: AppliedCommit) -> None:
+    def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Queues a commit's commands and cancellations, and requests a rebuild if the served domains have changed."""
-        if applied.authority_changed:
+        if applied_commit.authority_changed:
             controller = self._replica.config.controller.id
             domains = delivered_domains(self._replica.state.authority, controller)
             if domains != self._domains:
                 self._needs_rebuild = True
                 self._wake.set()
-        for key in applied.keys_for(COMMAND, COMMAND_CANCEL):
+        for key in applied_commit.keys_for(COMMAND, COMMAND_CANCEL):
             if key.domain in self._domains:
                 self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
                 self._wake.set()
@@ -295,7 +295,7 @@ class Dispatcher:
         if write is None:
             return None
         command = command_from_fact(domain, write.body(), hlc_to_ms(write.stamp))
-        recorded: dict[str, RecordedDelivery] = {}
+        recorded_deliveries: dict[str, RecordedDelivery] = {}
         for node in command.nodes:
             record = self._load_delivery(DeliveryTarget(domain, command_id, node))
             if record is not None:
@@ -304,11 +304,11 @@ class Dispatcher:
                 is_current_term = (
                     is_current_incarnation and delivery.fencing_token == journal.fencing_token
                 )
-                recorded[node] = RecordedDelivery(
+                recorded_deliveries[node] = RecordedDelivery(
                     delivery, is_current_term, is_current_incarnation, link_ids.get(delivery.target)
                 )
         cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
-        return CommandSeen(command, recorded, cancel is not None)
+        return CommandSeen(command, recorded_deliveries, cancel is not None)
 
     def _load_delivery(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
         """Returns a target's delivery and the write that recorded it, or None if there is no record."""
@@ -335,9 +335,9 @@ class Dispatcher:
 
         for group in split_submissions(records, lambda record: record[1].ByteSize()):
             await commit(journal, partial(draft, group=group))
-        desired = DesiredStates(self._replica.state)
+        desired_states = DesiredStates(self._replica.state)
         sends = [
-            (effect, _build_frame(effect, desired))
+            (effect, _build_frame(effect, desired_states))
             for effect in effects
             if not isinstance(effect, RecordDelivery) and self._link_for(effect) is not None
         ]
@@ -349,7 +349,7 @@ class Dispatcher:
             if frame.command.action.HasField("apply_config")
         ]
         if updates:
-            await record_planned_updates(journal, self._replica.state, desired, updates)
+            await record_planned_updates(journal, self._replica.state, desired_states, updates)
         for effect, frame in sends:
             self._send(effect, frame)
 
@@ -381,13 +381,13 @@ class Dispatcher:
 
 
 def _build_frame(
-    effect: SendCommand | SendCancel | AcknowledgeAnswer, desired: DesiredStates
+    effect: SendCommand | SendCancel | AcknowledgeAnswer, desired_states: DesiredStates
 ) -> nodelink_pb2.ConnectResponse:
     """Builds the frame for an effect. For a command, only the action is set; the rest is filled in at send time."""
     frame, target = nodelink_pb2.ConnectResponse(), effect.target
     match effect:
         case SendCommand():
-            action = desired.action_for(target.domain, target.node, effect.command.action)
+            action = desired_states.action_for(target.domain, target.node, effect.command.action)
             frame.command.action.CopyFrom(action)
         case SendCancel():
             frame.cancel.command_id = target.command_id

@@ -96,9 +96,9 @@ class ConnectivityRecorder:
             change if change or link.connect_interval_s else self._detect_path_change(link, now_s)
         )
 
-    def record_replay_progress(self, link: Link, reports: int) -> None:
+    def record_replay_progress(self, link: Link, report_count: int) -> None:
         """Records how many reports of a node's backlog have arrived so far."""
-        self._enqueue(self._table.record_replay_progress(link.node, reports, time.monotonic()))
+        self._enqueue(self._table.record_replay_progress(link.node, report_count, time.monotonic()))
 
     def record_replay_complete(self, link: Link) -> None:
         """Records that a node's entire backlog has been applied."""
@@ -197,15 +197,15 @@ class ConnectivityRecorder:
         """Returns a `ModeChange` with an unchanged mode if the node switched relays or its agent restarted, otherwise
         None.
         """
-        recorded = LINK_STATE.read(self._replica.state, link.domain, f"nodes/{link.node}")
+        recorded_link = LINK_STATE.read(self._replica.state, link.domain, f"nodes/{link.node}")
         measurements = self._table.get_measurements(link.node, now_s)
         relay = _relay_id(link)
-        if recorded is None or measurements is None:
+        if recorded_link is None or measurements is None:
             return None
-        if recorded.relay != relay:
+        if recorded_link.relay != relay:
             reason = "path_changed"
             detail = f"connected through relay {relay}" if relay else "connected directly"
-        elif recorded.run != link.run:
+        elif recorded_link.run != link.run:
             reason, detail = "agent_restarted", "the agent restarted"
         else:
             return None
@@ -232,16 +232,16 @@ class ConnectivityRecorder:
         """
         expected_nodes: set[str] = set()
         async with contextlib.aclosing(self._iter_link_states(journal, expected_nodes)) as records:
-            async for subject, _, recorded in records:
-                if int(recorded.mode) not in ABSENT_MODES:
+            async for subject, _, recorded_link in records:
+                if int(recorded_link.mode) not in ABSENT_MODES:
                     expected_nodes.add(subject.partition("/")[2])
                 if len(expected_nodes) >= self._links.max_links:
                     break
         self._scale_timing(len(expected_nodes))
         timing = self._links.timing
         grace_s = max(MIN_RECONNECT_S, RECONNECT_LEASES * timing.lease_ttl_s, timing.failover_s)
-        async for subject, domain, recorded in self._iter_link_states(journal, self._table):
-            self._load(subject, domain, recorded, grace_s)
+        async for subject, domain, recorded_link in self._iter_link_states(journal, self._table):
+            self._load(subject, domain, recorded_link, grace_s)
 
     async def _iter_link_states(
         self, journal: Journal, known_nodes: Container[str]
@@ -254,12 +254,12 @@ class ConnectivityRecorder:
         domains = delivered_domains(state.authority, journal.identity.controller)
         async for page in self._replica.store.links():
             for offset in range(0, len(page), NODES_PER_SLICE):
-                for domain, subject, raw in page[offset : offset + NODES_PER_SLICE]:
+                for domain, subject, encoded_event in page[offset : offset + NODES_PER_SLICE]:
                     is_evicted = state.table.mark(domain, subject) is not None
-                    if raw is not None and is_evicted and domain in domains:
-                        stored = event_pb2.Event.FromString(raw).link_state
-                        remove_invalid(stored)
-                        yield subject, domain, stored
+                    if encoded_event is not None and is_evicted and domain in domains:
+                        stored_link = event_pb2.Event.FromString(encoded_event).link_state
+                        remove_invalid(stored_link)
+                        yield subject, domain, stored_link
                 await asyncio.sleep(0)
         for domain in domains:
             subjects = state.subjects_of(domain, "nodes")
@@ -268,43 +268,45 @@ class ConnectivityRecorder:
                 for subject in batch:
                     is_known = subject.partition("/")[2] in known_nodes
                     if not is_known and may_have_flags(state, domain, subject, HAS_LINK):
-                        recorded = LINK_STATE.read(scan, domain, subject)
-                        if recorded is not None:
-                            yield subject, domain, recorded
+                        recorded_link = LINK_STATE.read(scan, domain, subject)
+                        if recorded_link is not None:
+                            yield subject, domain, recorded_link
                 await asyncio.sleep(0)
 
     def _load_node(self, node: str, domain: str, grace_s: float) -> None:
         """Loads the recorded mode of one node into the table."""
         subject = f"nodes/{node}"
-        recorded = LINK_STATE.read(self._replica.state, domain, subject)
-        self._load(subject, domain, recorded, grace_s)
+        recorded_link = LINK_STATE.read(self._replica.state, domain, subject)
+        self._load(subject, domain, recorded_link, grace_s)
 
     def _load(
         self,
         subject: str,
         domain: str,
-        recorded: connectivity_pb2.LinkState | None,
+        recorded_link: connectivity_pb2.LinkState | None,
         grace_s: float,
     ) -> None:
         """Adds a node to the connectivity table in its recorded mode, and allows it `grace_s` seconds to reconnect."""
         node = subject.partition("/")[2]
-        if node in self._table or recorded is None or recorded.mode not in _MODES:
+        if node in self._table or recorded_link is None or recorded_link.mode not in _MODES:
             return
         now_s = time.monotonic()
-        grace_s += int(estimate_connect_s(recorded.quality.rtt.ToMilliseconds() / 1000))
+        grace_s += int(estimate_connect_s(recorded_link.quality.rtt.ToMilliseconds() / 1000))
         last_seen = (
-            recorded.last_seen_time if recorded.HasField("last_seen_time") else recorded.since
+            recorded_link.last_seen_time
+            if recorded_link.HasField("last_seen_time")
+            else recorded_link.since
         )
         interval_s, expected_s = None, -math.inf
-        if recorded.HasField("sync_interval"):
-            interval_s = recorded.sync_interval.ToMilliseconds() / 1000
-            if recorded.HasField("return_time"):
-                due_in_s = (recorded.return_time.ToMilliseconds() - wall_clock_ms()) / 1000
+        if recorded_link.HasField("sync_interval"):
+            interval_s = recorded_link.sync_interval.ToMilliseconds() / 1000
+            if recorded_link.HasField("return_time"):
+                due_in_s = (recorded_link.return_time.ToMilliseconds() - wall_clock_ms()) / 1000
                 expected_s = now_s + min(due_in_s, interval_s)
         self._table.restore(
             node,
             domain,
-            Mode(recorded.mode),
+            Mode(recorded_link.mode),
             now_s - _age_s(last_seen),
             interval_s,
             now_s + grace_s,
@@ -314,8 +316,8 @@ class ConnectivityRecorder:
 
     def _draft_changes(self, proposal: Proposal, due: list[PendingChange]) -> None:
         """Writes a link state record for each change that differs from the node's recorded state."""
-        table = proposal.state.authority
-        domains = delivered_domains(table, proposal.identity.controller)
+        authority_table = proposal.state.authority
+        domains = delivered_domains(authority_table, proposal.identity.controller)
         for change, coalesced_count, path in due:
             subject = f"nodes/{change.node}"
             placement = find_node_placement(proposal, subject)
@@ -327,18 +329,18 @@ class ConnectivityRecorder:
                 self._table.forget(change.node)
                 continue
             key = Key(placement.domain, subject, LINK_STATE)
-            recorded = key.read(proposal) or connectivity_pb2.LinkState()
-            recorded_path = (recorded.relay, recorded.run)
+            recorded_link = key.read(proposal) or connectivity_pb2.LinkState()
+            recorded_path = (recorded_link.relay, recorded_link.run)
             link = self._links.get(change.node)
             relay, run = (_relay_id(link), link.run) if link is not None else path or recorded_path
-            is_same_mode = recorded.mode == int(change.mode)
+            is_same_mode = recorded_link.mode == int(change.mode)
             is_scheduled = is_same_mode and change.mode is Mode.EDGE_CACHED
             if is_same_mode and not is_scheduled and (relay, run) == recorded_path:
                 continue
             message = _build_link_state(change, 0 if is_scheduled else coalesced_count)
             if is_scheduled:
-                message.since.CopyFrom(recorded.since)
-            message.previous_mode, message.relay, message.run = recorded.mode, relay, run
+                message.since.CopyFrom(recorded_link.since)
+            message.previous_mode, message.relay, message.run = recorded_link.mode, relay, run
             proposal.write(*key, message, principal=f"controller:{proposal.identity.controller}")
 
 
@@ -354,7 +356,7 @@ def _relay_id(link: Link) -> str:
     return link.relay if link.relay != link.node else ""
 
 
-def _build_link_state(change: ModeChange, coalesced: int) -> connectivity_pb2.LinkState:
+def _build_link_state(change: ModeChange, coalesced_count: int) -> connectivity_pb2.LinkState:
     now_s, now_ms = time.monotonic(), wall_clock_ms()
 
     def to_timestamp(at_s: float) -> Timestamp:
@@ -362,8 +364,10 @@ def _build_link_state(change: ModeChange, coalesced: int) -> connectivity_pb2.Li
         return timestamp(now_ms - max(0, int((now_s - at_s) * 1000)))
 
     evidence = change.evidence
-    if coalesced:
-        evidence += f"; {coalesced} earlier changes were not recorded because of rate limiting"
+    if coalesced_count:
+        evidence += (
+            f"; {coalesced_count} earlier changes were not recorded because of rate limiting"
+        )
     message = connectivity_pb2.LinkState(
         mode=connectivity_pb2.ConnectivityMode.Name(change.mode),
         reason=change.reason,

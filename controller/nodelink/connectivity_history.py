@@ -54,19 +54,19 @@ class ChangeQueue:
 
     def add(self, change: ModeChange, path: tuple[str, str] | None = None) -> None:
         """Queues a change, replacing any pending change for the same node."""
-        earlier = self._pending.pop(change.node, None)
-        coalesced = earlier.coalesced + 1 if earlier is not None else 0
-        self._pending[change.node] = PendingChange(change, coalesced, path)
+        earlier_change = self._pending.pop(change.node, None)
+        coalesced_count = earlier_change.coalesced + 1 if earlier_change is not None else 0
+        self._pending[change.node] = PendingChange(change, coalesced_count, path)
 
     def pop_due(self, now_s: float, limit: int) -> list[PendingChange]:
         """Removes and returns at most `limit` transitions that are due."""
-        due = (
+        due_nodes = (
             node
             for node in self._pending
             if self._remaining_delay_s(node, now_s) <= 0
             and self._get_limiter(node, now_s).take(now_s)
         )
-        return [self._pending.pop(node) for node in list(islice(due, limit))]
+        return [self._pending.pop(node) for node in list(islice(due_nodes, limit))]
 
     def wait_s(self, now_s: float) -> float | None:
         """Returns the seconds until the next transition is due, or None if the queue is empty."""

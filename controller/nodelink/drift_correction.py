@@ -116,12 +116,15 @@ class DriftCorrector:
                             if target.until_ms is not None:
                                 requeue_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
                         self._nodes.done(node, requeue_s)
-                planned = [
-                    PlannedApply(link.domain, link.node, desired) for link, desired in to_send
+                planned_applies = [
+                    PlannedApply(link.domain, link.node, desired_config)
+                    for link, desired_config in to_send
                 ]
-                await record_planned_updates(journal, self._replica.state, self._desired, planned)
-                for link, desired in to_send:
-                    _send_desired_state(link, desired)
+                await record_planned_updates(
+                    journal, self._replica.state, self._desired, planned_applies
+                )
+                for link, desired_config in to_send:
+                    _send_desired_state(link, desired_config)
                 await self._nodes.wait()
 
     def _send_successions(self, link: Link) -> None:
@@ -132,20 +135,20 @@ class DriftCorrector:
                 link.pin_successions = digest
                 link.send(nodelink_pb2.ConnectResponse(pin_successions=successions))
 
-    def _on_commit(self, applied: AppliedCommit) -> None:
-        for key in applied.keys_for(*_NODE_ASPECTS):
+    def _on_commit(self, applied_commit: AppliedCommit) -> None:
+        for key in applied_commit.keys_for(*_NODE_ASPECTS):
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:
                 self._nodes.add(node)
-        for key in applied.keys_for(ACTUAL_STATE, INVENTORY):
+        for key in applied_commit.keys_for(ACTUAL_STATE, INVENTORY):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None and link.awaits_report:
                 link.awaits_desired_state = True
                 self._nodes.add(link.node)
-        changed_domains = {key.domain for key in applied.keys_for(*_DOMAIN_ASPECTS)}
+        changed_domains = {key.domain for key in applied_commit.keys_for(*_DOMAIN_ASPECTS)}
         changed_domains |= {
             existence_key.domain
-            for existence_key in applied.keys_for(EXISTENCE)
+            for existence_key in applied_commit.keys_for(EXISTENCE)
             if existence_key.subject.startswith(_DELETABLE_PREFIXES)
         }
         if changed_domains:
@@ -162,10 +165,10 @@ class DriftCorrector:
             yield link.node if link.domain in domains else None
 
 
-def _send_desired_state(link: Link, desired: action_pb2.ResolvedConfig) -> None:
+def _send_desired_state(link: Link, desired_config: action_pb2.ResolvedConfig) -> None:
     """Sends a node its desired state, unless the node already has it."""
     link.awaits_desired_state = False
-    digest = desired_state_digest(desired)
+    digest = desired_state_digest(desired_config)
     if digest != link.desired_state:
         link.desired_state = digest
-        link.send(nodelink_pb2.ConnectResponse(desired_state=desired))
+        link.send(nodelink_pb2.ConnectResponse(desired_state=desired_config))

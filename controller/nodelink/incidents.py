@@ -162,14 +162,14 @@ def draft_resolution(
     incident = find_open_incident(proposal, domain, node)
     if incident is None:
         return
-    resolved = reconnect_pb2.ReconnectIncident()
-    resolved.CopyFrom(incident)
-    resolved.resolve_time.CopyFrom(timestamp(proposal.wall_ms))
+    resolved_incident = reconnect_pb2.ReconnectIncident()
+    resolved_incident.CopyFrom(incident)
+    resolved_incident.resolve_time.CopyFrom(timestamp(proposal.wall_ms))
     proposal.write(
         domain,
         f"nodes/{node}",
         RECONNECT_INCIDENT,
-        resolved,
+        resolved_incident,
         principal=principal or f"controller:{proposal.identity.controller}",
         request_id=request_id,
         request_digest=request_digest,

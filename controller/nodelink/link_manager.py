@@ -227,8 +227,8 @@ class LinkManager:
     ) -> None:
         """Records and logs `incident` for `node`, subject to rate limiting."""
         if await self.incidents.record(journal, domain, node, incident, time.monotonic()):
-            fields = {"node": node, "cause": incident.evidence}
-            _log.warning("node reconnect incident", extra=fields)
+            log_fields = {"node": node, "cause": incident.evidence}
+            _log.warning("node reconnect incident", extra=log_fields)
 
     async def record_caller_incident(
         self, caller: Identity, incident: reconnect_pb2.ReconnectIncident, journal: Journal

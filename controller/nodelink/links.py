@@ -94,9 +94,9 @@ class Links:
         low_s, high_s = timing.interval_s / RETIME_FACTOR, timing.interval_s * RETIME_FACTOR
         if timing.interval_s == timing.min_interval_s:
             high_s = timing.interval_s
-        outdated = (link for link in self if not low_s <= link.interval_s <= high_s)
+        outdated_links = (link for link in self if not low_s <= link.interval_s <= high_s)
         for link in islice(
-            outdated, math.ceil(timing.max_heartbeats_per_s * timing.min_interval_s)
+            outdated_links, math.ceil(timing.max_heartbeats_per_s * timing.min_interval_s)
         ):
             link.send_timing(timing, now_s)
 

@@ -32,29 +32,32 @@ class PlannedApply(NamedTuple):
 
 
 async def record_planned_updates(
-    journal: Journal, state_view: StateView, desired: DesiredStates, applies: Iterable[PlannedApply]
+    journal: Journal,
+    state_view: StateView,
+    desired_states: DesiredStates,
+    applies: Iterable[PlannedApply],
 ) -> None:
     """Commits the updates that may change pinned measurements. Await this before sending the updates to the nodes.
 
-    `desired` must be built from the same `state_view`.
+    `desired_states` must be built from the same `state_view`.
     """
     updates: dict[tuple[str, str], list[Update]] = {}
     for domain, node, config in applies:
-        pinned = resolve_attestation_policy(state_view, domain).pinned
-        if pinned and config.ByteSize():
-            planned = [
-                _restrict_to_pinned(pinned, candidate)
-                for candidate in desired.planned_updates(domain, node, config)
+        pinned_registers = resolve_attestation_policy(state_view, domain).pinned
+        if pinned_registers and config.ByteSize():
+            new_updates = [
+                _restrict_to_pinned(pinned_registers, candidate)
+                for candidate in desired_states.planned_updates(domain, node, config)
             ]
-            if _add_to_baseline(state_view, domain, node, planned) is not None:
-                updates[domain, node] = planned
+            if _add_to_baseline(state_view, domain, node, new_updates) is not None:
+                updates[domain, node] = new_updates
 
     def draft(proposal: Proposal) -> None:
         principal = f"controller:{proposal.identity.controller}"
-        for (domain, node), planned in updates.items():
-            for update in planned:
+        for (domain, node), new_updates in updates.items():
+            for update in new_updates:
                 update.send_time.CopyFrom(timestamp(proposal.wall_ms))
-            baseline = _add_to_baseline(proposal, domain, node, planned)
+            baseline = _add_to_baseline(proposal, domain, node, new_updates)
             if baseline is not None:
                 key = Key(domain, f"nodes/{node}", ATTESTATION_BASELINE)
                 proposal.write(*key, baseline, principal=principal)
@@ -64,39 +67,39 @@ async def record_planned_updates(
 
 
 def _add_to_baseline(
-    state_view: StateView, domain: str, node: str, planned: Iterable[Update]
+    state_view: StateView, domain: str, node: str, new_updates: Iterable[Update]
 ) -> attestation_pb2.AttestationBaseline | None:
     """Returns the node's baseline with the updates added, or None if adding them changes nothing."""
     subject = f"nodes/{node}"
-    before = read_baseline(state_view, domain, subject)
-    after = reduce(add_planned_update, planned, before)
-    if after is before:
+    old_baseline = read_baseline(state_view, domain, subject)
+    new_baseline = reduce(add_planned_update, new_updates, old_baseline)
+    if new_baseline is old_baseline:
         return None
     message = attestation_pb2.AttestationBaseline()
-    recorded = ATTESTATION_BASELINE.read(state_view, domain, subject)
-    if recorded is not None:
-        message.CopyFrom(recorded)
+    recorded_baseline = ATTESTATION_BASELINE.read(state_view, domain, subject)
+    if recorded_baseline is not None:
+        message.CopyFrom(recorded_baseline)
     del message.updates[:]
-    message.updates.extend(after.updates)
+    message.updates.extend(new_baseline.updates)
     return message
 
 
-def _restrict_to_pinned(pinned: frozenset[str], update: Update) -> Update:
+def _restrict_to_pinned(pinned_registers: frozenset[str], update: Update) -> Update:
     """Restricts an update's measurements to the pinned registers, in place, and returns the update.
 
     The configuration measurement is always derived from the configuration hash; an artifact cannot declare it.
     """
-    declarable = pinned - {CONFIGURATION}
+    declarable_registers = pinned_registers - {CONFIGURATION}
     registers = [
         measurement
         for measurement in update.measurements.registers
-        if measurement.register in declarable
+        if measurement.register in declarable_registers
     ]
-    if CONFIGURATION in pinned and (update.config_hash or update.is_removal):
+    if CONFIGURATION in pinned_registers and (update.config_hash or update.is_removal):
         registers.append(
             attestation_pb2.RegisterValue(register=CONFIGURATION, value=update.config_hash)
         )
-    files = list(update.measurements.files) if FILES in pinned else []
+    files = list(update.measurements.files) if FILES in pinned_registers else []
     update.ClearField("measurements")
     if registers or files:
         update.measurements.registers.extend(registers)

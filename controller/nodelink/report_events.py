@@ -153,13 +153,13 @@ def last_report_sequence(state_view: StateView, domain: str, node: str, source: 
     `source` is the ID of the agent's state directory. Reports are written in order and each replaces a whole value, so
     the last report is always among the node's current values.
     """
-    highest = 0
+    highest_sequence = 0
     for aspect in (*REPORTED_ASPECTS, DROPPED_REPORTS):
         for write in state_view.siblings(Key(domain, f"nodes/{node}", aspect)):
             event = write.event()
             if event.report_source == source:
-                highest = max(highest, event.report_sequence)
-    return highest
+                highest_sequence = max(highest_sequence, event.report_sequence)
+    return highest_sequence
 
 
 class _DropCounters:

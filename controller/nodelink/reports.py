@@ -185,10 +185,10 @@ class ReportIntake:
         Raises:
             LinkProtocolError: If a report is invalid or out of sequence.
         """
-        for raw in reports:
+        for encoded_report in reports:
             if len(self._pending) >= MAX_REPORTS_IN_FLIGHT:
                 await self._wait_until_committed()
-            self.enqueue(nodelink_pb2.Report.FromString(raw), REPLAY_DELAY_S)
+            self.enqueue(nodelink_pb2.Report.FromString(encoded_report), REPLAY_DELAY_S)
         await self._wait_until_committed()
 
     async def _wait_until_committed(self) -> None:
@@ -242,8 +242,10 @@ class ReportIntake:
             if any(entry.report.inventory.blobs for entry in batch):
                 await self._blobs.additions.wait_until_replicated()
             await wait_for_log_space(self._storage)
-            newest = latest_snapshot_sequences(pending.checked for pending in self._pending)
-            result = await commit(journal, partial(draft, reports=batch, newest=newest))
+            newest_sequences = latest_snapshot_sequences(
+                pending.checked for pending in self._pending
+            )
+            result = await commit(journal, partial(draft, reports=batch, newest=newest_sequences))
             if result.reports:
                 self._acknowledge(batch[: result.reports])
             if result.reports < len(batch):
@@ -279,17 +281,17 @@ class ReportIntake:
     def _postpone(self, digest: str, cause: str, wait_s: float) -> None:
         """Schedules a chunk to be requested again after at least `wait_s` seconds."""
         if not self._deferred:
-            fields = {"node": self._link.node, "error": cause}
+            log_fields = {"node": self._link.node, "error": cause}
             _log.warning(
                 "blob upload postponed: the blob store is full or the node exceeded its upload budget",
-                extra=fields,
+                extra=log_fields,
             )
             asyncio.get_running_loop().call_later(max(wait_s, CHUNK_RETRY_S), self._request_again)
         self._deferred[digest] = None
 
     def _request_again(self) -> None:
-        deferred, self._deferred = self._deferred, {}
-        self._request(list(deferred))
+        deferred_digests, self._deferred = self._deferred, {}
+        self._request(list(deferred_digests))
 
     def _request(self, digests: list[str]) -> None:
         want = nodelink_pb2.WantValues(digests=digests)
@@ -297,8 +299,8 @@ class ReportIntake:
 
     def _ready_reports(self) -> list[CheckedReport]:
         """Returns the reports at the head of the queue that have no missing chunks."""
-        ready = takewhile(lambda pending: pending.missing == set(), self._pending)
-        return [pending.checked for pending in ready]
+        ready_reports = takewhile(lambda pending: pending.missing == set(), self._pending)
+        return [pending.checked for pending in ready_reports]
 
 
 def inventory_chunk_digests(inventory: observation_pb2.Inventory) -> list[str]:

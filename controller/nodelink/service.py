@@ -112,28 +112,29 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if authenticator and client and (cause := authenticator.rejection_reason(client)):
             _close_for_invalid_certificate(link, cause)
 
-    def _on_commit(self, applied: AppliedCommit) -> None:
+    def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Closes the links of nodes that a commit has moved, deleted, re-keyed or assigned to another controller."""
-        for binding in applied.keys_for(TPM_BINDING):
+        for binding in applied_commit.keys_for(TPM_BINDING):
             if (link := self.links.get(binding.subject.partition("/")[2])) is not None:
                 self._recheck_relayed_certificate(link)
-        table = self._replica.state.authority
-        if applied.authority_changed:
+        authority_table = self._replica.state.authority
+        if applied_commit.authority_changed:
             self.links.close_all(
                 nodelink_pb2.LINK_END_MOVED,
                 "moved",
                 "the node's domain is now served by another controller",
                 lambda link: (
-                    delivering_controller(table, link.domain) != self.link_manager.controller
+                    delivering_controller(authority_table, link.domain)
+                    != self.link_manager.controller
                 ),
             )
             self.links.close_all(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
                 "deleted",
                 "the node's domain is retired",
-                lambda link: link.domain in table.retired,
+                lambda link: link.domain in authority_table.retired,
             )
-        for key in applied.keys_for(PLACEMENT, EXISTENCE, LIFECYCLE):
+        for key in applied_commit.keys_for(PLACEMENT, EXISTENCE, LIFECYCLE):
             link = self.links.get(key.subject.removeprefix("nodes/"))
             if link is None or not key.subject.startswith("nodes/"):
                 continue

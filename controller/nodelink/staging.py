@@ -64,12 +64,12 @@ class StagingProgress(NamedTuple):
 class StagedBacklog:
     """The staged reports of one replay, starting at sequence number `first`."""
 
-    def __init__(self, node: str, source: str, first: int) -> None:
+    def __init__(self, node: str, source: str, first_sequence: int) -> None:
         self.node = node
         self.source = source
-        self.first = first
+        self.first = first_sequence
         self.reports: list[bytes] = []
-        self.head = chain_start(node, source, first)
+        self.head = chain_start(node, source, first_sequence)
         self.size = 0
         self._chunk_heads: list[bytes] = []
 
@@ -101,8 +101,8 @@ class StagedBacklog:
                 "CHUNK_MISSING",
                 f"backlog chunk is out of sequence: expected {self.next_chunk}, got {chunk.number}",
             )
-        size = sum(map(len, chunk.reports))
-        self._check_limits(chunk, size)
+        size_bytes = sum(map(len, chunk.reports))
+        self._check_limits(chunk, size_bytes)
         head = self.head
         for report in chunk.reports:
             head = chain_next(head, report)
@@ -114,7 +114,7 @@ class StagedBacklog:
             )
         self._check_order(chunk)
         self.reports.extend(chunk.reports)
-        self.size += size
+        self.size += size_bytes
         self.head = head
         self._chunk_heads.append(head)
         return True
@@ -143,15 +143,15 @@ class StagedBacklog:
                 f"the batch of reports {self.first} to {self.last} is not signed with the node's key",
             )
 
-    def _check_limits(self, chunk: nodelink_pb2.ReplayChunk, size: int) -> None:
-        if size > MAX_CHUNK_BYTES:
+    def _check_limits(self, chunk: nodelink_pb2.ReplayChunk, size_bytes: int) -> None:
+        if size_bytes > MAX_CHUNK_BYTES:
             raise BacklogViolation(
                 "OVERSIZED",
-                f"backlog chunk {chunk.number} is too large: {size} bytes (limit {MAX_CHUNK_BYTES})",
+                f"backlog chunk {chunk.number} is too large: {size_bytes} bytes (limit {MAX_CHUNK_BYTES})",
             )
         if (
             len(self.reports) + len(chunk.reports) > MAX_REPORTS
-            or self.size + size > MAX_BYTES + MAX_CHUNK_BYTES
+            or self.size + size_bytes > MAX_BYTES + MAX_CHUNK_BYTES
         ):
             raise BacklogViolation(
                 "OVERSIZED",
@@ -164,22 +164,22 @@ class StagedBacklog:
             )
 
     def _check_order(self, chunk: nodelink_pb2.ReplayChunk) -> None:
-        for expected, raw in enumerate(chunk.reports, self.last + 1):
+        for expected_sequence, encoded_report in enumerate(chunk.reports, self.last + 1):
             try:
-                report = nodelink_pb2.Report.FromString(raw)
+                report = nodelink_pb2.Report.FromString(encoded_report)
             except DecodeError as error:
                 raise BacklogViolation(
                     "UNDECODABLE",
-                    f"failed to decode report {expected} in backlog chunk {chunk.number}",
+                    f"failed to decode report {expected_sequence} in backlog chunk {chunk.number}",
                 ) from error
-            if report.sequence != expected:
+            if report.sequence != expected_sequence:
                 raise BacklogViolation(
                     "SEQUENCE_BROKEN",
-                    f"report in backlog chunk {chunk.number} is out of sequence: expected {expected}, "
+                    f"report in backlog chunk {chunk.number} is out of sequence: expected {expected_sequence}, "
                     f"got {report.sequence}",
                 )
             try:
-                check_report(report, len(raw))
+                check_report(report, len(encoded_report))
             except LinkProtocolError as error:
                 raise BacklogViolation("REPORT_INVALID", str(error)) from error
 
@@ -191,18 +191,18 @@ class SuspendedReplays:
         self._by_node: OrderedDict[str, tuple[float, StagedBacklog]] = OrderedDict()
         self._size = 0
 
-    def suspend(self, staging: StagedBacklog, now_s: float) -> None:
+    def suspend(self, staged_backlog: StagedBacklog, now_s: float) -> None:
         """Saves a replay that has staged reports, and evicts expired or excess replays."""
-        self.discard(staging.node)
-        if staging.reports:
-            self._by_node[staging.node] = (now_s, staging)
-            self._size += staging.size
+        self.discard(staged_backlog.node)
+        if staged_backlog.reports:
+            self._by_node[staged_backlog.node] = (now_s, staged_backlog)
+            self._size += staged_backlog.size
         while self._by_node and (
             self._size > MAX_SUSPENDED_BYTES or self._earliest_expiry_s() < now_s
         ):
             self._drop(next(iter(self._by_node)))
 
-    def resume(self, node: str, source: str, first: int, now_s: float) -> StagedBacklog:
+    def resume(self, node: str, source: str, first_sequence: int, now_s: float) -> StagedBacklog:
         """Removes and returns the node's suspended replay, or starts a new replay if none matches.
 
         Args:
@@ -214,10 +214,10 @@ class SuspendedReplays:
         entry = self._by_node.get(node)
         self.discard(node)
         if entry is not None and now_s - entry[0] <= SUSPENDED_TTL_S:
-            staging = entry[1]
-            if (staging.source, staging.first) == (source, first):
-                return staging
-        return StagedBacklog(node, source, first)
+            staged_backlog = entry[1]
+            if (staged_backlog.source, staged_backlog.first) == (source, first_sequence):
+                return staged_backlog
+        return StagedBacklog(node, source, first_sequence)
 
     def discard(self, node: str) -> None:
         """Discards the node's suspended replay, if any."""
@@ -234,8 +234,8 @@ class SuspendedReplays:
         return suspended_s + SUSPENDED_TTL_S
 
     def _drop(self, node: str) -> None:
-        _, staging = self._by_node.pop(node)
-        self._size -= staging.size
+        _, staged_backlog = self._by_node.pop(node)
+        self._size -= staged_backlog.size
 
 
 def build_backlog_evidence(
@@ -246,9 +246,9 @@ def build_backlog_evidence(
     `progress` is the staging progress before the chunk arrived.
     """
     digest, head = hashlib.sha256(), progress.head
-    for raw in chunk.reports:
-        digest.update(raw)
-        head = chain_next(head, raw)
+    for encoded_report in chunk.reports:
+        digest.update(encoded_report)
+        head = chain_next(head, encoded_report)
     return reconnect_pb2.BacklogEvidence(
         agent_source=progress.source,
         run=run,

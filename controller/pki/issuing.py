@@ -155,17 +155,20 @@ class Issuer:
         return leaf
 
     async def renew(
-        self, public_key: object, current: x509.Certificate, user_lifetime: timedelta | None
+        self,
+        public_key: object,
+        current_certificate: x509.Certificate,
+        user_lifetime: timedelta | None,
     ) -> x509.Certificate:
         """Renews a machine or user certificate. Raises `CaUnavailable`."""
-        owner = certificate_identity(current)
+        owner = certificate_identity(current_certificate)
         leaf = await self.sign(
             self._issue_leaf,
             self.current_ca(),
             public_key,
             owner.kind,
             owner.name,
-            current,
+            current_certificate,
             user_lifetime,
         )
         self._check_trusted(leaf)
@@ -201,21 +204,21 @@ class Issuer:
         Call this through `sign` or in a thread. Use `check_published` first to make sure that peers trust the CA.
         Raises `CaUnavailable`, `CertificateRejected` or `NameInvalid`.
         """
-        current, ca = self._authenticator.credentials.current.leaf, self.current_ca()
+        current_certificate, ca = self._authenticator.credentials.current.leaf, self.current_ca()
         controller_name = domain_dns_name(ca.path, ca.identity.trust_domain)
-        dns = [
+        dns_names = [
             name
-            for name in get_dns_names(current)
+            for name in get_dns_names(current_certificate)
             if name not in (controller_name, node_server_name(controller_name))
         ]
         leaf = ca.issue(
             public_key,
             Kind.CONTROLLER,
-            certificate_identity(current).name,
+            certificate_identity(current_certificate).name,
             self.now(),
             life=self.controller_lifetime,
-            servers=ServerNames(dns, get_ip_addresses(current)),
-            renewed_from=current,
+            servers=ServerNames(dns_names, get_ip_addresses(current_certificate)),
+            renewed_from=current_certificate,
         )
         return (leaf, *ca.intermediates)
 
@@ -233,9 +236,9 @@ class Issuer:
         Other controllers would reject certificates from an unpublished CA. The check passes if the log lists no CA at
         all.
         """
-        published = self._authenticator.published_cas(self.own_domain)
+        published_cas = self._authenticator.published_cas(self.own_domain)
         own_key = self.current_ca().certificate.public_key()
-        if published and own_key not in [ca.public_key() for ca in published]:
+        if published_cas and own_key not in [ca.public_key() for ca in published_cas]:
             raise CaUnavailable(
                 f"the CA for domain {self.own_domain} in {self._directory} has not been published "
                 "yet; this controller keeps its current certificate until then",
@@ -244,13 +247,13 @@ class Issuer:
 
     def to_message(self, leaf: x509.Certificate) -> join_pb2.IssuedCertificate:
         """Builds the API message for an issued certificate and its intermediates. Raises `CaUnavailable`."""
-        issued = join_pb2.IssuedCertificate(
+        issued_certificate = join_pb2.IssuedCertificate(
             certificates=[
                 to_der(certificate) for certificate in (leaf, *self.current_ca().intermediates)
             ]
         )
-        issued.expire_time.FromDatetime(leaf.not_valid_after_utc)
-        return issued
+        issued_certificate.expire_time.FromDatetime(leaf.not_valid_after_utc)
+        return issued_certificate
 
     def _check_trusted(self, leaf: x509.Certificate) -> None:
         """Raises `CaUnavailable` if this controller would reject the certificate and lock out its owner."""

@@ -130,9 +130,9 @@ class KeySharing:
                 raise signing_blocked_error(reason)
             if self._record_version > self.store.shared.version:  # An earlier local write failed.
                 await self._import_record(await self._log.get_record(RECORD_NAME))
-            shared = self.store.shared.with_changes(self._signer.current, changes)
-            await self._write_record(journal, shared)
-            await self._store_locally(shared)
+            shared_keys = self.store.shared.with_changes(self._signer.current, changes)
+            await self._write_record(journal, shared_keys)
+            await self._store_locally(shared_keys)
 
     async def export(self, journal: LeaderJournal, ca: IssuingCa | None) -> bytes:
         """Returns the plaintext keys for `KeyStore.install` on a new replica. Raises the same errors as `share`.
@@ -171,13 +171,13 @@ class KeySharing:
                 await self._store_locally(record_keys)
             self._record = record
 
-    async def _write_record(self, journal: LeaderJournal, shared: SharedKeys) -> None:
-        record = seal(shared)
+    async def _write_record(self, journal: LeaderJournal, shared_keys: SharedKeys) -> None:
+        record = seal(shared_keys)
         self._record, self._record_version = b"", 0  # A failed write has an unknown outcome.
         await self._log.put_record(Leadership(journal.fencing_token), RECORD_NAME, record)
-        self._record, self._record_version = record, shared.version
+        self._record, self._record_version = record, shared_keys.version
 
-    async def _store_locally(self, shared: SharedKeys) -> None:
-        await run_uninterrupted(asyncio.to_thread(self.store.replace, shared))
+    async def _store_locally(self, shared_keys: SharedKeys) -> None:
+        await run_uninterrupted(asyncio.to_thread(self.store.replace, shared_keys))
         for listener in self._listeners:
             listener()

@@ -163,9 +163,9 @@ class KeyStore:
         """Stores a new controller's initial shared keys."""
         self.replace(SharedKeys().with_changes(signer, entries))
 
-    def install(self, exported: bytes) -> None:
+    def install(self, exported_keys: bytes) -> None:
         """Stores the shared keys that another replica has exported. Also raises `KeyUnreadable`."""
-        self.replace(SharedKeys.decode(exported))
+        self.replace(SharedKeys.decode(exported_keys))
 
     def replace(self, shared: SharedKeys) -> None:
         """Replaces the shared keys on this replica only."""

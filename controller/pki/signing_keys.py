@@ -70,16 +70,16 @@ class SigningKeys:
 
     def history(self) -> list[Ed25519Signer]:
         """Returns the active key, followed by the other stored keys from newest to oldest."""
-        stored = reversed(self.store.shared.signing_keys)
-        return [self.current, *(key for key in stored if key.key_id != self.key_id)]
+        stored_keys = reversed(self.store.shared.signing_keys)
+        return [self.current, *(key for key in stored_keys if key.key_id != self.key_id)]
 
     def lost_successors(self) -> tuple[Ed25519Signer, ...]:
         """Returns the stored keys that are newer than the active key, oldest first. Such keys exist if a restore has
         undone key rotations.
         """
-        stored = self.store.shared.signing_keys
-        ids = [key.key_id for key in stored]
-        return stored[ids.index(self.key_id) + 1 :] if self.key_id in ids else ()
+        stored_keys = self.store.shared.signing_keys
+        key_ids = [key.key_id for key in stored_keys]
+        return stored_keys[key_ids.index(self.key_id) + 1 :] if self.key_id in key_ids else ()
 
     def reload(self) -> None:
         """Reloads the operator's key files. Raises `OSError` or `KeyUnreadable`."""
@@ -91,19 +91,19 @@ class SigningKeys:
 
     def find_offered_key(self, state: FederationState, controller: str) -> Ed25519Signer | None:
         """Returns an operator-supplied key that has never been active, or None."""
-        shared, keys = self.store.shared, state.keys
-        if shared.version and not keys.has_key(controller, self.key_id):
+        shared_keys, keys = self.store.shared, state.keys
+        if shared_keys.version and not keys.has_key(controller, self.key_id):
             # The log is incomplete, so a long-retired key could be mistaken for a new key.
             return None
         # Once the store has keys, `trust.signing_key` is either the initial key or a replacement granted after a
         # compromise. Never rotate to it, because a compromised key must not endorse its replacement.
         for key in filter(
-            None, (self._next_file_key, None if shared.version else self._configured_key)
+            None, (self._next_file_key, None if shared_keys.version else self._configured_key)
         ):
             was_used = keys.has_key(controller, key.key_id) or keys.is_retired(
                 controller, key.key_id
             )
-            if not (was_used or key.key_id == self.key_id or shared.has_signed_with(key)):
+            if not (was_used or key.key_id == self.key_id or shared_keys.has_signed_with(key)):
                 return key
         return None
 
@@ -111,10 +111,10 @@ class SigningKeys:
         """Switches to the signing key that the event log marks as active, if this replica has that key."""
         if not check_signing_key(state, origin, domain, self.key_id):
             return
-        shared = self.store.shared
+        shared_keys = self.store.shared
         for key in (
-            shared.next_signing_key,
-            *shared.signing_keys[::-1],
+            shared_keys.next_signing_key,
+            *shared_keys.signing_keys[::-1],
             self._next_file_key,
             self._configured_key,
         ):

@@ -21,10 +21,10 @@ class Subscription:
         self._queue: asyncio.Queue[AppliedCommit] = asyncio.Queue(MAX_LAG_COMMITS)
         self._dropped = False
 
-    def offer(self, applied: AppliedCommit) -> None:
+    def offer(self, applied_commit: AppliedCommit) -> None:
         """Queues a commit, or drops the subscription if its queue is full."""
         try:
-            self._queue.put_nowait(applied)
+            self._queue.put_nowait(applied_commit)
         except asyncio.QueueFull:
             self._dropped = True
 
@@ -61,17 +61,17 @@ class Changes:
         #: Listeners run in registration order, so a listener may depend on earlier listeners.
         self._listeners: dict[Callable[[AppliedCommit], None], None] = {}
 
-    def publish(self, applied: AppliedCommit) -> None:
+    def publish(self, applied_commit: AppliedCommit) -> None:
         """Sends a commit to all watchers and listeners."""
         for listener in self._listeners:
-            listener(applied)
+            listener(applied_commit)
         for subscription in self._subscriptions:
-            subscription.offer(applied)
+            subscription.offer(applied_commit)
 
-    def publish_recomputed(self, applied: AppliedCommit) -> None:
+    def publish_recomputed(self, applied_commit: AppliedCommit) -> None:
         """Publishes keys whose computed value changed without a commit, to the subscriptions that opted in."""
         for subscription in self._computed_subscriptions:
-            subscription.offer(applied)
+            subscription.offer(applied_commit)
 
     @contextmanager
     def listen(self, listener: Callable[[AppliedCommit], None]) -> Iterator[None]:

@@ -178,7 +178,7 @@ class NodeColumns:
             if summary is None:
                 return False
             row = self._new_row(node_id)
-        previous = self.summary(row)
+        previous_summary = self.summary(row)
         self._columns["stale"][row] = 0
         self._columns["unsaved"][row] = True
         self._columns["inputs"][row] = row_inputs.inputs
@@ -191,10 +191,10 @@ class NodeColumns:
                 self._expiry_ms.pop(row, None)
             else:
                 self._set_expiry(row, summary.valid_until_ms)
-        if previous == summary:
+        if previous_summary == summary:
             return False
-        if previous is not None:
-            self._update_totals(previous, -1)
+        if previous_summary is not None:
+            self._update_totals(previous_summary, -1)
         self._columns["present"][row] = summary is not None
         if summary is not None:
             columns = self._columns
@@ -214,12 +214,12 @@ class NodeColumns:
         row_inputs: Sequence[RowInputs],
     ) -> None:
         """Bulk-loads summaries from the store. The nodes must not have rows yet."""
-        first, end = len(self.ids), len(self.ids) + len(node_ids)
-        if end > len(self._columns["present"]):
-            self.reserve(max(end, int(first * (1 + GROWTH_FRACTION))))
+        first_row, end_row = len(self.ids), len(self.ids) + len(node_ids)
+        if end_row > len(self._columns["present"]):
+            self.reserve(max(end_row, int(first_row * (1 + GROWTH_FRACTION))))
         self.ids.extend(node_ids)
         fields = dict(zip(NodeSummary._fields, zip(*summaries, strict=True), strict=True))
-        columns = {name: column[first:end] for name, column in self._columns.items()}
+        columns = {name: column[first_row:end_row] for name, column in self._columns.items()}
         for name in NUMERIC_COLUMNS:
             columns[name][:] = fields[name]
         for name, interner in self.values.items():
@@ -229,7 +229,7 @@ class NodeColumns:
             self.domain_inputs.code(inputs.domain_inputs) for inputs in row_inputs
         ]
         columns["present"][:] = True
-        for row, expiry_ms in enumerate(fields["valid_until_ms"], first):
+        for row, expiry_ms in enumerate(fields["valid_until_ms"], first_row):
             if expiry_ms != sys.maxsize:
                 self._set_expiry(row, expiry_ms)
         self._update_totals_bulk(columns["domain"], columns, 1, count_nodes=True)
@@ -280,26 +280,30 @@ class NodeColumns:
         self, rows: npt.NDArray[np.int64], new_values: Mapping[str, Column]
     ) -> npt.NDArray[np.int64]:
         """Overwrites the given columns in `rows` and updates the totals. Returns the rows that changed."""
-        changed = np.zeros(len(rows), np.bool_)
-        removed, added = {}, {}
+        is_changed = np.zeros(len(rows), np.bool_)
+        removed_values, added_values = {}, {}
         for name, array in new_values.items():
             old_values = self._columns[name][rows]
             if (differs := old_values != array).any():
-                changed |= differs
-                removed[name], added[name] = old_values, array
+                is_changed |= differs
+                removed_values[name], added_values[name] = old_values, array
                 self._columns[name][rows] = array
-        if not HEALTHY_FIELDS.isdisjoint(added):
-            for name in HEALTHY_FIELDS.difference(added):
-                removed[name] = added[name] = self._columns[name][rows]
+        if not HEALTHY_FIELDS.isdisjoint(added_values):
+            for name in HEALTHY_FIELDS.difference(added_values):
+                removed_values[name] = added_values[name] = self._columns[name][rows]
         self._columns["unsaved"][rows] = True
-        domains = self._columns["domain"][rows[changed]]
+        domains = self._columns["domain"][rows[is_changed]]
         self._update_totals_bulk(
-            domains, {column_name: array[changed] for column_name, array in removed.items()}, -1
+            domains,
+            {column_name: array[is_changed] for column_name, array in removed_values.items()},
+            -1,
         )
         self._update_totals_bulk(
-            domains, {column_name: array[changed] for column_name, array in added.items()}, 1
+            domains,
+            {column_name: array[is_changed] for column_name, array in added_values.items()},
+            1,
         )
-        return rows[changed]
+        return rows[is_changed]
 
     def clear_stale(self, node_id: str) -> None:
         """Stops retrying a node that failed to load. Its row is retained, and its next report triggers a full read."""
@@ -418,8 +422,8 @@ class NodeColumns:
         *,
         count_nodes: bool = False,
     ) -> None:
-        interned = {name: interner.values for name, interner in self.values.items()}
-        self.totals.count_many(domains, values, interned, delta, count_nodes=count_nodes)
+        interned_values = {name: interner.values for name, interner in self.values.items()}
+        self.totals.count_many(domains, values, interned_values, delta, count_nodes=count_nodes)
 
     def _update_totals(self, summary: NodeSummary, delta: int) -> None:
         self.totals.count(self.values["domain"].code(summary.domain), summary, delta)
@@ -450,10 +454,10 @@ def _clamp_summary(summary: NodeSummary) -> NodeSummary:
     values = _get_integers(summary)
     if all(map(le, _MINIMA, values)) and all(map(le, values, _MAXIMA)):
         return summary
-    clamped: dict[str, Any] = {
+    clamped_values: dict[str, Any] = {
         name: _clamp(name, value) for name, value in zip(_RANGES, values, strict=True)
     }
-    return summary._replace(**clamped)
+    return summary._replace(**clamped_values)
 
 
 def _clamp(name: str, value: int) -> int:

@@ -37,9 +37,9 @@ class DomainTree:
     The domains in `retired` are included anyway, for point-in-time views from before their retirement.
     """
 
-    def __init__(self, state: FederationState, retired: Sequence[str] = ()) -> None:
+    def __init__(self, state: FederationState, retired_domains: Sequence[str] = ()) -> None:
         self._state = state
-        self._retired = retired
+        self._retired = retired_domains
         self._subtrees: dict[str, list[str]] = {}
 
     def invalidate(self) -> None:
@@ -335,11 +335,11 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
             if count:
                 counts.add(node_count=count, **{name: value})
     versions: Counter[str] = Counter()
-    for (reported, _, _), count in sums.distributions["release"].items():
-        versions[get_component_version(reported)] += count
+    for (reported_versions, _, _), count in sums.distributions["release"].items():
+        versions[get_component_version(reported_versions)] += count
     targets: Counter[str] = Counter()
-    for declared, count in sums.distributions["target_versions"].items():
-        targets[get_component_version(declared)] += count
+    for declared_versions, count in sums.distributions["target_versions"].items():
+        targets[get_component_version(declared_versions)] += count
     kinds: Counter[str] = Counter()
     for names, count in sums.distributions["drift_kinds"].items():
         kinds.update(dict.fromkeys(names, count))

@@ -135,23 +135,25 @@ class RowInputs(NamedTuple):
     inputs: bytes = UNCACHEABLE
 
 
-def digest_node_inputs(bodies: Bodies, assigned: Callable[[], AssignedNode]) -> bytes:
+def digest_node_inputs(bodies: Bodies, get_assigned_node: Callable[[], AssignedNode]) -> bytes:
     """Returns a digest of the node records that determine its drift.
 
-    Tags are excluded, because only the tags that policies select on matter. `assigned` is only called if the node has
+    Tags are excluded, because only the tags that policies select on matter. `get_assigned_node` is only called if the node has
     an assignment or is expecting one.
     """
     if bodies.get(DRIFT_WAIVER) is not None:
         return UNCACHEABLE
-    desired, actual = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
+    desired_state, actual_state = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
     spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
-    parts = [b"\0" if desired is None else desired.SerializeToString(deterministic=True)]
+    parts = [
+        b"\0" if desired_state is None else desired_state.SerializeToString(deterministic=True)
+    ]
     parts.append(spec.component_type.encode())
     placement = bodies.get(PLACEMENT)
     if NODE_ASSIGNMENT in bodies or (placement is not None and placement.assignment_generation):
-        parts += _assignment_inputs(assigned(), placement)
-    if actual is not None:
-        parts += _report_inputs(actual, spec)
+        parts += _assignment_inputs(get_assigned_node(), placement)
+    if actual_state is not None:
+        parts += _report_inputs(actual_state, spec)
     return _digest(parts)
 
 
@@ -272,8 +274,8 @@ class DomainInputsCache:
                 # Trust affects the result: if several artifacts have the same version, a verified artifact is
                 # preferred.
                 parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
-            policies = _digest(parts) if parts else b""
-            self._tags[policies] = frozenset(
+            policies_digest = _digest(parts) if parts else b""
+            self._tags[policies_digest] = frozenset(
                 tag
                 for history in histories
                 for revision in history.revisions
@@ -287,7 +289,7 @@ class DomainInputsCache:
             )
             timestamp_caps = self._timestamp_caps.get(domain, b"")
             domain_inputs = self._by_domain[domain] = DomainInputs(
-                policies, timestamp_caps, has_supply_policy
+                policies_digest, timestamp_caps, has_supply_policy
             )
         return domain_inputs
 

@@ -48,12 +48,12 @@ Mask = npt.NDArray[np.bool_]
 Filter = Callable[[Snapshot, Rows], Mask]
 
 
-def all_of(parts: Sequence[Filter]) -> Filter:
+def all_of(filters: Sequence[Filter]) -> Filter:
     """Matches rows that match all parts. Without parts, matches everything."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         mask = np.ones(len(snapshot.columns.column("present", rows)), np.bool_)
-        for part in parts:
+        for part in filters:
             mask &= part(snapshot, rows)
             if not mask.any():
                 break
@@ -62,11 +62,11 @@ def all_of(parts: Sequence[Filter]) -> Filter:
     return evaluate
 
 
-def any_of(parts: Sequence[Filter]) -> Filter:
+def any_of(filters: Sequence[Filter]) -> Filter:
     """Matches rows that match at least one part."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
-        return functools.reduce(np.logical_or, (part(snapshot, rows) for part in parts))
+        return functools.reduce(np.logical_or, (part(snapshot, rows) for part in filters))
 
     return evaluate
 
@@ -97,13 +97,13 @@ _AFTER_ALL_IDS = "\x7f"
 
 def compile_comparison(comparison: Comparison) -> Filter:
     """Compiles a single comparison. Raises `InvalidWrite` if its field, operator or value is invalid."""
-    resolved = resolve_field(comparison.path)
-    if resolved is None:
+    resolved_field = resolve_field(comparison.path)
+    if resolved_field is None:
         raise filter_error(
             comparison.position,
             f"unknown field {'.'.join(comparison.path)[:80]!r}; valid fields are {FIELD_NAMES}",
         )
-    field, key = resolved
+    field, key = resolved_field
     if comparison.operator == ":" and comparison.value == _ANY and not comparison.quoted:
         return _has_value(field, key)
     if not comparison.operator:
@@ -126,16 +126,18 @@ def _has_value(field: Field, key: str) -> Filter:
         return all_of(())
     if field.column in INTERNED_COLUMNS:
         return _match_interned(field, bool)
-    missing = NEVER if field.type in (FieldType.TIME, FieldType.DURATION) else field.empty
-    return lambda snapshot, rows: snapshot.column(field.column, rows) != missing
+    missing_value = NEVER if field.type in (FieldType.TIME, FieldType.DURATION) else field.empty
+    return lambda snapshot, rows: snapshot.column(field.column, rows) != missing_value
 
 
-def _require_operator(comparison: Comparison, field_type: FieldType, *allowed: str) -> None:
-    if comparison.operator not in allowed:
+def _require_operator(
+    comparison: Comparison, field_type: FieldType, *allowed_operators: str
+) -> None:
+    if comparison.operator not in allowed_operators:
         raise filter_error(
             comparison.position,
             f"operator {comparison.operator} is not supported for {'.'.join(comparison.path)}, which "
-            f"is {field_type.value} (supported: {', '.join(allowed)})",
+            f"is {field_type.value} (supported: {', '.join(allowed_operators)})",
         )
 
 
@@ -198,10 +200,10 @@ def _compare_column(column: str, comparator: str, number: float) -> Filter:
 
 
 def _compile_time(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
-    parsed = parse_time(comparison.value)
-    if parsed is None:
+    parsed_time = parse_time(comparison.value)
+    if parsed_time is None:
         raise _value_error(comparison, "a timestamp such as 2026-02-27T03:45:00Z")
-    limit, has_fraction = parsed
+    limit, has_fraction = parsed_time
     return _compare_milliseconds(field.column, comparator, limit, has_fraction=has_fraction)
 
 
@@ -249,12 +251,12 @@ def _compare_age(comparator: str, limit: int, *, has_fraction: bool) -> Filter:
 
         def is_older(milliseconds: int) -> Mask:
             # Ages are never negative: a future timestamp has age zero.
-            older: Mask = (
+            older_mask: Mask = (
                 report_ms < snapshot.now_ms - milliseconds
                 if milliseconds >= 0
                 else report_ms != NEVER
             )
-            return older
+            return older_mask
 
         match comparator:
             case ">":
@@ -283,16 +285,16 @@ def _compile_text(field: Field, _: str, comparison: Comparison, comparator: str)
 
 
 def _compile_version(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
-    test = version_predicate(comparison.value, comparator)
-    if test is None:
+    predicate = version_predicate(comparison.value, comparator)
+    if predicate is None:
         raise _value_error(comparison, "a version such as 1.4.7 or souverix-rempart-1.4.7")
-    return _match_interned(field, test)
+    return _match_interned(field, predicate)
 
 
 def _compile_tags(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
     _require_operator(comparison, field.type, ":")
-    test = text_predicate(comparison.value, "=")
-    return _match_interned(field, lambda tags: any(map(test, tags)))
+    predicate = text_predicate(comparison.value, "=")
+    return _match_interned(field, lambda tags: any(map(predicate, tags)))
 
 
 def _compile_labels(field: Field, key: str, comparison: Comparison, comparator: str) -> Filter:
@@ -300,11 +302,11 @@ def _compile_labels(field: Field, key: str, comparison: Comparison, comparator: 
         _require_operator(comparison, field.type, ":")
         matches_name = text_predicate(comparison.value, "=")
         return _match_interned(field, lambda labels: any(matches_name(name) for name, _ in labels))
-    test = text_predicate(comparison.value, comparator)
+    predicate = text_predicate(comparison.value, comparator)
     return _match_interned(
         field,
         lambda labels: any(
-            label_name == key and test(label_value) for label_name, label_value in labels
+            label_name == key and predicate(label_value) for label_name, label_value in labels
         ),
     )
 
@@ -377,16 +379,16 @@ def _match_id_pattern(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
 def _compile_search(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
     _require_operator(comparison, field.type, ":")
     pattern = f"*{comparison.value.casefold()}*"
-    test = text_predicate(pattern, "=")
+    predicate = text_predicate(pattern, "=")
     return any_of(
         [
             _compile_id(field, "", replace(comparison, value=pattern), "="),
             _match_interned(
-                BY_NAME["tags"], lambda tags: any(test(tag.casefold()) for tag in tags)
+                BY_NAME["tags"], lambda tags: any(predicate(tag.casefold()) for tag in tags)
             ),
             _match_interned(
                 BY_NAME["labels"],
-                lambda labels: any(test("=".join(label).casefold()) for label in labels),
+                lambda labels: any(predicate("=".join(label).casefold()) for label in labels),
             ),
         ]
     )
@@ -457,8 +459,8 @@ def reads_inventory(text: str) -> bool:
 
     def reads(expression: Expression) -> bool:
         if isinstance(expression, Comparison):
-            resolved = resolve_field(expression.path)
-            return resolved is not None and resolved[0].path.startswith("inventory.")
+            resolved_field = resolve_field(expression.path)
+            return resolved_field is not None and resolved_field[0].path.startswith("inventory.")
         if isinstance(expression, Negation):
             return reads(expression.operand)
         return any(map(reads, expression.parts))
@@ -487,5 +489,5 @@ def _compile_expression(expression: Expression, for_change: bool) -> Filter:
 
 
 def _is_pending_rollouts_field(path: tuple[str, ...]) -> bool:
-    resolved = resolve_field(path)
-    return resolved is not None and resolved[0].column == "pending_rollouts"
+    resolved_field = resolve_field(path)
+    return resolved_field is not None and resolved_field[0].column == "pending_rollouts"

@@ -77,10 +77,10 @@ Expression = Comparison | Negation | Conjunction | Disjunction
 
 def parse_filter(text: str) -> Expression:
     """Parses a filter. An empty filter matches everything. Raises `InvalidWrite` if it is malformed or too large."""
-    size = len(text.encode())
-    if size > MAX_FILTER_BYTES:
+    size_bytes = len(text.encode())
+    if size_bytes > MAX_FILTER_BYTES:
         raise InvalidWrite(
-            f"filter is too long: {size} bytes (limit {MAX_FILTER_BYTES})", field="filter"
+            f"filter is too long: {size_bytes} bytes (limit {MAX_FILTER_BYTES})", field="filter"
         )
     return _Parser(text).parse()
 
@@ -128,16 +128,16 @@ class _Parser:
         return parts[0] if len(parts) == 1 else Disjunction(tuple(parts))
 
     def _parse_term(self) -> Expression:
-        negated = self._accept_keyword("NOT") or self._accept("-")
-        if negated or self._text.startswith("(", self._offset):
+        is_negated = self._accept_keyword("NOT") or self._accept("-")
+        if is_negated or self._text.startswith("(", self._offset):
             self._depth += 1
             if self._depth > MAX_DEPTH:
                 raise filter_error(
                     self._offset + 1, f"expression is nested too deeply (limit {MAX_DEPTH})"
                 )
-            expression = self._parse_term() if negated else self._parse_group()
+            expression = self._parse_term() if is_negated else self._parse_group()
             self._depth -= 1
-            return Negation(expression) if negated else expression
+            return Negation(expression) if is_negated else expression
         return self._parse_comparison()
 
     def _parse_group(self) -> Expression:
@@ -214,8 +214,8 @@ class _Parser:
         self._offset = match.end() if match is not None else self._offset
 
     def _syntax_error(self, expectation: str) -> InvalidWrite:
-        rest = self._text[self._offset : self._offset + 20]
-        context = f'got "{rest}"' if rest else "got end of input"
+        remaining_text = self._text[self._offset : self._offset + 20]
+        context = f'got "{remaining_text}"' if remaining_text else "got end of input"
         return filter_error(self._offset + 1, f"expected {expectation}, {context}")
 
 
@@ -277,16 +277,16 @@ def _wildcard_predicate(segments: list[str]) -> ValuePredicate:
     """
     first, *middle, last = segments
 
-    def matches(actual: str) -> bool:
-        if not actual.startswith(first):
+    def matches(actual_value: str) -> bool:
+        if not actual_value.startswith(first):
             return False
         position = len(first)
         for segment in middle:
-            index = actual.find(segment, position)
+            index = actual_value.find(segment, position)
             if index < 0:
                 return False
             position = index + len(segment)
-        return actual.endswith(last) and position + len(last) <= len(actual)
+        return actual_value.endswith(last) and position + len(last) <= len(actual_value)
 
     return matches
 
@@ -297,14 +297,14 @@ def version_predicate(text: str, comparator: str) -> ValuePredicate | None:
     Returns None if `comparator` is an ordering operator and `text` is not a valid version.
     """
     if "*" in text and comparator not in ORDERINGS:
-        test = text_predicate(text, "=")
+        predicate = text_predicate(text, "=")
 
-        def matches_pattern(actual: str) -> bool:
-            parsed = read_version(actual)
-            return test(actual) or (
+        def matches_pattern(actual_value: str) -> bool:
+            parsed = read_version(actual_value)
+            return predicate(actual_value) or (
                 parsed is not None
                 and bool(parsed.component)
-                and test(actual.strip()[len(parsed.component) + 1 :])
+                and predicate(actual_value.strip()[len(parsed.component) + 1 :])
             )
 
         return matches_pattern
@@ -312,11 +312,11 @@ def version_predicate(text: str, comparator: str) -> ValuePredicate | None:
     if operand is None:
         if comparator in ORDERINGS:
             return None
-        return lambda actual: bool(actual == text)
+        return lambda actual_value: bool(actual_value == text)
     compare = ORDERINGS.get(comparator)
 
-    def matches_version(actual: str) -> bool:
-        actual_version = read_version(actual)
+    def matches_version(actual_value: str) -> bool:
+        actual_version = read_version(actual_value)
         if actual_version is None or not _are_comparable(actual_version, operand):
             return False
         if compare is not None:

@@ -34,12 +34,12 @@ class GraphIndex:
         self._changed.clear()
         return self._edges
 
-    def _on_commit(self, applied: AppliedCommit) -> None:
-        if applied.keys_for(RETIREMENT):
+    def _on_commit(self, applied_commit: AppliedCommit) -> None:
+        if applied_commit.keys_for(RETIREMENT):
             self._edges = None
         if self._edges is not None:
             self._changed.update(
                 (key.domain, key.subject)
-                for key in applied.non_node_keys()
+                for key in applied_commit.non_node_keys()
                 if key.subject.startswith(_PREFIX)
             )

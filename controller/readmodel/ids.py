@@ -67,13 +67,13 @@ class IdIndex:
         keys = np.array([node_id.encode() for node_id in node_ids])
         if keys.dtype.itemsize > self._ids.itemsize:
             self._ids = self._ids.astype(keys.dtype)
-        end = self._count + len(keys)
-        if end > len(self._ids):
-            self.reserve(max(end, len(self._ids) + int(len(self._ids) * GROWTH_FRACTION)))
+        end_row = self._count + len(keys)
+        if end_row > len(self._ids):
+            self.reserve(max(end_row, len(self._ids) + int(len(self._ids) * GROWTH_FRACTION)))
         self.order()
-        self._ids[self._count : end] = keys
-        self._insert_sorted(np.arange(self._count, end, dtype=np.int32))
-        self._count = end
+        self._ids[self._count : end_row] = keys
+        self._insert_sorted(np.arange(self._count, end_row, dtype=np.int32))
+        self._count = end_row
 
     def find_row(self, node_id: str) -> int | None:
         """Returns the row for an ID, or None if the ID is unknown."""
@@ -115,11 +115,11 @@ class IdIndex:
         self.order()
         return self._search(node_id.encode(), "right")
 
-    def next_rows(self, mask: npt.NDArray[np.bool_], after: str, limit: int) -> _Order:
-        """Returns up to `limit` rows that `mask` selects and whose ID is greater than `after`, sorted by ID."""
-        rest = self.order()[self.position_after(after) if after else 0 :]
-        rest = rest[rest < len(mask)]
-        rows: _Order = rest[mask[rest]][:limit]
+    def next_rows(self, mask: npt.NDArray[np.bool_], after_id: str, limit: int) -> _Order:
+        """Returns up to `limit` rows that `mask` selects and whose ID is greater than `after_id`, sorted by ID."""
+        remaining_rows = self.order()[self.position_after(after_id) if after_id else 0 :]
+        remaining_rows = remaining_rows[remaining_rows < len(mask)]
+        rows: _Order = remaining_rows[mask[remaining_rows]][:limit]
         return rows
 
     def position_before(self, node_id: str) -> int:

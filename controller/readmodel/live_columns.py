@@ -59,7 +59,7 @@ from controller.readmodel.trust_scores import (
     invalidate_trust_after_commit,
     invalidate_trust_after_restore,
 )
-from controller.scheduling.time_slices import TimeSlices
+from controller.scheduling.time_slices import TimeSlicer
 from federation.events.aspects import (
     ACTUAL_STATE,
     ADMISSION,
@@ -174,7 +174,7 @@ class LiveColumns:
     async def run(self) -> None:
         """Reads all nodes, then follows the log, until cancelled. Start it when the log has been replayed."""
         self.start()
-        background = TimeSlices()
+        time_slicer = TimeSlicer()
         self._wake.set()
         while True:
             with contextlib.suppress(TimeoutError):
@@ -191,7 +191,7 @@ class LiveColumns:
                 elapsed_s = time.monotonic() - start_s
                 # During the initial load, unread nodes are missing from query results, so run at full speed.
                 # Afterwards, throttle the work, because a node is likely to change again before it is queried.
-                await (background.pause(elapsed_s) if self.has_caught_up else asyncio.sleep(0))
+                await (time_slicer.pause(elapsed_s) if self.has_caught_up else asyncio.sleep(0))
             self.has_caught_up = True
 
     @contextlib.contextmanager
@@ -232,18 +232,18 @@ class LiveColumns:
                 if kind == "nodes"
             )
         )
-        unread: dict[str, None] = {}
+        unread_subjects: dict[str, None] = {}
         async for page in pages:
             for start in range(0, len(page), LOAD_BATCH_SIZE):
-                self._load(page[start : start + LOAD_BATCH_SIZE], unread)
+                self._load(page[start : start + LOAD_BATCH_SIZE], unread_subjects)
                 await asyncio.sleep(0)
-        self._unread = iter(unread)
-        self._unread_count = len(unread)
+        self._unread = iter(unread_subjects)
+        self._unread_count = len(unread_subjects)
         self._mark_changed_inputs()
         invalidate_trust_after_restore(self.columns, self._state)
         self._mark_retired()
         self.columns.mark_expired(self._now_ms())
-        self._spot_check(unread)
+        self._spot_check(unread_subjects)
         _log.info(
             "loaded cached node summaries",
             extra={
@@ -253,20 +253,22 @@ class LiveColumns:
             },
         )
 
-    def _load(self, page: list[tuple[str, str, bytes | None]], unread: dict[str, None]) -> None:
-        """Loads a page of stored rows. Nodes whose row is missing or corrupt are added to `unread`."""
+    def _load(
+        self, page: list[tuple[str, str, bytes | None]], unread_subjects: dict[str, None]
+    ) -> None:
+        """Loads a page of stored rows. Nodes whose row is missing or corrupt are added to `unread_subjects`."""
         ids, summaries, row_inputs = [], [], []
         for domain, subject, data in page:
             kind, _, node_id = subject.partition("/")
             if kind != "nodes":
                 continue
             if data is None:
-                unread[subject] = None
+                unread_subjects[subject] = None
             elif data:
                 try:
                     summary, inputs = unpack(domain, data)
                 except (DecodeError, ValueError):
-                    unread[subject] = None
+                    unread_subjects[subject] = None
                     continue
                 ids.append(node_id)
                 summaries.append(summary)
@@ -287,10 +289,12 @@ class LiveColumns:
         )
         staleness = np.zeros(len(pairs), np.uint8)
         for index, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
-            stored = columns.domain_inputs.values[code]
-            current = self.domain_inputs.get(columns.values["domain"].values[domain])
-            if stored != current or current.has_supply_policy:
-                staleness[index] = COMPARE if current.differs_only_in_policies(stored) else READ
+            stored_inputs = columns.domain_inputs.values[code]
+            current_inputs = self.domain_inputs.get(columns.values["domain"].values[domain])
+            if stored_inputs != current_inputs or current_inputs.has_supply_policy:
+                staleness[index] = (
+                    COMPARE if current_inputs.differs_only_in_policies(stored_inputs) else READ
+                )
         for level in (COMPARE, READ):
             columns.mark_stale(staleness[pair_indexes] == level, level)
 
@@ -299,15 +303,17 @@ class LiveColumns:
         self.columns.mark_stale(self.columns.in_domains(set(self._state.authority.retired)), READ)
         self._wake.set()
 
-    def _spot_check(self, unread: Container[str]) -> None:
+    def _spot_check(self, unread_subjects: Container[str]) -> None:
         """Spot-checks restored rows, in case another Souverix version computed them differently.
 
-        Nodes in `unread` are skipped, because they may have a leftover row from their previous domain.
+        Nodes in `unread_subjects` are skipped, because they may have a leftover row from their previous domain.
         """
         current_rows = np.flatnonzero(self.columns.column("stale") == 0)
         sampled_rows = current_rows[:: max(1, len(current_rows) // SPOT_CHECK_ROWS)]
         mismatches = self._read(
-            subject for subject in self.columns.subjects(sampled_rows) if subject not in unread
+            subject
+            for subject in self.columns.subjects(sampled_rows)
+            if subject not in unread_subjects
         )
         if mismatches:
             _log.warning(
@@ -361,8 +367,8 @@ class LiveColumns:
         """Returns the current log offset and the number of pending nodes."""
         self._mark_dirty_domains()
         stale = int(np.count_nonzero(self.columns.column("stale")))
-        pending = len(self._dirty) + len(self._partial_updates) + self._unread_count + stale
-        return ViewFreshness(self._state.next_offset, pending)
+        pending_count = len(self._dirty) + len(self._partial_updates) + self._unread_count + stale
+        return ViewFreshness(self._state.next_offset, pending_count)
 
     def has_stale_rows(self) -> bool:
         """Returns whether any node has never been read, or does not yet reflect a policy or domain change."""
@@ -466,11 +472,11 @@ class LiveColumns:
         except StoreFileCorrupt:
             return StateScan(self._state)  # Skip prefetching, so that only unreadable nodes fail.
 
-    def _notify_watchers(self, changed: list[str]) -> None:
+    def _notify_watchers(self, changed_subjects: list[str]) -> None:
         """Notifies watchers about nodes whose computed values changed although their own records did not."""
-        if changed:
-            computed = aspect_by_name("drift")  # A synthetic aspect that no event writes.
-            keys = [Key("", subject, computed) for subject in changed]
+        if changed_subjects:
+            drift_aspect = aspect_by_name("drift")  # A synthetic aspect that no event writes.
+            keys = [Key("", subject, drift_aspect) for subject in changed_subjects]
             self._changes.publish_recomputed(AppliedCommit(self._state.next_offset - 1, keys))
 
     def _read(self, subjects: Iterable[str]) -> list[str]:
@@ -480,7 +486,7 @@ class LiveColumns:
             return []
         state_view = self._scan(subjects)
         analyzer = DriftAnalyzer(state_view, self._now_ms())
-        changed, rows = [], []
+        changed_subjects, rows = [], []
         for subject in subjects:
             self._dirty.pop(subject, None)
             self._partial_updates.pop(subject, None)
@@ -497,14 +503,14 @@ class LiveColumns:
                 self.columns.clear_stale(node_id)
                 continue
             if self.columns.put(node_id, summary, row_inputs):
-                changed.append(subject)
+                changed_subjects.append(subject)
             if (row := self.columns.ids.find_row(node_id)) is None:
                 self._absent[subject] = None
             else:
                 self._absent.pop(subject, None)
                 rows.append(row)
         self._notify_listeners(np.array(rows, np.int64), NodeChange.FACTS)
-        return changed
+        return changed_subjects
 
     def _subjects(self) -> Iterator[str]:
         """Yields the subject of every node. Nodes may be added during iteration."""
@@ -527,22 +533,22 @@ class LiveColumns:
             supply_policy.mode(domain) == enforce for domain in self._state.authority.records
         )
 
-    def _on_commit(self, applied: AppliedCommit) -> None:
+    def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Marks the nodes and domains that a commit affects for refresh."""
-        if applied.authority_changed:
+        if applied_commit.authority_changed:
             self._invalidate_tree()
             self.domain_inputs.invalidate()
         if not self._started:
             self.tree.invalidate()
             return
-        dirty, observed = self._dirty, self._partial_updates
-        for subject in applied.nodes(without=_NO_FULL_READ_ASPECTS):
-            dirty[subject] = None
+        dirty_subjects, partial_updates = self._dirty, self._partial_updates
+        for subject in applied_commit.nodes(without=_NO_FULL_READ_ASPECTS):
+            dirty_subjects[subject] = None
         for aspect, change in CHANGE_BY_ASPECT.items():
-            for subject in applied.nodes_with(aspect):
-                if observed.setdefault(subject, change) is not change:
-                    observed[subject] |= change
-        for key in applied.non_node_keys():
+            for subject in applied_commit.nodes_with(aspect):
+                if partial_updates.setdefault(subject, change) is not change:
+                    partial_updates[subject] |= change
+        for key in applied_commit.non_node_keys():
             subject = key.subject
             if subject.startswith("policies/") or key.aspect in _POLICY_INPUTS:
                 self.domain_inputs.invalidate()
@@ -559,9 +565,9 @@ class LiveColumns:
                     self._dirty_domains[key.domain] = READ
             elif key.aspect == EXISTENCE:
                 self._invalidate_tree()
-        invalidate_trust_after_commit(self.columns, self._state, applied)
-        is_urgent = dirty or self._dirty_domains or applied.nodes_with(LINK_STATE)
-        if is_urgent or (observed and not self._is_in_burst):
+        invalidate_trust_after_commit(self.columns, self._state, applied_commit)
+        is_urgent = dirty_subjects or self._dirty_domains or applied_commit.nodes_with(LINK_STATE)
+        if is_urgent or (partial_updates and not self._is_in_burst):
             self._wake.set()
 
     def _invalidate_tree(self) -> None:
@@ -591,7 +597,7 @@ def observe_rows(
     read_fields = measured_fields if change is NodeChange.MEASUREMENTS else observed_fields
     domains = columns.values["domain"].values
     codes, present, conflicted, has_limits, digests, report_ms = map(columns.column, _READ_COLUMNS)
-    updated: dict[int, dict[str, Any]] = {}
+    fields_by_row: dict[int, dict[str, Any]] = {}
     to_read = []
     for subject in subjects:
         row = columns.ids.find_row(subject.partition("/")[2])
@@ -613,12 +619,12 @@ def observe_rows(
             and fields["report_digest"] == digests.item(row)
             and fields["report_ms"] >= report_ms.item(row)
         ):
-            updated[row] = fields
+            fields_by_row[row] = fields
         else:
             to_read.append(subject)
-    rows = np.array(list(updated), np.int64)
-    if updated:
-        columns.put_fields(rows, list(updated.values()))
+    rows = np.array(list(fields_by_row), np.int64)
+    if fields_by_row:
+        columns.put_fields(rows, list(fields_by_row.values()))
         for name in NOT_BEFORE_REPORT:
             column = columns.column(name)
             column[rows] = np.maximum(column[rows], report_ms[rows])
@@ -629,9 +635,9 @@ def _read_progress(
     columns: NodeColumns, row: int, state_view: StateScan, domain: str, subject: str
 ) -> dict[str, Any] | None:
     """Returns the updated "steps" field, or None if the node's pinned revisions may have changed too."""
-    before = columns.values["steps"].values[columns.column("steps").item(row)]
-    after = serialize_outline(read_assignment(state_view, domain, subject))
-    return {"steps": after} if has_only_progressed(before, after) else None
+    old_outline = columns.values["steps"].values[columns.column("steps").item(row)]
+    new_outline = serialize_outline(read_assignment(state_view, domain, subject))
+    return {"steps": new_outline} if has_only_progressed(old_outline, new_outline) else None
 
 
 class CompareResult(NamedTuple):
@@ -661,16 +667,16 @@ def compare_rows(
         read: Reads nodes in full, which also fills the cache, and returns the subjects that changed.
         max_reads: The maximum number of nodes to read. Rows that would need further reads remain stale.
     """
-    changed: list[str] = []
+    changed_subjects: list[str] = []
     results, members, domain_inputs = [], [], []
-    reads = 0
+    read_count = 0
     for (cache_key, code), group in _group_by_cache_key(
         columns, summariser.domain_inputs, rows
     ).items():
         comparison = summariser.comparisons.get(cache_key)
-        if comparison is None and reads < max_reads:
-            reads += 1
-            changed += read(columns.subjects(np.array(group[:1])))
+        if comparison is None and read_count < max_reads:
+            read_count += 1
+            changed_subjects += read(columns.subjects(np.array(group[:1])))
             comparison = summariser.comparisons.get(cache_key)
             if comparison is None:
                 columns.mark_for_read(np.array(group[1:], np.int64))
@@ -682,10 +688,10 @@ def compare_rows(
     if results:
         result_indexes = np.repeat(np.arange(len(results)), [len(group) for group in members])
         codes = np.array(domain_inputs, np.int32)[result_indexes]
-        changed += columns.subjects(
+        changed_subjects += columns.subjects(
             columns.put_comparisons(compared_rows, result_indexes, results, codes)
         )
-    return CompareResult(compared_rows, changed, reads)
+    return CompareResult(compared_rows, changed_subjects, read_count)
 
 
 def _group_by_cache_key(
@@ -694,7 +700,10 @@ def _group_by_cache_key(
     """Groups rows by drift cache key and by the interned code of their domain inputs."""
     domains, tags = columns.values["domain"].values, columns.values["tags"].values
     domain_inputs = {
-        domain: (current := inputs_cache.get(domains[domain]), columns.domain_inputs.code(current))
+        domain: (
+            current_inputs := inputs_cache.get(domains[domain]),
+            columns.domain_inputs.code(current_inputs),
+        )
         for domain in np.unique(columns.column("domain", rows)).tolist()
     }
     groups: dict[tuple[DriftCacheKey, int], list[int]] = {}
@@ -703,7 +712,7 @@ def _group_by_cache_key(
         *(columns.column(name, rows).tolist() for name in ("domain", "inputs", "tags")),
         strict=True,
     ):
-        current, code = domain_inputs[domain]
-        key = inputs_cache.cache_key(current, inputs, tags[tags_code]), code
+        current_inputs, code = domain_inputs[domain]
+        key = inputs_cache.cache_key(current_inputs, inputs, tags[tags_code]), code
         groups.setdefault(key, []).append(row)
     return groups

@@ -36,8 +36,8 @@ def sample_policy_nodes(
         state: The replicated state, which is scanned in full if the columns are not loaded yet.
         live: The node columns, which are used to find equivalent nodes.
     """
-    outdated = live.outdated_subjects()
-    if outdated is None:
+    outdated_subjects = live.outdated_subjects()
+    if outdated_subjects is None:
         yield from (
             (domain, node_at.subject) for domain in domains for node_at in nodes_in(state, domain)
         )
@@ -45,7 +45,9 @@ def sample_policy_nodes(
     columns = live.columns
     is_current = columns.in_domains(set(domains))
     is_current[
-        columns.ids.find_rows([node_subject.partition("/")[2] for node_subject in outdated])
+        columns.ids.find_rows(
+            [node_subject.partition("/")[2] for node_subject in outdated_subjects]
+        )
     ] = False
     rows = np.flatnonzero(is_current)
     tagged = _has_all_tags(frozenset(policy.spec.tags)).evaluate(columns.values["tags"])
@@ -59,7 +61,10 @@ def sample_policy_nodes(
     ) * 2 + has_tags
     rows, classes = rows[can_apply], classes[can_apply]
     state_view = StateScan(state)
-    for subject in (*columns.subjects(rows[np.unique(classes, return_index=True)[1]]), *outdated):
+    for subject in (
+        *columns.subjects(rows[np.unique(classes, return_index=True)[1]]),
+        *outdated_subjects,
+    ):
         node_at = find_node(state_view, subject)
         if node_at is not None and node_at.home.domain in domains:
             yield node_at.home.domain, subject

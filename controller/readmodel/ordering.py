@@ -144,14 +144,14 @@ def _page_by_id(
     ids = snapshot.columns.ids
     order = ids.order()
     if descending:
-        remaining = order[: ids.position_before(after)] if after is not None else order
-        remaining = remaining[::-1]
+        remaining_rows = order[: ids.position_before(after)] if after is not None else order
+        remaining_rows = remaining_rows[::-1]
     else:
-        remaining = order[ids.position_after(after) :] if after is not None else order
+        remaining_rows = order[ids.position_after(after) :] if after is not None else order
     chunks: list[npt.NDArray[np.int32]] = []
     count = 0
-    for start in range(0, len(remaining), SCAN_BATCH_SIZE):
-        chunk = remaining[start : start + SCAN_BATCH_SIZE]
+    for start in range(0, len(remaining_rows), SCAN_BATCH_SIZE):
+        chunk = remaining_rows[start : start + SCAN_BATCH_SIZE]
         hits = chunk[mask[chunk]][: limit - count]
         chunks.append(hits)
         count += len(hits)
@@ -173,10 +173,10 @@ def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], lis
     """Returns the sort rank of each interned code, and the sorted list of distinct sort keys."""
     values = snapshot.columns.values[field.column].values
     keys = [_value_key(field, field.extract_value(value)) for value in values]
-    ordered = sorted(set(keys))
-    rank = {key: number for number, key in enumerate(ordered)}
+    sorted_keys = sorted(set(keys))
+    rank = {key: index for index, key in enumerate(sorted_keys)}
     # Ranks are doubled, so that a cursor value that is not in the column can fall between two ranks.
-    return np.array([2 * rank[key] for key in keys], np.int64), ordered
+    return np.array([2 * rank[key] for key in keys], np.int64), sorted_keys
 
 
 def _value_key(field: Field, value: str) -> Any:
@@ -202,12 +202,12 @@ def _after_cursor(
     ids = snapshot.columns.ids
     order = ids.order()
     mask = np.zeros(len(order), np.bool_)
-    rest = (
+    remaining_rows = (
         order[: ids.position_before(after[-1])]
         if descending
         else order[ids.position_after(after[-1]) :]
     )
-    mask[rest] = True
+    mask[remaining_rows] = True
     for column, order_field, value in zip(
         reversed(columns), reversed(keys), reversed(after[:-1]), strict=True
     ):
@@ -219,10 +219,10 @@ def _after_cursor(
 def _cursor_sort_key(snapshot: Snapshot, order_field: OrderField, value: Any) -> Any:
     """Converts a cursor value to a numeric key that is comparable with the results of `_sort_key`."""
     if order_field.field.column in snapshot.columns.values:
-        _, ordered = _ranks(snapshot, order_field.field)
+        _, sorted_keys = _ranks(snapshot, order_field.field)
         key = _value_key(order_field.field, value)
-        rank = bisect_left(ordered, key)
-        value = 2 * rank - (rank == len(ordered) or ordered[rank] != key)
+        rank = bisect_left(sorted_keys, key)
+        value = 2 * rank - (rank == len(sorted_keys) or sorted_keys[rank] != key)
     return -max(value, NEVER + 1) if order_field.descending else value
 
 
@@ -245,13 +245,17 @@ def _select_top_rows(
     if len(rows) > max_rows:
         cutoff = np.partition(key, max_rows - 1)[max_rows - 1]
         leading_rows = rows[key < cutoff]
-        tied = np.zeros_like(mask)
-        tied[rows[key == cutoff]] = True
+        is_tied = np.zeros_like(mask)
+        is_tied[rows[key == cutoff]] = True
         return np.concatenate(
             [
                 _sort_rows(snapshot, leading_rows, columns, descending=descending),
                 _select_top_rows(
-                    snapshot, tied, columns[1:], max_rows - len(leading_rows), descending=descending
+                    snapshot,
+                    is_tied,
+                    columns[1:],
+                    max_rows - len(leading_rows),
+                    descending=descending,
                 ),
             ]
         )

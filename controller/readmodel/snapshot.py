@@ -79,22 +79,24 @@ class Snapshot:
         if name == "pending_rollouts":
             return self._all_pending if rows is ALL_ROWS else self._pending_rollouts(rows)
         if name == "synced_ms":
-            synced: Column = np.minimum(self._unchanged_until_ms(rows), self.now_ms)
-            return synced
+            synced_ms: Column = np.minimum(self._unchanged_until_ms(rows), self.now_ms)
+            return synced_ms
         if name == "unchanged_until_ms":
             return self._unchanged_until_ms(rows)
         if name == "unknown":
-            unknown: Column = self._unreachable_since_ms(rows) != NEVER
-            return unknown
+            is_unknown: Column = self._unreachable_since_ms(rows) != NEVER
+            return is_unknown
         if name == "unreachable_since_ms":
             return self._unreachable_since_ms(rows)
         if name in ("mode", "last_known_mode"):
             return self._mode(rows, last_known=name == "last_known_mode")
         if name in ("mode_since_ms", "relay") and self._unreachable_domains:
-            recorded = self.columns.column(name, rows)
-            empty = recorded.dtype.type(NEVER if name == "mode_since_ms" else 0)
-            known: Column = np.where(self._unreachable_since_ms(rows) == NEVER, recorded, empty)
-            return known
+            recorded_values = self.columns.column(name, rows)
+            empty_value = recorded_values.dtype.type(NEVER if name == "mode_since_ms" else 0)
+            known_values: Column = np.where(
+                self._unreachable_since_ms(rows) == NEVER, recorded_values, empty_value
+            )
+            return known_values
         return self.columns.column(name, rows)
 
     def trust_concerns(self, rows: Rows) -> Column:
@@ -139,12 +141,12 @@ class Snapshot:
     @cached_property
     def _unreachable_since_by_domain_code(self) -> npt.NDArray[np.int64]:
         domains = self.columns.values["domain"]
-        since = np.full(len(domains), NEVER, np.int64)
+        since_ms = np.full(len(domains), NEVER, np.int64)
         for domain, at_ms in self._unreachable_domains.items():
             code = domains.existing_code(domain)
             if code:
-                since[code] = at_ms
-        return since
+                since_ms[code] = at_ms
+        return since_ms
 
     def _unreachable_since_ms(self, rows: Rows) -> Column:
         """Returns when each node's controller became unreachable, or `NEVER` if it is reachable or the node has never
@@ -161,8 +163,8 @@ class Snapshot:
         mode = self.columns.column("mode", rows)
         if not self._unreachable_domains:
             return np.zeros_like(mode) if last_known else mode
-        unknown = self._unreachable_since_ms(rows) != NEVER
-        modes: npt.NDArray[Any] = np.where(unknown == last_known, mode, 0)
+        is_unknown = self._unreachable_since_ms(rows) != NEVER
+        modes: npt.NDArray[Any] = np.where(is_unknown == last_known, mode, 0)
         return modes
 
     def _urgency(self, rows: Rows) -> Column:
@@ -176,19 +178,19 @@ class Snapshot:
             is_one_of(mode, (Mode.AUTONOMOUS, Mode.DISCONNECTED)),
             health == node_pb2.RUNTIME_HEALTH_FAILED,
         )
-        urgency = np.zeros(len(mode), np.uint8)
+        urgencies = np.zeros(len(mode), np.uint8)
         for rank, applies in enumerate(problems_by_severity, 1):
-            urgency[applies] = rank
-        urgency[self.in_stages((LifecycleStage.RETIRED,), rows)] = 0
-        return urgency
+            urgencies[applies] = rank
+        urgencies[self.in_stages((LifecycleStage.RETIRED,), rows)] = 0
+        return urgencies
 
     def _integrity(self, rows: Rows) -> Column:
         """Returns each node's integrity state, reporting EXPIRED for attestations that are past their expiry."""
-        recorded = self.columns.column("integrity", rows)
+        recorded_values = self.columns.column("integrity", rows)
         expiry_ms = self.columns.column("attested_until_ms", rows)
-        has_expired = (recorded == Integrity.VERIFIED) & (expiry_ms <= self.now_ms)
+        has_expired = (recorded_values == Integrity.VERIFIED) & (expiry_ms <= self.now_ms)
         integrity: npt.NDArray[Any] = np.where(
-            has_expired, recorded.dtype.type(Integrity.EXPIRED), recorded
+            has_expired, recorded_values.dtype.type(Integrity.EXPIRED), recorded_values
         )
         return integrity
 
@@ -202,12 +204,12 @@ class Snapshot:
         unreachable_since_ms = self._unreachable_since_by_domain_code[
             self.columns.column("domain", rows)
         ]
-        capped: Column = np.where(
+        capped_ms: Column = np.where(
             (until_ms == PRESENT_MS) & (unreachable_since_ms != NEVER),
             unreachable_since_ms,
             until_ms,
         )
-        return capped
+        return capped_ms
 
     def _behind_ms(self, rows: Rows) -> Column:
         """Derives `sync_debt.behind` from the recorded link state. The value is `NEVER` if it cannot be determined."""
@@ -215,19 +217,19 @@ class Snapshot:
         is_linked = is_one_of(mode, (Mode.LIVE, Mode.DELAYED))
         is_offline = ~is_linked & ~is_one_of(mode, (Mode.RETURNING, Mode.REPLAYING))
         offline_ms = self.now_ms - np.clip(seen_ms, 0, self.now_ms)
-        behind: Column = np.where(is_offline & (seen_ms != NEVER), offline_ms, NEVER)
+        behind_ms: Column = np.where(is_offline & (seen_ms != NEVER), offline_ms, NEVER)
         unreachable_ms = self._unreachable_since_ms(rows)[is_linked]
-        behind[is_linked] = np.where(
+        behind_ms[is_linked] = np.where(
             unreachable_ms == NEVER, 0, self.now_ms - np.clip(unreachable_ms, 0, self.now_ms)
         )
-        behind[self.column("has_backlog", rows)] = NEVER
-        return behind
+        behind_ms[self.column("has_backlog", rows)] = NEVER
+        return behind_ms
 
     def _stale_ms(self, rows: Rows) -> Column:
         """Returns the age of each node's reported state, or `NEVER` if the node has not reported."""
-        report = self._unchanged_until_ms(rows)
-        stale: npt.NDArray[Any] = np.clip(report, 0, self.now_ms)
+        report_ms = self._unchanged_until_ms(rows)
+        stale_ms: npt.NDArray[Any] = np.clip(report_ms, 0, self.now_ms)
         # Subtract in place. Avoiding temporary arrays is eight times faster for a million rows.
-        np.subtract(self.now_ms, stale, out=stale)
-        stale[report == NEVER] = NEVER
-        return stale
+        np.subtract(self.now_ms, stale_ms, out=stale_ms)
+        stale_ms[report_ms == NEVER] = NEVER
+        return stale_ms

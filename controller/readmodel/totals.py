@@ -131,7 +131,7 @@ class Totals:
         self,
         domains: npt.NDArray[np.int32],
         values: Mapping[str, npt.NDArray[Any]],
-        interned: Mapping[str, Sequence[Any]],
+        interned_values: Mapping[str, Sequence[Any]],
         delta: int,
         *,
         count_nodes: bool,
@@ -155,8 +155,8 @@ class Totals:
             np.add.at(matrix, rows, float(delta))  # An integer operand is much slower.
         if "health" in values:
             is_ok = values["health"] == node_pb2.RUNTIME_HEALTH_OK
-            healthy = rows[is_ok & np.isin(values["mode"], _IN_CONTACT_MODES)]
-            np.add.at(matrix, healthy + _STARTS["healthy"], float(delta))
+            healthy_rows = rows[is_ok & np.isin(values["mode"], _IN_CONTACT_MODES)]
+            np.add.at(matrix, healthy_rows + _STARTS["healthy"], float(delta))
         for name, array in values.items():
             if name in ENUMS:
                 offsets = np.where(array < ENUMS[name], array, 0).astype(np.int64)
@@ -164,24 +164,26 @@ class Totals:
             if name in SUMMED:
                 np.add.at(matrix, rows + _STARTS[name], delta * array.astype(np.float64))
             if name in DISTRIBUTIONS:
-                self._update_distribution(name, domains, array, interned.get(name), delta)
+                self._update_distribution(name, domains, array, interned_values.get(name), delta)
 
     def _update_distribution(
         self,
         name: str,
         domains: npt.NDArray[np.int32],
         array: npt.NDArray[Any],
-        interned: Sequence[Any] | None,
+        interned_values: Sequence[Any] | None,
         delta: int,
     ) -> None:
         codes = array
-        if interned is None:
-            numbers, codes = np.unique(array, return_inverse=True)
-            interned = numbers.tolist()
-        pairs, counts = np.unique(domains * np.int64(len(interned)) + codes, return_counts=True)
+        if interned_values is None:
+            distinct_values, codes = np.unique(array, return_inverse=True)
+            interned_values = distinct_values.tolist()
+        pairs, counts = np.unique(
+            domains * np.int64(len(interned_values)) + codes, return_counts=True
+        )
         for pair, count in zip(pairs.tolist(), counts.tolist(), strict=True):
-            domain, code = divmod(pair, len(interned))
-            self._add(domain, name, interned[code], delta * count)
+            domain, code = divmod(pair, len(interned_values))
+            self._add(domain, name, interned_values[code], delta * count)
 
     def _grow(self, domain: int) -> None:
         if domain >= len(self._matrix):
@@ -196,9 +198,9 @@ class Totals:
             distribution = self._distributions[domain] = _new_distributions()
         for counters in (distribution, *self._groups_by_domain.get(domain, ())):
             counter = counters[name]
-            remaining = counter[value] + delta
-            if remaining:
-                counter[value] = remaining
+            new_count = counter[value] + delta
+            if new_count:
+                counter[value] = new_count
             else:
                 del counter[value]
 

@@ -81,13 +81,13 @@ def invalidate_trust_after_restore(columns: NodeColumns, state: FederationState)
 
 
 def invalidate_trust_after_commit(
-    columns: NodeColumns, state: FederationState, applied: AppliedCommit
+    columns: NodeColumns, state: FederationState, applied_commit: AppliedCommit
 ) -> None:
     """Marks rows as stale if a commit changes the revocations, TPM allowlists or TPM manufacturers that apply
     to them.
     """
     changed_domains = set()
-    for domain, subject, aspect in applied.non_node_keys():
+    for domain, subject, aspect in applied_commit.non_node_keys():
         collection = subject.partition("/")[0]
         if aspect == REVOCATION:
             _mark_revoked(columns, state, [(domain, subject)])

@@ -46,12 +46,13 @@ def build_child_declaration(
 
 def child_controllers(config: ControllerConfig, state: FederationState) -> dict[str, str]:
     """Returns the domain of each child controller, keyed by controller ID. Retired children are excluded."""
-    table = state.authority
+    authority_table = state.authority
     return {
         controller: domain
-        for parent in table.domains_represented_by(config.controller.id)
-        for domain in table.children_of(parent)
-        if (controller := table.records[domain].controller) and is_known_domain(state, domain)
+        for parent in authority_table.domains_represented_by(config.controller.id)
+        for domain in authority_table.children_of(parent)
+        if (controller := authority_table.records[domain].controller)
+        and is_known_domain(state, domain)
     }
 
 

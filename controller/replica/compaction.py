@@ -18,7 +18,7 @@ from controller.eventlog.archive.segment import SEGMENT_BYTES, SEGMENT_COMMITS
 from controller.eventlog.errors import Fenced, HeadMoved, LogError
 from controller.eventlog.port import Leadership
 from controller.replica.replica import Replica
-from controller.scheduling.time_slices import TimeSlices
+from controller.scheduling.time_slices import TimeSlicer
 
 _log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class LogCompactor:
         self._log = log
         self._budget_bytes = budget_bytes
         self._max_backlog_bytes = MAX_BACKLOG_BUDGETS * budget_bytes
-        self._time_slices = TimeSlices()
+        self._time_slices = TimeSlicer()
         #: Value of `applied_bytes` up to which all full segments are archived.
         self._archived_bytes = -SEGMENT_BYTES
         self._published_to = -1

@@ -176,8 +176,8 @@ def _make_private(directory: Path) -> None:
         if not directory.is_dir():
             raise
         # A container volume may be owned by root. The umask still keeps the files in it private.
-        fields = {"directory": str(directory), "error": error.strerror}
-        _log.warning("data directory is readable by other users", extra=fields)
+        log_fields = {"directory": str(directory), "error": error.strerror}
+        _log.warning("data directory is readable by other users", extra=log_fields)
 
 
 def _build_etcd_access(settings: LogSection) -> EtcdAccess:

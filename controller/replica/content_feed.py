@@ -73,9 +73,10 @@ class ContentFeed:
 
     def set_followers(self, replicas: Iterable[str]) -> None:
         """Updates the set of other replicas. A new replica is treated as if it had just polled."""
-        now_s, previous = time.monotonic(), self._followers
+        now_s, previous_followers = time.monotonic(), self._followers
         self._followers = {
-            replica: previous.get(replica) or _Follower(now_s, now_s) for replica in replicas
+            replica: previous_followers.get(replica) or _Follower(now_s, now_s)
+            for replica in replicas
         }
 
     def record_heartbeat(self, replica: str) -> None:
@@ -110,14 +111,20 @@ class ContentFeed:
             self._notify()
         if is_same_epoch:
             await self._wait_until(lambda: self._position > position, POLL_TIMEOUT_S)
-        oldest = self._position - len(self._items)
-        first = max(position, oldest)
-        items = list(islice(self._items, first - oldest, first - oldest + PAGE_ITEMS))
+        oldest_position = self._position - len(self._items)
+        first_position = max(position, oldest_position)
+        items = list(
+            islice(
+                self._items,
+                first_position - oldest_position,
+                first_position - oldest_position + PAGE_ITEMS,
+            )
+        )
         return content_pb2.GetAdditionsResponse(
             epoch=self._epoch,
-            position=first + len(items),
+            position=first_position + len(items),
             items=items,
-            has_gap=not is_same_epoch or position < oldest,
+            has_gap=not is_same_epoch or position < oldest_position,
         )
 
     async def wait_until_replicated(self) -> None:

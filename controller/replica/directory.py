@@ -44,13 +44,13 @@ class ReplicaDirectory:
     async def read(self) -> dict[str, replica_pb2.Replica]:
         """Returns all replicas, keyed and sorted by ID. Raises `LogError`."""
         records = await self.etcd.records(MAX_REPLICAS) if self.etcd is not None else []
-        others = [
+        other_replicas = [
             replica
             for replica in map(replica_pb2.Replica.FromString, records)
             if replica.id != self.local_record.id
         ]
         replicas = sorted(
-            [self.local_record, *others[: MAX_REPLICAS - 1]], key=lambda replica: replica.id
+            [self.local_record, *other_replicas[: MAX_REPLICAS - 1]], key=lambda replica: replica.id
         )
         return {replica.id: replica for replica in replicas}
 

@@ -172,11 +172,13 @@ class Journal:
         """The number of requests queued for the next commit."""
         return len(self._queue)
 
-    async def submit(self, decide: Callable[[Proposal], T], trace: str = "") -> CommitResult[T]:
+    async def submit(
+        self, decide: Callable[[Proposal], T], traceparent: str = ""
+    ) -> CommitResult[T]:
         """Calls `decide` to add events to the next commit, and returns once that commit is durable and applied.
 
         If `decide` raises an exception, its events are discarded and the exception propagates to the caller. If the
-        events do not fit, `decide` is called again for the following commit. `trace` is the caller's trace context.
+        events do not fit, `decide` is called again for the following commit. `traceparent` is the caller's trace context.
 
         Raises `JournalClosed`, `JournalOverloaded`, `WriteOutcomeUnknown`, `LogUnavailable`, `CommitTooLarge`.
         """
@@ -186,10 +188,10 @@ class Journal:
             raise JournalOverloaded(
                 f"too many queued writes (limit {MAX_QUEUED_REQUESTS}); retry later"
             )
-        done: asyncio.Future[CommitResult[T]] = self._loop.create_future()
-        self._queue.append(_Request(decide, done, trace))
+        result_future: asyncio.Future[CommitResult[T]] = self._loop.create_future()
+        self._queue.append(_Request(decide, result_future, traceparent))
         self._wake.set()
-        return await done
+        return await result_future
 
     def close_for_rebuild(self, rebuild: RebuildRequired) -> JournalClosed:
         """Closes the journal so that the replica can restart in process. Returns the error to raise to callers."""
@@ -370,9 +372,9 @@ class Journal:
             self.failed.set_result(error)
 
 
-def _complete_request(request: _Request, committed: CommitResult[Any]) -> None:
+def _complete_request(request: _Request, commit_result: CommitResult[Any]) -> None:
     if not request.future.done():
-        request.future.set_result(committed)
+        request.future.set_result(commit_result)
 
 
 def _reject_request(request: _Request, error: Exception) -> None:

@@ -69,14 +69,14 @@ def current_freshness(replica: Replica) -> Freshness:
     )
 
 
-def require_node(state_view: StateView, subject: str, within: str = "") -> NodeAt:
-    """Returns the node named `subject`. If the ID is ambiguous, prefers a node in the subtree of `within`.
+def require_node(state_view: StateView, subject: str, within_domain: str = "") -> NodeAt:
+    """Returns the node named `subject`. If the ID is ambiguous, prefers a node in the subtree of `within_domain`.
 
     Raises `NotFound`. The error includes the node's domain, if known.
     """
-    node = find_node(state_view, subject, within)
+    node = find_node(state_view, subject, within_domain)
     if node is None:
-        placement = find_node_placement(state_view, subject, within)
+        placement = find_node_placement(state_view, subject, within_domain)
         metadata = {"subject": subject}
         detail = "not found"
         if placement is not None:
@@ -128,12 +128,12 @@ def require_node_in_domain(state_view: StateView, subject: str, domain: str) -> 
     return node
 
 
-def check_etag(expected: str, current: str, subject: str) -> None:
-    """Raises `EtagMismatch` if `expected` is set and differs from the `current` etag."""
-    if expected and expected != current:
+def check_etag(expected_etag: str, current: str, subject: str) -> None:
+    """Raises `EtagMismatch` if `expected_etag` is set and differs from the `current` etag."""
+    if expected_etag and expected_etag != current:
         raise EtagMismatch(
             f"{subject} has changed since it was read (current etag {current}, expected "
-            f"{expected[:80]}); review the latest version and retry",
+            f"{expected_etag[:80]}); review the latest version and retry",
             subject=subject,
             etag=current,
         )
@@ -196,9 +196,9 @@ def draft_desired_state(
         mask: The fields of `change` to apply to the current desired state.
     """
     current = DESIRED_STATE.read(context.proposal, domain, subject) or node_pb2.DesiredState()
-    desired = apply_update_mask(mask, current, change)
-    check_desired_state(desired)
-    context.write(domain, subject, DESIRED_STATE, desired)
+    desired_state = apply_update_mask(mask, current, change)
+    check_desired_state(desired_state)
+    context.write(domain, subject, DESIRED_STATE, desired_state)
 
 
 def draft_enrolled_node(
@@ -227,7 +227,7 @@ def draft_node(
     domain: str,
     subject: str,
     spec: node_pb2.NodeSpec,
-    desired: node_pb2.DesiredState | None,
+    desired_state: node_pb2.DesiredState | None,
 ) -> None:
     """Drafts the events that create a node: existence, placement, spec, desired state, assignment and lifecycle.
 
@@ -261,8 +261,8 @@ def draft_node(
             facts_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now),
         )
         context.write(domain, subject, NODE_SPEC, spec)
-        if desired is not None:
-            context.write(domain, subject, DESIRED_STATE, desired)
+        if desired_state is not None:
+            context.write(domain, subject, DESIRED_STATE, desired_state)
     context.write(
         domain,
         subject,

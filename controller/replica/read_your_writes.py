@@ -51,16 +51,16 @@ class WriteArrivalWaiter:
     async def _wait(self, positions: Mapping[StreamId, int], timeout_s: float) -> bool:
         if self._are_applied(positions):
             return True
-        arrived = asyncio.Event()
+        arrival_event = asyncio.Event()
 
         def on_applied(_: AppliedCommit) -> None:
             if self._are_applied(positions):
-                arrived.set()
+                arrival_event.set()
 
         with self._changes.listen(on_applied):
             try:
                 async with asyncio.timeout(timeout_s):
-                    await arrived.wait()
+                    await arrival_event.wait()
             except TimeoutError:
                 return False
         return True
@@ -92,11 +92,11 @@ def _iter_receipts(reply: Message) -> Iterator[receipt_pb2.WriteReceipt]:
 
 def _highest_sequences(receipts: list[receipt_pb2.WriteReceipt]) -> dict[StreamId, int]:
     """Returns the highest sequence number of each stream in `receipts`."""
-    highest: dict[StreamId, int] = {}
+    highest_sequences: dict[StreamId, int] = {}
     for receipt in receipts:
         origin = Origin(receipt.controller, receipt.incarnation)
         for position in receipt.positions:
             if position.lane in LANES:
                 stream = StreamId(position.domain, origin, Lane(position.lane))
-                highest[stream] = max(highest.get(stream, 0), position.sequence)
-    return highest
+                highest_sequences[stream] = max(highest_sequences.get(stream, 0), position.sequence)
+    return highest_sequences

@@ -65,7 +65,7 @@ class Reconciler(ABC, Generic[K]):
     def enqueue_initial(self) -> None:
         """Enqueues the initial keys when this replica becomes the leader."""
 
-    def on_commit(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Enqueues the keys affected by a commit. Runs synchronously on the commit path, so it must be fast."""
 
     @abstractmethod

@@ -361,25 +361,27 @@ class Replica:
         await self.store.wait_for_writer()
 
     def _on_applied(
-        self, applied: AppliedCommit, commit: event_pb2.Commit, size: int, head: Head
+        self, applied_commit: AppliedCommit, commit: event_pb2.Commit, size_bytes: int, head: Head
     ) -> RebuildRequired | None:
         """Updates all derived state for an applied commit.
 
         If a rebuild is needed, returns the exception that the caller must raise after responding to clients.
         """
         self.continuity.applied_head = head
-        GC_TUNER.record_commit(size)
-        self.applied_bytes += size
-        self._recent_commits.add(commit, size)
-        self.authorizer.on_commit(applied)
-        self.revocations.on_commit(applied)
-        self.membership_copies.on_commit(applied)
-        self.histories.record_commit(applied)
-        self.store.record_commit(applied, head.hash)
-        self.changes.publish(applied)
-        if applied.authority_changed and self._replayed.is_set():
+        GC_TUNER.record_commit(size_bytes)
+        self.applied_bytes += size_bytes
+        self._recent_commits.add(commit, size_bytes)
+        self.authorizer.on_commit(applied_commit)
+        self.revocations.on_commit(applied_commit)
+        self.membership_copies.on_commit(applied_commit)
+        self.histories.record_commit(applied_commit)
+        self.store.record_commit(applied_commit, head.hash)
+        self.changes.publish(applied_commit)
+        if applied_commit.authority_changed and self._replayed.is_set():
             return self._on_control_change()
-        if self._blocked_reason in PAUSE_REASONS or applied.keys_for(DOMAIN_MOVE, MOVE_REPLY):
+        if self._blocked_reason in PAUSE_REASONS or applied_commit.keys_for(
+            DOMAIN_MOVE, MOVE_REPLY
+        ):
             self.refresh_signing_key()
         return None
 
@@ -440,25 +442,25 @@ class Replica:
 
     async def _run_as_standby(self) -> LeadershipLease:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
-        follower = asyncio.create_task(self._follow(), name="follow")
+        follow_task = asyncio.create_task(self._follow(), name="follow")
         key_sync = spawn(restart_on_failure(self.keys.follow_leader), on_failure=None)
         campaign = asyncio.create_task(
             self.log.campaign(candidate_name(self.config), self.config.log.lease_ttl_s),
             name="campaign",
         )
         try:
-            await asyncio.wait({follower, campaign}, return_when=asyncio.FIRST_COMPLETED)
-            if not follower.done():
+            await asyncio.wait({follow_task, campaign}, return_when=asyncio.FIRST_COMPLETED)
+            if not follow_task.done():
                 # Inside the `try`, so that a cancellation during this wait still releases the lease.
-                await cancel_and_wait(follower, key_sync)
+                await cancel_and_wait(follow_task, key_sync)
                 return campaign.result()
-            follower.result()
+            follow_task.result()
             raise RuntimeError("the log follower exited unexpectedly")
         except BaseException:
             await self._cancel_campaign(campaign)
             raise
         finally:
-            await cancel_and_wait(follower, key_sync)
+            await cancel_and_wait(follow_task, key_sync)
 
     async def _cancel_campaign(self, campaign: asyncio.Task[LeadershipLease]) -> None:
         """Cancels a campaign, and releases the lease if the campaign has already won."""
@@ -537,7 +539,9 @@ class Replica:
             self.identity,
             self.signer,
             self.config.controller.replica,
-            lambda applied, commit, size: self._on_applied(applied, commit, size, journal.head),
+            lambda applied, commit, size_bytes: self._on_applied(
+                applied, commit, size_bytes, journal.head
+            ),
             self.telemetry,
             self.steady_clock.parent_ms,
         )

@@ -178,8 +178,8 @@ class ArchivePruner:
         if cutoffs.keys().isdisjoint(held_domains):
             return
         segments = self._log.trimmed_segments()
-        for start in range(0, len(segments), SEGMENTS_PER_JOB):
-            group = segments[start : start + SEGMENTS_PER_JOB]
+        for start_index in range(0, len(segments), SEGMENTS_PER_JOB):
+            group = segments[start_index : start_index + SEGMENTS_PER_JOB]
             if any(segment.level for segment in group):
                 await self._prune(group, cutoffs)
         # Reset `finished_to`, because the released domain may have a longer retention period than the others.
@@ -204,15 +204,17 @@ class ArchivePruner:
             return
         for reports_factor, state_factor in _RETENTION_STEPS:
             segments = self._log.trimmed_segments()
-            for start in range(0, len(segments), SEGMENTS_PER_JOB):
+            for start_index in range(0, len(segments), SEGMENTS_PER_JOB):
                 if (await self._log.measure_storage()).used_fraction < DISK_PRESSURE_FRACTION:
                     return
-                group = segments[start : start + SEGMENTS_PER_JOB]
+                group = segments[start_index : start_index + SEGMENTS_PER_JOB]
                 if not self._fully_pruned.issuperset(group):
                     cutoffs = self._cutoffs(now_ms, reports_factor, state_factor)
                     await self._prune(group, cutoffs)
-        end = segments[-1].end if segments else 0
-        self._fully_pruned = {segment for segment in self._log.segments if segment.end <= end}
+        end_offset = segments[-1].end if segments else 0
+        self._fully_pruned = {
+            segment for segment in self._log.segments if segment.end <= end_offset
+        }
 
     def _cutoffs(
         self, now_ms: int, reports_factor: float = 1, state_factor: float = 1
@@ -293,13 +295,13 @@ def _open_copies(location: str) -> SegmentCopies:
 def _find_candidate_groups(segments: Sequence[Segment]) -> list[Sequence[Segment]]:
     """Returns, for each level, the first group of adjacent segments that is large enough for a pruning job."""
     by_level: dict[int, Sequence[Segment]] = {}
-    start = 0
+    start_index = 0
     for index, segment in enumerate(segments):
-        if segment.level != segments[start].level:
-            start = index
-        is_full = index - start + 1 == SEGMENTS_PER_JOB
+        if segment.level != segments[start_index].level:
+            start_index = index
+        is_full = index - start_index + 1 == SEGMENTS_PER_JOB
         if is_full:
             if segment.level < MAX_EARLY_PRUNING_LEVEL:
-                by_level.setdefault(segment.level, segments[start : index + 1])
-            start = index + 1
+                by_level.setdefault(segment.level, segments[start_index : index + 1])
+            start_index = index + 1
     return list(by_level.values())

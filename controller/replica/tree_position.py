@@ -40,11 +40,11 @@ class TreePosition:
 
 def find_tree_position(state: FederationState, domain: str) -> TreePosition | None:
     """Returns the position of a domain's controller, or None before its first contact with the parent."""
-    table = state.authority
-    path = table.path_of(domain)
+    authority_table = state.authority
+    path = authority_table.path_of(domain)
     if path is None:
         return None
-    ancestors = table.controllers_on_path(path[-2]) if len(path) > 1 else ()
+    ancestors = authority_table.controllers_on_path(path[-2]) if len(path) > 1 else ()
     return TreePosition(domain, next(iter(ancestors), ""))
 
 

@@ -196,11 +196,11 @@ class Writer:
             )
         journal = self._journal()
         with self._telemetry.span("write.commit") as span:
-            committed = await journal.submit(
+            commit_result = await journal.submit(
                 lambda proposal: self._decide_traced(span.context, call, journal, proposal),
                 span.context,
             )
-        decision = committed.value
+        decision = commit_result.value
         if decision.forward_to:
             try:
                 return ForwardedWriteResult(await self._forward_and_wait(call, decision.forward_to))
@@ -208,19 +208,19 @@ class Writer:
                 # The write was not executed anywhere. Route it again, treating that controller as unreachable.
                 unreachable = (*call.unreachable_masters, decision.forward_to)
                 return await self.execute(call._replace(unreachable_masters=unreachable))
-        offset = committed.offset
+        offset = commit_result.offset
         if decision.repeated:
             decision, offset = self._original_outcome(call)
         await self._wait_durable(call, decision.positions)
         return LocalWriteResult(self._build_receipt(call, journal, decision, offset, levels))
 
     def _decide_traced(
-        self, trace: str, call: WriteCall, journal: Journal, proposal: Proposal
+        self, traceparent: str, call: WriteCall, journal: Journal, proposal: Proposal
     ) -> _Decision:
         """Runs `_decide` within the write's trace, because the journal task has no trace context."""
-        if not trace:
+        if not traceparent:
             return self._decide(call, journal, proposal)
-        with self._telemetry.span("write.decide", parent=trace):
+        with self._telemetry.span("write.decide", parent=traceparent):
             return self._decide(call, journal, proposal)
 
     async def _forward_and_wait(self, call: WriteCall, master_of_record: str) -> bytes:
@@ -330,8 +330,8 @@ class Writer:
 
     def _route(self, call: WriteCall, journal: Journal) -> WriteDecision:
         """Decides whether to execute the write locally or forward it to the master-of-record."""
-        table = self._state.authority
-        record = table.records.get(call.domain)
+        authority_table = self._state.authority
+        record = authority_table.records.get(call.domain)
         controller = journal.identity.controller
         master_of_record = record.master_of_record if record is not None else ""
         link_up = master_of_record not in (
@@ -339,7 +339,9 @@ class Writer:
             controller,
             *call.unreachable_masters,
         ) and self._forwarder.link_up(master_of_record)
-        return table.decide_write(controller, self._own_domain, call.domain, link_up=link_up)
+        return authority_table.decide_write(
+            controller, self._own_domain, call.domain, link_up=link_up
+        )
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `ServiceError` if an earlier attempt was forwarded and may have been executed remotely."""

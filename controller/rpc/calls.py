@@ -378,13 +378,13 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
     ) -> Any:
         """Returns the wrapped handler for an RPC, or None if the method is unknown."""
         method = handler_call_details.method
-        wrapped = self._wrapped.get(method)
-        if wrapped is None:
+        wrapped_handler = self._wrapped.get(method)
+        if wrapped_handler is None:
             handler = await continuation(handler_call_details)
             if handler is None:
                 return None
-            wrapped = self._wrapped[method] = self._wrap(method, handler)
-        return wrapped
+            wrapped_handler = self._wrapped[method] = self._wrap(method, handler)
+        return wrapped_handler
 
     def _wrap(self, method: str, handler: Any) -> Any:
         kind = rpc_type_name(handler.request_streaming, handler.response_streaming)

@@ -148,13 +148,17 @@ class HistoryReader:
             stream_state is not None
             and (offset := stream_state.index.find_offset(sequence)) is not None
         ):
-            raw = self._prefetched.get((stream, sequence)) or await self._read(
+            encoded_event = self._prefetched.get((stream, sequence)) or await self._read(
                 offset, stream, sequence
             )
-            if raw and (write := self._state.decoder.decode(stream, sequence, raw)):
+            if encoded_event and (
+                write := self._state.decoder.decode(stream, sequence, encoded_event)
+            ):
                 ref = EventRef(Key(stream.domain, write.subject, write.aspect), write.dot)
                 time_ms = stream_state.index.commit_time_ms(sequence) or 0
-                return HistoricalEvent(ref, write, event_pb2.Event.FromString(raw), offset, time_ms)
+                return HistoricalEvent(
+                    ref, write, event_pb2.Event.FromString(encoded_event), offset, time_ms
+                )
         self.missing_count += 1
         return None
 
@@ -221,13 +225,13 @@ class HistoryWalk:
     """
 
     def __init__(
-        self, reader: HistoryReader, starts: Iterable[EventRef], can_read: DomainVisibility
+        self, reader: HistoryReader, start_refs: Iterable[EventRef], can_read: DomainVisibility
     ) -> None:
         self._reader = reader
         self._can_read = can_read
         self._visited: set[EventRef] = set()
         self._heap: list[tuple[int, EventRef]] = []
-        self._push(starts)
+        self._push(start_refs)
 
     @property
     def pending(self) -> list[EventRef]:
@@ -471,16 +475,16 @@ async def siblings_at(
     """
     current = start_values or reader.current_state.siblings(key)
     current_by_dot = {write.dot: write for write in current if write.dot != excluded_write}
-    pending = head_refs(key, current)
-    visited = set(pending)
+    pending_refs = head_refs(key, current)
+    visited_refs = set(pending_refs)
     writes: list[Write] = []
-    while pending:
-        ref = pending.pop()
+    while pending_refs:
+        ref = pending_refs.pop()
         commit_ms = reader.time_ms(ref)
         if commit_ms is not None and commit_ms <= time_ms and ref.dot in current_by_dot:
             writes.append(current_by_dot[ref.dot])
             continue
-        if len(visited) % KEYS_PER_SLICE == 0:  # Cached reads never yield to the event loop.
+        if len(visited_refs) % KEYS_PER_SLICE == 0:  # Cached reads never yield to the event loop.
             await asyncio.sleep(0)
         historical_event = await reader.read_event(ref)
         if historical_event is None:
@@ -491,10 +495,10 @@ async def siblings_at(
         predecessors = [
             predecessor
             for predecessor in predecessors_in_domain(ref, historical_event.event)
-            if predecessor not in visited
+            if predecessor not in visited_refs
         ]
-        visited.update(predecessors)
-        pending.extend(predecessors)
+        visited_refs.update(predecessors)
+        pending_refs.extend(predecessors)
     return merge_writes(writes)
 
 

@@ -273,10 +273,10 @@ class _ResourceView(Generic[M]):
         """Returns the names of all resources ever known in the scope, in order."""
         return self._methods.candidates(self._request, self._scope)
 
-    def touched(self, applied: AppliedCommit) -> Iterator[str]:
+    def touched(self, applied_commit: AppliedCommit) -> Iterator[str]:
         """Yields the resources that a commit changed."""
         kind = self._methods.kind
-        for key in applied.keys:
+        for key in applied_commit.keys:
             subject = self._methods.subject_for_key(key)
             if subject.startswith(f"{kind.collection}/") and self._scope.covers(key.domain):
                 yield kind.name(key.domain, subject)

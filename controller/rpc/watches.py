@@ -74,7 +74,7 @@ class WatchView(Protocol[Resource_co]):
     def items(self) -> Iterable[str]:
         """Returns all items that may be visible now, in display order."""
 
-    def touched(self, applied: AppliedCommit) -> Iterable[str]:
+    def touched(self, applied_commit: AppliedCommit) -> Iterable[str]:
         """Returns the items that a commit may have changed."""
 
     def keys(self, item: str) -> Iterable[Key]:
@@ -145,20 +145,20 @@ class Watch(Generic[R]):
         next_poll_s = now() if self._poll is not None else deadline_s
         while now() < deadline_s:
             try:
-                applied = await subscription.next(
+                applied_commit = await subscription.next(
                     max(0.0, min(next_bookmark_s, next_poll_s, deadline_s) - now())
                 )
             except SlowWatcher:
                 yield WatchEvent(token)
                 raise
-            if applied is not None:
-                if applied.keys_for(RETIREMENT):
+            if applied_commit is not None:
+                if applied_commit.keys_for(RETIREMENT):
                     raise _domain_retired_error()
-                for item in dict.fromkeys(self._view.touched(applied)):
+                for item in dict.fromkeys(self._view.touched(applied_commit)):
                     event = self._build_event(item, token)
                     if event is not None:
                         yield event
-                token = self._tokens.safe_token(applied.offset + 1)
+                token = self._tokens.safe_token(applied_commit.offset + 1)
             if self._poll is not None and now() >= next_poll_s:
                 for item in await self._poll():
                     event = self._build_event(item, token)
@@ -246,13 +246,15 @@ class ResumeTokens:
         return resume_position(token, self._query, int, range(self._state.next_offset + 1))
 
 
-def resume_position(token: str, query: str, kind: type[T], known: Container[T] | None = None) -> T:
+def resume_position(
+    token: str, query: str, kind: type[T], known_positions: Container[T] | None = None
+) -> T:
     """Decodes the position in a resume token. Raises `InvalidWrite` or `ServiceError`.
 
-    `query` is the watch's query digest. `known`, if given, contains the positions from which the watch can resume.
+    `query` is the watch's query digest. `known_positions`, if given, contains the positions from which the watch can resume.
     """
     token_query, position = decode_token(token, "resume_token", kind)
-    if token_query != query or (known is not None and position not in known):
+    if token_query != query or (known_positions is not None and position not in known_positions):
         raise token_expired_error(
             "resume_token is too old or belongs to a different event log, process or query"
         )

@@ -24,9 +24,9 @@ class Pacer:
         #: When the timer fires. Tracked separately because uvloop's handle for an immediate callback has no due time.
         self._due_s = 0.0
 
-    def add(self, wake: asyncio.Event, max_delay_s: float = math.inf) -> None:
-        """Adds an item to the next batch. `wake` is set when the batch is released, within `max_delay_s`."""
-        self._waiting.append(wake)
+    def add(self, wake_event: asyncio.Event, max_delay_s: float = math.inf) -> None:
+        """Adds an item to the next batch. `wake_event` is set when the batch is released, within `max_delay_s`."""
+        self._waiting.append(wake_event)
         is_full = len(self._waiting) >= self._batch_size
         delay_s = 0.0 if is_full else min(max_delay_s, self._batches.wait_s(time.monotonic()))
         loop = asyncio.get_running_loop()
@@ -40,5 +40,5 @@ class Pacer:
     def _start_batch(self) -> None:
         self._batches.take(time.monotonic())
         waiting, self._waiting, self._timer = self._waiting, [], None
-        for wake in waiting:
-            wake.set()
+        for wake_event in waiting:
+            wake_event.set()

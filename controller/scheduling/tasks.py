@@ -17,11 +17,11 @@ CANCEL_AGAIN_S = 0.2
 
 async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
     """Cancels tasks and waits for all of them to finish, ignoring their exceptions."""
-    pending = {task for task in tasks if not task.done()}
-    while pending:
-        for task in pending:
+    pending_tasks = {task for task in tasks if not task.done()}
+    while pending_tasks:
+        for task in pending_tasks:
             task.cancel()
-        _, pending = await asyncio.wait(pending, timeout=CANCEL_AGAIN_S)
+        _, pending_tasks = await asyncio.wait(pending_tasks, timeout=CANCEL_AGAIN_S)
     for task in tasks:
         # This also detaches the `CancelledError` from the task. Its traceback would otherwise keep the task's locals,
         # such as a gRPC call and its socket, alive until the next garbage collection.
@@ -72,14 +72,14 @@ def get_task_error(task: asyncio.Task[Any]) -> BaseException | None:
 
 async def open_in_thread(path: Path, mode: Literal["rb", "wb"]) -> BinaryIO:
     """Opens a file without blocking the event loop, and closes it if the caller is cancelled. Raises `OSError`."""
-    opening = asyncio.get_running_loop().run_in_executor(None, lambda: path.open(mode))
+    open_future = asyncio.get_running_loop().run_in_executor(None, lambda: path.open(mode))
     try:
-        return await asyncio.shield(opening)
+        return await asyncio.shield(open_future)
     except asyncio.CancelledError:
-        opening.add_done_callback(_close_unclaimed)
+        open_future.add_done_callback(_close_unclaimed)
         raise
 
 
-def _close_unclaimed(opening: asyncio.Future[Any]) -> None:
-    if opening.exception() is None:
-        opening.result().close()
+def _close_unclaimed(open_future: asyncio.Future[Any]) -> None:
+    if open_future.exception() is None:
+        open_future.result().close()

@@ -37,11 +37,11 @@ class RpcCounter:
 RPC_COUNTER = RpcCounter()
 
 
-class TimeSlices:
+class TimeSlicer:
     """Paces one kind of background work."""
 
-    def __init__(self, calls: RpcCounter = RPC_COUNTER) -> None:
-        self._calls = calls
+    def __init__(self, rpc_counter: RpcCounter = RPC_COUNTER) -> None:
+        self._calls = rpc_counter
         self._share = IDLE_SHARE
 
     async def pause(self, spent_s: float) -> None:

@@ -15,7 +15,7 @@ from itertools import filterfalse
 from typing import Generic, TypeVar
 
 from controller.scheduling.deadline_queue import DeadlineQueue
-from controller.scheduling.time_slices import TimeSlices
+from controller.scheduling.time_slices import TimeSlicer
 from souverix.telemetry.port import Instrument
 
 K = TypeVar("K")
@@ -42,9 +42,9 @@ _log = logging.getLogger(__name__)
 class WorkQueue(Generic[K]):
     """One reconciler's work queue. `errors` is the metric that counts its failures."""
 
-    def __init__(self, reconciler: str, errors: Instrument) -> None:
+    def __init__(self, reconciler: str, error_counter: Instrument) -> None:
         self._reconciler = reconciler
-        self._errors = errors
+        self._errors = error_counter
         #: The due keys and their order. With a million nodes, an OrderedDict would use twice as much memory.
         self._ready: set[K] = set()
         self._order: deque[K] = deque()
@@ -57,7 +57,7 @@ class WorkQueue(Generic[K]):
         #: The most recently logged error, used to suppress duplicates.
         self._last_logged = ""
         self._wake = asyncio.Event()
-        self._time_slices = TimeSlices()
+        self._time_slices = TimeSlicer()
         self._spent_s = 0.0
 
     # Adding keys.
@@ -198,8 +198,8 @@ class WorkQueue(Generic[K]):
         text = f"{type(error).__name__}: {error}"
         if text not in (previous_error, self._last_logged):
             self._last_logged = text
-            fields = {"reconciler": self._reconciler, "key": key, "error": str(error)}
+            log_fields = {"reconciler": self._reconciler, "key": key, "error": str(error)}
             # Souverix exceptions are self-explanatory. Built-in exceptions indicate a bug and need a traceback.
             is_bug = type(error).__module__ == "builtins"
-            _log.warning("reconcile failed", extra=fields, exc_info=error if is_bug else None)
+            _log.warning("reconcile failed", extra=log_fields, exc_info=error if is_bug else None)
         return text

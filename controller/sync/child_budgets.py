@@ -62,8 +62,8 @@ class ChildBudgets:
             )
             self._stored = encoded_usage
         except OSError as error:
-            fields = {"path": str(self._file), "error": str(error)}
-            _log.warning("failed to persist the quota usage of child controllers", extra=fields)
+            log_fields = {"path": str(self._file), "error": str(error)}
+            _log.warning("failed to persist the quota usage of child controllers", extra=log_fields)
 
     def _create_budget(
         self, controller: str, used: Mapping[LimitMeasure, float], since_ms: int
@@ -99,5 +99,5 @@ class ChildBudgets:
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-            fields = {"path": str(self._file), "error": str(error)}
-            _log.warning("failed to load the quota usage of child controllers", extra=fields)
+            log_fields = {"path": str(self._file), "error": str(error)}
+            _log.warning("failed to load the quota usage of child controllers", extra=log_fields)

@@ -118,10 +118,10 @@ class ParentDialer:
         is_connected = self._links.link_up(self._parent.controller)
         return [] if is_connected or self._rejection is None else [self._rejection]
 
-    def _update_strategy(self, applied: AppliedCommit) -> None:
+    def _update_strategy(self, applied_commit: AppliedCommit) -> None:
         """Interrupts the current wait when the sync strategy changes, for example through a bundle import."""
         if (
-            applied.authority_changed
+            applied_commit.authority_changed
             and (strategy := effective_sync_strategy(self._replica)) != self._strategy
         ):
             self._strategy = strategy
@@ -168,21 +168,21 @@ class ParentDialer:
         self, journal: Journal, strategy: EffectiveSyncStrategy
     ) -> _SessionEnd:
         """Runs a session until it closes, switching to a new session whenever the certificate is renewed."""
-        current = self._start_attempt(journal, strategy)
+        current_attempt = self._start_attempt(journal, strategy)
         try:
             while True:
                 renewal_task = asyncio.create_task(self._renewed.wait())
                 try:
                     await asyncio.wait(
-                        {current.task, renewal_task}, return_when=asyncio.FIRST_COMPLETED
+                        {current_attempt.task, renewal_task}, return_when=asyncio.FIRST_COMPLETED
                     )
                 finally:
                     renewal_task.cancel()
-                if current.task.done():
-                    return current.task.result()
-                current = await self._switch_certificate(current, journal, strategy)
+                if current_attempt.task.done():
+                    return current_attempt.task.result()
+                current_attempt = await self._switch_certificate(current_attempt, journal, strategy)
         finally:
-            await cancel_and_wait(current.task)
+            await cancel_and_wait(current_attempt.task)
 
     def _start_attempt(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionAttempt:
         credential_source = self._replica.credentials
@@ -194,7 +194,7 @@ class ParentDialer:
         )
 
     async def _switch_certificate(
-        self, current: _SessionAttempt, journal: Journal, strategy: EffectiveSyncStrategy
+        self, current_attempt: _SessionAttempt, journal: Journal, strategy: EffectiveSyncStrategy
     ) -> _SessionAttempt:
         """Opens a session with the renewed certificate before closing the current one. Returns the active session.
 
@@ -205,20 +205,22 @@ class ParentDialer:
         try:
             # No timeout is needed, because the new session closes itself if the parent does not respond.
             await asyncio.wait(
-                {established_task, new_attempt.task, current.task},
+                {established_task, new_attempt.task, current_attempt.task},
                 return_when=asyncio.FIRST_COMPLETED,
             )
         finally:
             established_task.cancel()
         if not new_attempt.driver.live.is_set():
             await cancel_and_wait(new_attempt.task)
-            await asyncio.wait({current.task}, timeout=CERTIFICATE_SWITCH_RETRY_S)
+            await asyncio.wait({current_attempt.task}, timeout=CERTIFICATE_SWITCH_RETRY_S)
             self._renewed.set()
-            return current
-        await self._links.wait_until_drained(current.driver)
+            return current_attempt
+        await self._links.wait_until_drained(current_attempt.driver)
         _log.info("switched the parent link to the renewed certificate")
-        current.driver.close(sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed")
-        await cancel_and_wait(current.task)
+        current_attempt.driver.close(
+            sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed"
+        )
+        await cancel_and_wait(current_attempt.task)
         return new_attempt
 
     def _create_driver(self, journal: Journal, strategy: EffectiveSyncStrategy) -> SessionDriver:
@@ -261,9 +263,12 @@ class ParentDialer:
             signers = (*signer.store.shared.signing_keys, signer.current)
             proofs = create_proofs(signers, fingerprint(credentials.leaf))
 
-        def close_on_strategy_change(applied: AppliedCommit) -> None:
+        def close_on_strategy_change(applied_commit: AppliedCommit) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
-            if applied.authority_changed and effective_sync_strategy(self._replica) != strategy:
+            if (
+                applied_commit.authority_changed
+                and effective_sync_strategy(self._replica) != strategy
+            ):
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
 
         self._links.on_session_opened(driver, PeerRole.PARENT)
@@ -277,12 +282,12 @@ class ParentDialer:
                 call = sync_pb2_grpc.SyncServiceStub(connection.channel).Connect(
                     metadata=tuple(proofs)
                 )
-                sender = spawn(_send_frames(call, driver), on_failure=driver.abort)
+                sender_task = spawn(_send_frames(call, driver), on_failure=driver.abort)
                 try:
                     with self._replica.changes.listen(close_on_strategy_change):
                         close = await driver.run(_receive_frames(call, leader_hints))
                 finally:
-                    await cancel_and_wait(sender)
+                    await cancel_and_wait(sender_task)
                     call.cancel()
                 if (
                     close.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER

@@ -65,17 +65,17 @@ class DownstreamBatcher:
         """Returns the maximum number of events per run for a child, or 0 to use the default."""
         return self._sections.get(child, self._default).batch_size
 
-    def on_commit(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Flushes deferred changes if a commit contains an urgent event for the child."""
         section, session = self._section, self.session
         other_origin_streams = (
-            stream for stream in applied.streams if stream.origin.controller != session.peer
+            stream for stream in applied_commit.streams if stream.origin.controller != session.peer
         )
         if section.frequency_s and any(map(session.scope.is_sent, other_origin_streams)):
             urgent_aspects = _URGENT[section.mode]
             if any(
                 key.aspect in urgent_aspects and session.is_shared(key.domain)
-                for key in applied.keys
+                for key in applied_commit.keys
             ):
                 self.flush()
 

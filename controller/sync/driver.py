@@ -104,7 +104,7 @@ class SessionDriver:
         replica: Replica,
         journal: Journal,
         session: SyncSession,
-        links: SessionListener,
+        listener: SessionListener,
         address: str,
         certificate: str = "",
     ) -> None:
@@ -128,7 +128,7 @@ class SessionDriver:
         self._may_have_frames = asyncio.Event()
         self._replica = replica
         self._journal = journal
-        self._links = links
+        self._links = listener
         self._verifier = RunVerifier(replica.state)
         self._comparison = StreamComparison(replica, journal, session, self._enqueue)
         #: Streams with a run that was not accepted. This session cannot accept any later runs in them.
@@ -143,11 +143,11 @@ class SessionDriver:
         self._unpaced_until_s = 0.0
         self._trace = SessionTrace(replica.telemetry)
 
-    async def run(self, incoming: AsyncIterator[sync_pb2.Frame]) -> Close:
+    async def run(self, incoming_frames: AsyncIterator[sync_pb2.Frame]) -> Close:
         """Runs the session until either side closes it, and returns the reason."""
         with self._replica.changes.listen(self._on_applied):
             self._execute(self.session.on_open(monotonic_ms(), self._read_clock()))
-            receive_task = self.start_task(self._receive(incoming))
+            receive_task = self.start_task(self._receive(incoming_frames))
             self.start_task(self._tick())
             try:
                 await self._ended.wait()
@@ -290,11 +290,11 @@ class SessionDriver:
             self.closed = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, str(error))
             self._mark_closed()
 
-    async def _receive(self, incoming: AsyncIterator[sync_pb2.Frame]) -> None:
+    async def _receive(self, incoming_frames: AsyncIterator[sync_pb2.Frame]) -> None:
         """Receives frames until the peer closes its side of the stream."""
         message = "the connection was lost"
         try:
-            async for frame in incoming:
+            async for frame in incoming_frames:
                 self.last_seen_ms = wall_ms()
                 self.last_frame_s = time.monotonic()
                 self._execute(self.session.on_frame(frame, monotonic_ms(), self._read_clock()))
@@ -365,12 +365,12 @@ class SessionDriver:
 
         try:
             with self._trace.ingest(effect.runs, effect.size) as span:
-                committed = await self._commit(receive, span.context)
+                commit_result = await self._commit(receive, span.context)
         except (JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to commit received events: {error}")
             return
         streams = [stream_from_message(run.stream) for run in effect.runs]
-        for stream, run, receipt in zip(streams, effect.runs, committed.value, strict=True):
+        for stream, run, receipt in zip(streams, effect.runs, commit_result.value, strict=True):
             if receipt not in (Receipt.ACCEPTED, Receipt.DUPLICATE, Receipt.GAP):
                 self._quarantined.add(stream)
                 if receipt is Receipt.NO_SPACE:
@@ -384,7 +384,7 @@ class SessionDriver:
         self._execute(self.session.on_ingested(streams, effect.size, monotonic_ms()))
 
     async def _commit(
-        self, receive: Callable[[Proposal], list[Receipt]], trace: str
+        self, receive: Callable[[Proposal], list[Receipt]], traceparent: str
     ) -> CommitResult[list[Receipt]]:
         """Submits runs to the journal, retrying while the log is unavailable. Other journal errors propagate.
 
@@ -392,10 +392,10 @@ class SessionDriver:
         """
         while True:
             try:
-                return await self._journal.submit(receive, trace)
+                return await self._journal.submit(receive, traceparent)
             except LogUnavailable as error:
-                fields = {"peer": self.session.peer, "error": str(error)}
-                _log.warning("sync paused: event log unavailable", extra=fields)
+                log_fields = {"peer": self.session.peer, "error": str(error)}
+                _log.warning("sync paused: event log unavailable", extra=log_fields)
                 await asyncio.sleep(RETRY_S)
 
     async def _compare(self, effect: Compare) -> None:
@@ -418,13 +418,13 @@ class SessionDriver:
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to compare streams: {error}", REPAIR_RECONNECT_DELAY_MS)
 
-    def _on_applied(self, applied: AppliedCommit) -> None:
+    def _on_applied(self, applied_commit: AppliedCommit) -> None:
         # A domain spec includes the data policy, which determines whether observations are sent.
-        if applied.authority_changed or applied.keys_for(DOMAIN_SPEC):
+        if applied_commit.authority_changed or applied_commit.keys_for(DOMAIN_SPEC):
             self._tree_changed = True
-        self._only_reports = self._only_reports and has_only_reports(applied)
+        self._only_reports = self._only_reports and has_only_reports(applied_commit)
         if self.downstream is not None:
-            self.downstream.on_commit(applied)
+            self.downstream.on_commit(applied_commit)
         self._schedule_wake()
 
     def _schedule_wake(self) -> None:

@@ -22,7 +22,7 @@ class BundledFeeds(Protocol):
     async def wanted(self) -> feeds_pb2.WantedFeeds:
         """Returns the feed request to include in a bundle for the parent."""
 
-    def record_child_request(self, child: str, wanted: feeds_pb2.WantedFeeds) -> None:
+    def record_child_request(self, child: str, wanted_feeds: feeds_pb2.WantedFeeds) -> None:
         """Records the feed request from a child's newest bundle."""
 
     async def packs_for(

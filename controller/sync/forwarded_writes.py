@@ -251,7 +251,7 @@ class WriteForwarder:
         Authorization depends on these claims. A child may forward writes only for itself and its descendants, and only
         for users who were authenticated within the subtree of the first controller on the route.
         """
-        table = self._replica.state.authority
+        authority_table = self._replica.state.authority
         peer, peer_domain = driver.session.peer, driver.session.peer_domain
         if not _has_valid_names(forward):
             return ServiceError(
@@ -259,11 +259,11 @@ class WriteForwarder:
                 "PRINCIPAL_MALFORMED",
                 f"{peer} forwarded a write with an invalid principal or group list",
             )
-        route_domains = [table.domain_served_by(controller) for controller in forward.via]
+        route_domains = [authority_table.domain_served_by(controller) for controller in forward.via]
         is_valid = 0 < len(forward.via) <= MAX_HOPS and forward.via[-1] == peer
         if driver.is_child:
             is_valid = is_valid and all(
-                domain is not None and table.is_within(domain, peer_domain)
+                domain is not None and authority_table.is_within(domain, peer_domain)
                 for domain in route_domains
             )
         if not is_valid:
@@ -277,7 +277,7 @@ class WriteForwarder:
         issuer, first_hop = forward.issued_by, route_domains[0] or ""
         is_unauthenticated = not issuer and self._replica.config.tls is not None
         if driver.is_child and (
-            is_unauthenticated or (issuer and not table.is_within(issuer, first_hop))
+            is_unauthenticated or (issuer and not authority_table.is_within(issuer, first_hop))
         ):
             issuer_name = f"domain {issuer[:MAX_ID_LENGTH]}" if issuer else "no domain"
             return ServiceError(

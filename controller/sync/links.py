@@ -465,19 +465,19 @@ class Links:
     def _next_hop(self, controller: str) -> SessionDriver | None:
         """Returns the established session through which `controller` can be reached, or None."""
         replica = self._replica
-        table = replica.state.authority
+        authority_table = replica.state.authority
         own_domain = replica.config.controller.domain
-        domain = table.domain_served_by(controller)
+        domain = authority_table.domain_served_by(controller)
         if domain is None:
             return None
-        if not table.is_within(domain, own_domain):
+        if not authority_table.is_within(domain, own_domain):
             driver = self.parent
         else:
             driver = next(
                 (
                     child
                     for child in self.children.values()
-                    if table.is_within(domain, child.session.peer_domain)
+                    if authority_table.is_within(domain, child.session.peer_domain)
                 ),
                 None,
             )
@@ -486,15 +486,19 @@ class Links:
     def _is_next_hop(self, peer: str, domain: str | None) -> bool:
         """Returns whether a peer is the next hop towards a domain."""
         replica = self._replica
-        table = replica.state.authority
+        authority_table = replica.state.authority
         if domain is None:
             return False
-        is_downstream = table.is_within(domain, replica.config.controller.domain)
+        is_downstream = authority_table.is_within(domain, replica.config.controller.domain)
         parent = replica.config.parent
         if parent is not None and peer == parent.controller:
             return not is_downstream
-        peer_domain = table.domain_served_by(peer)
-        return is_downstream and peer_domain is not None and table.is_within(domain, peer_domain)
+        peer_domain = authority_table.domain_served_by(peer)
+        return (
+            is_downstream
+            and peer_domain is not None
+            and authority_table.is_within(domain, peer_domain)
+        )
 
 
 def _to_wall_time(throttle: ChildThrottle) -> ChildThrottle:

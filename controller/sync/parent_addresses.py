@@ -50,20 +50,20 @@ class ParentAddresses:
             is_current = stored.get("configured") == self._configured
             self._learned = stored["learned"] if is_current else []
 
-    def learn(self, advertised: ReplicaAddresses, route: Route) -> None:
+    def learn(self, advertised_addresses: ReplicaAddresses, route: Route) -> None:
         """Updates the learned addresses from an advertisement that the parent sent over `route`."""
-        direct = is_direct(route, self._learned, advertised.controllers)
+        direct = is_direct(route, self._learned, advertised_addresses.controllers)
         uses_tls = self._replica.credentials is not None
-        previous = self._learned
+        previous_addresses = self._learned
         self._learned = learn_addresses(
             self._configured,
-            previous,
-            advertised.controllers,
+            previous_addresses,
+            advertised_addresses.controllers,
             route,
             direct=direct,
             uses_tls=uses_tls,
         )
-        if self._learned != previous:
+        if self._learned != previous_addresses:
             _log.info("learned the parent's addresses", extra={"addresses": self.current})
             self._changed.set()
 
@@ -73,10 +73,10 @@ class ParentAddresses:
         try:
             while True:
                 await self._changed.wait()
-                learned = self._learned
-                stored = {"configured": self._configured, "learned": learned}
+                learned_addresses = self._learned
+                stored = {"configured": self._configured, "learned": learned_addresses}
                 await record.store(json.dumps(stored).encode())
-                if learned == self._learned:
+                if learned_addresses == self._learned:
                     self._changed.clear()
         finally:
             self._changed.clear()

@@ -48,8 +48,8 @@ class ReplayLimiter:
     previous session does not release the slot.
     """
 
-    def __init__(self, replaying: dict[str, ReplayLimiter]) -> None:
-        self._replaying = replaying
+    def __init__(self, active_replays: dict[str, ReplayLimiter]) -> None:
+        self._replaying = active_replays
 
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
         """Tries to acquire a slot. Returns None if the child can proceed, or else a retry delay in milliseconds."""

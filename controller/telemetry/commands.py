@@ -29,28 +29,30 @@ class CommandTraces:
 
     def record_send(self, target: DeliveryTarget, traceparent: str, attempt: int) -> str:
         """Records that a command is being sent to a node. Returns the trace context to send with it."""
-        detail = {"souverix.command.attempt": attempt}
-        return self._record("command.send", "PRODUCER", target, traceparent, detail)
+        extra_attributes = {"souverix.command.attempt": attempt}
+        return self._record("command.send", "PRODUCER", target, traceparent, extra_attributes)
 
     def record_result(self, target: DeliveryTarget, result: nodelink_pb2.CommandResult) -> None:
         """Records the result returned by a node."""
-        detail = {
+        extra_attributes = {
             "souverix.delivery.state": _TERMINAL_STATE_NAMES.get(result.state, str(result.state))
         }
-        self._record("command.answer", "CONSUMER", target, result.traceparent, detail)
+        self._record("command.answer", "CONSUMER", target, result.traceparent, extra_attributes)
 
-    def on_commit(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Records a commit's final delivery states for commands that this controller issued."""
         # A command lists all its nodes and can be large, so decode it only once per commit.
         get_traceparent = cache(self._own_traceparent)
-        for key in applied.keys_for(DELIVERY):
+        for key in applied_commit.keys_for(DELIVERY):
             _, command_id, node = key.subject.split("/", 2)
             traceparent = get_traceparent(key.domain, command_id)
             delivery = key.read(self._state) if traceparent else None
             if delivery is not None and delivery.state in _TERMINAL_STATE_NAMES:
                 target = DeliveryTarget(key.domain, command_id, node)
-                detail = {"souverix.delivery.state": _TERMINAL_STATE_NAMES[delivery.state]}
-                self._record("command.outcome", "INTERNAL", target, traceparent, detail)
+                extra_attributes = {
+                    "souverix.delivery.state": _TERMINAL_STATE_NAMES[delivery.state]
+                }
+                self._record("command.outcome", "INTERNAL", target, traceparent, extra_attributes)
 
     def _own_traceparent(self, domain: str, command_id: str) -> str:
         """Returns a command's trace context, or "" unless this controller issued the command."""
@@ -65,7 +67,7 @@ class CommandTraces:
         kind: SpanKind,
         target: DeliveryTarget,
         traceparent: str,
-        detail: Attributes,
+        extra_attributes: Attributes,
     ) -> str:
         """Records a span in the command's trace, if there is one, and returns the context for the next span."""
         parent = parse(traceparent)
@@ -75,7 +77,7 @@ class CommandTraces:
             "souverix.command.id": target.command_id,
             "souverix.node": target.node,
             "souverix.domain": target.domain,
-            **detail,
+            **extra_attributes,
         }
         with self._telemetry.span(name, kind=kind, parent=parent, attributes=attributes) as span:
             return span.context

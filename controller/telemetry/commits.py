@@ -33,11 +33,11 @@ class CommitTelemetry:
         return self._record(requests, size_bytes, traces) if self._telemetry.is_on else NO_SPAN
 
     @contextmanager
-    def _record(self, requests: int, size_bytes: int, traces: Iterable[str]) -> Iterator[None]:
+    def _record(self, request_count: int, size_bytes: int, traces: Iterable[str]) -> Iterator[None]:
         """Records the append as a span in the first traced request's trace, with links to the other requests."""
         start_s = time.monotonic()
         links = list(islice(filter(None, traces), MAX_LINKS + 1))
-        attributes = {"souverix.commit.requests": requests, "souverix.commit.size": size_bytes}
+        attributes = {"souverix.commit.requests": request_count, "souverix.commit.size": size_bytes}
         span = (
             self._telemetry.span(
                 "log.append", parent=links[0], links=links[1:], attributes=attributes
@@ -49,4 +49,4 @@ class CommitTelemetry:
             yield
         self._duration(time.monotonic() - start_s)
         self._size(size_bytes)
-        self._requests(requests)
+        self._requests(request_count)

@@ -34,8 +34,8 @@ class HybridClock:
     comes from contexts, not timestamps.
     """
 
-    def __init__(self, last: int = 0) -> None:
-        self.last = last
+    def __init__(self, last_timestamp: int = 0) -> None:
+        self.last = last_timestamp
 
     def tick(self, wall_ms: int) -> int:
         """Returns the timestamp of a new local event."""
@@ -46,13 +46,13 @@ class HybridClock:
         """Returns the current timestamp without advancing the clock."""
         return max(self._clamp_last(wall_ms), ms_to_hlc(wall_ms))
 
-    def observe(self, remote: int, wall_ms: int) -> None:
+    def observe(self, remote_timestamp: int, wall_ms: int) -> None:
         """Advances the clock to a remote timestamp, but no more than `MAX_AHEAD_MS` past the wall clock."""
-        self.last = max(self._clamp_last(wall_ms), min(remote, _max_timestamp(wall_ms)))
+        self.last = max(self._clamp_last(wall_ms), min(remote_timestamp, _max_timestamp(wall_ms)))
 
-    def is_from_future(self, remote: int, wall_ms: int) -> bool:
+    def is_from_future(self, remote_timestamp: int, wall_ms: int) -> bool:
         """Returns whether a remote timestamp is further ahead than normal clock skew can explain."""
-        return remote > _max_timestamp(wall_ms)
+        return remote_timestamp > _max_timestamp(wall_ms)
 
     def _clamp_last(self, wall_ms: int) -> int:
         """Returns the last timestamp, clamped to the maximum allowed value if the wall clock has stepped back.

@@ -190,8 +190,8 @@ class EventDecoder:
         first_sequence = run.first_sequence
         if len(events) < MIN_BATCH_DECODE_EVENTS:
             return [
-                self.decode(stream, sequence, raw)
-                for sequence, raw in enumerate(events, first_sequence)
+                self.decode(stream, sequence, encoded_event)
+                for sequence, encoded_event in enumerate(events, first_sequence)
             ]
         data = run.SerializeToString()
         try:
@@ -201,8 +201,8 @@ class EventDecoder:
         except DecodeError:
             # An event is invalid or at the maximum nesting depth. Fall back to decoding one event at a time.
             return [
-                self.decode(stream, sequence, raw)
-                for sequence, raw in enumerate(events, first_sequence)
+                self.decode(stream, sequence, encoded_event)
+                for sequence, encoded_event in enumerate(events, first_sequence)
             ]
         origin, lane_aspects = stream.origin, _ASPECTS_BY_LANE[stream.lane]
         has_context, has_request = (
@@ -213,12 +213,16 @@ class EventDecoder:
         writes: list[Write | None] = []
         term: Term = ()
         term_list: list[int] = []
-        for sequence, event, raw in zip(count(first_sequence), parsed_events, events, strict=False):
+        for sequence, event, encoded_event in zip(
+            count(first_sequence), parsed_events, events, strict=False
+        ):
             aspect = lane_aspects.get(event.WhichOneof("body"))
             if aspect is None or not can_use_fast_path or (has_context and event.context):
                 aspect = event_aspect(stream, event)
                 writes.append(
-                    self._build_write(origin, sequence, event, aspect, raw) if aspect else None
+                    self._build_write(origin, sequence, event, aspect, encoded_event)
+                    if aspect
+                    else None
                 )
                 continue
             if event.term != term_list:
@@ -239,7 +243,7 @@ class EventDecoder:
                 event.principal,
                 False,
                 EMPTY_CONTEXT,
-                raw,
+                encoded_event,
                 event.request_digest if has_request else b"",
             )
             writes.append(_new(Write, fields))

@@ -81,8 +81,8 @@ def _has_malformed_fields(message: Any) -> bool:
 
 def _sanitize_known_fields(message: Any) -> bool:
     is_modified = False
-    for remove in _build_sanitizers(message.DESCRIPTOR):
-        is_modified |= remove(message)
+    for sanitizer in _build_sanitizers(message.DESCRIPTOR):
+        is_modified |= sanitizer(message)
     return is_modified
 
 

@@ -101,18 +101,18 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
     origin, sequence, context = write.origin, write.sequence, write.context
     if len(siblings) == len(context) == 1:
         # Fast path: the write directly follows the only current value, whose context cannot include the write.
-        [current] = siblings
-        current_context = current.context
+        [current_write] = siblings
+        current_context = current_write.context
         if (
-            context[0] == (current.origin, current.sequence)
-            and current.sequence < sequence
+            context[0] == (current_write.origin, current_write.sequence)
+            and current_write.sequence < sequence
             and (
                 not current_context
                 or (len(current_context) == 1 and current_context[0].sequence < sequence)
             )
         ):
             return (write,)
-    concurrent = []
+    concurrent_writes = []
     for sibling in siblings:
         sibling_sequence = sibling.sequence
         if sibling.origin == origin and sibling_sequence == sequence:
@@ -120,8 +120,8 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
         if has_seen(sibling.context, origin, sequence):
             return siblings
         if not has_seen(context, sibling.origin, sibling_sequence):
-            concurrent.append(sibling)
-    return (*concurrent, write) if concurrent else (write,)
+            concurrent_writes.append(sibling)
+    return (*concurrent_writes, write) if concurrent_writes else (write,)
 
 
 def context_after(siblings: Siblings) -> CausalContext:
@@ -129,8 +129,12 @@ def context_after(siblings: Siblings) -> CausalContext:
     if not siblings:
         return ()
     if len(siblings) == 1:
-        [current] = siblings
-        origin, sequence, context = current.origin, current.sequence, current.context
+        [current_write] = siblings
+        origin, sequence, context = (
+            current_write.origin,
+            current_write.sequence,
+            current_write.context,
+        )
         # Fast path: when one origin made all the writes, its latest sequence number covers the earlier ones.
         if not context or (
             len(context) == 1 and context[0].origin == origin and context[0].sequence <= sequence

@@ -284,10 +284,10 @@ class KeyRing:
         restore.
         """
         yield from self._own_entitlements(key)
-        pending = list(self._successions.get(key, {}).values())
+        pending_successions = list(self._successions.get(key, {}).values())
         seen = set()
-        while pending:
-            succession = pending.pop()
+        while pending_successions:
+            succession = pending_successions.pop()
             old_key, domain = (succession.controller, succession.old_key_id), succession.domain
             if succession.restated and (old_key, domain) not in seen:
                 seen.add((old_key, domain))
@@ -296,7 +296,7 @@ class KeyRing:
                     for entitlement in self._own_entitlements(old_key)
                     if entitlement.domain == domain
                 )
-                pending += (
+                pending_successions += (
                     predecessor
                     for predecessor in self._successions.get(old_key, {}).values()
                     if predecessor.domain == domain
@@ -315,9 +315,9 @@ class KeyRing:
     def _derives_from_grant(self, controller: str, succession: facts_pb2.KeySuccession) -> bool:
         """Returns whether the chain of key rotations leads back to a key that was granted in the same domain."""
         seen = {succession.old_key_id}
-        pending = [(succession.old_key_id, succession.incarnation)]
-        while pending:
-            key_id, incarnation = pending.pop()
+        pending_successions = [(succession.old_key_id, succession.incarnation)]
+        while pending_successions:
+            key_id, incarnation = pending_successions.pop()
             grants = self._grants.get((controller, key_id), ())
             if any(
                 domain == succession.domain and first_incarnation <= incarnation
@@ -331,7 +331,7 @@ class KeyRing:
                     and predecessor.old_key_id not in seen
                 ):
                     seen.add(predecessor.old_key_id)
-                    pending.append((predecessor.old_key_id, predecessor.incarnation))
+                    pending_successions.append((predecessor.old_key_id, predecessor.incarnation))
         return False
 
 
@@ -344,8 +344,8 @@ def index_stream_ends(
         lane = LANES.get(end.lane)
         if lane is not None:
             stream = StreamId(end.domain, Origin(controller, end.incarnation), lane)
-            existing = ends_by_stream.get(stream)
-            if existing is None or end.last_sequence < existing.last_sequence:
+            existing_end = ends_by_stream.get(stream)
+            if existing_end is None or end.last_sequence < existing_end.last_sequence:
                 ends_by_stream[stream] = end
     return ends_by_stream
 

@@ -94,10 +94,10 @@ class RootSigner(Protocol):
 
 def genesis_message(genesis: facts_pb2.Genesis) -> bytes:
     """Returns the bytes that the first root signs."""
-    unsigned = facts_pb2.Genesis()
-    unsigned.CopyFrom(genesis)
-    unsigned.ClearField("signature")
-    return GENESIS_TAG + unsigned.SerializeToString(deterministic=True)
+    unsigned_genesis = facts_pb2.Genesis()
+    unsigned_genesis.CopyFrom(genesis)
+    unsigned_genesis.ClearField("signature")
+    return GENESIS_TAG + unsigned_genesis.SerializeToString(deterministic=True)
 
 
 def genesis_hash(genesis: facts_pb2.Genesis) -> bytes:
@@ -108,8 +108,8 @@ def genesis_hash(genesis: facts_pb2.Genesis) -> bytes:
 def sign_succession(
     chain: Sequence[signing_key_pb2.RootSuccession],
     genesis_digest: bytes,
-    old: RootSigner,
-    new: RootSigner,
+    old_signer: RootSigner,
+    new_signer: RootSigner,
 ) -> signing_key_pb2.RootSuccession:
     """Creates the next root key succession, signed by both keys. Use `check_chain` to verify the result.
 
@@ -121,12 +121,12 @@ def sign_succession(
     """
     succession = signing_key_pb2.RootSuccession(
         number=len(chain) + 1,
-        old_public_key=old.public_key,
-        new_public_key=new.public_key,
+        old_public_key=old_signer.public_key,
+        new_public_key=new_signer.public_key,
         genesis_hash=genesis_digest,
     )
-    succession.endorsement = old.sign(ENDORSEMENT_TAG + _signed_bytes(succession))
-    succession.acceptance = new.sign(ACCEPTANCE_TAG + _signed_bytes(succession))
+    succession.endorsement = old_signer.sign(ENDORSEMENT_TAG + _signed_bytes(succession))
+    succession.acceptance = new_signer.sign(ACCEPTANCE_TAG + _signed_bytes(succession))
     return succession
 
 
@@ -142,7 +142,7 @@ def check_chain(verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccessi
 
 def root_keys_in_chain(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[bytes]:
     """Returns the root public keys in a chain, oldest first."""
-    return [first.old_public_key for first in chain[:1]] + [
+    return [first_succession.old_public_key for first_succession in chain[:1]] + [
         succession.new_public_key for succession in chain
     ]
 
@@ -199,9 +199,9 @@ class RootChain:
         """
         if not self._chain:
             return self.verifier.verify(self.root_key, genesis_message(genesis), genesis.signature)
-        first = self._chain[0]
-        return genesis_hash(genesis) == first.genesis_hash and self.verifier.verify(
-            first.old_public_key, genesis_message(genesis), genesis.signature
+        first_succession = self._chain[0]
+        return genesis_hash(genesis) == first_succession.genesis_hash and self.verifier.verify(
+            first_succession.old_public_key, genesis_message(genesis), genesis.signature
         )
 
     def adopt(self, genesis: facts_pb2.Genesis) -> None:
@@ -230,25 +230,25 @@ class RootChain:
         return rejection
 
     def find_mismatch(
-        self, other: Sequence[signing_key_pb2.RootSuccession]
+        self, other_chain: Sequence[signing_key_pb2.RootSuccession]
     ) -> RootChainMismatch | None:
-        """Returns how `other` conflicts with this chain, or None. `other` must already have passed `check_chain`."""
-        if not other:
+        """Returns how `other_chain` conflicts with this chain, or None. `other_chain` must already have passed `check_chain`."""
+        if not other_chain:
             return None
-        includes_root_key = self.root_key in root_keys_in_chain(other)
+        includes_root_key = self.root_key in root_keys_in_chain(other_chain)
         local_genesis_hash = self._chain[0].genesis_hash if self._chain else self.genesis_hash
-        if local_genesis_hash and local_genesis_hash != other[0].genesis_hash:
+        if local_genesis_hash and local_genesis_hash != other_chain[0].genesis_hash:
             return RootChainMismatch.FOREIGN
         if self._chain:
             if all(
                 _signed_bytes(local) == _signed_bytes(remote)
-                for local, remote in zip(self._chain, other, strict=False)
+                for local, remote in zip(self._chain, other_chain, strict=False)
             ):
                 return None
             return RootChainMismatch.FORKED if includes_root_key else RootChainMismatch.FOREIGN
         if not includes_root_key:
             return RootChainMismatch.FOREIGN
-        if other[0].old_public_key == self.root_key:
+        if other_chain[0].old_public_key == self.root_key:
             return None
         return RootChainMismatch.FORKED if self.genesis_hash else RootChainMismatch.NEEDED_HERE
 

@@ -33,12 +33,12 @@ class StreamIndex:
         offset: int,
         time_ms: int,
         kinds: Mapping[str, int],
-        timestamp: int,
+        hlc_timestamp: int,
     ) -> None:
-        """Appends a run from the commit at `offset`. `timestamp` is the HLC timestamp of the run's last event."""
+        """Appends a run from the commit at `offset`. `hlc_timestamp` is the HLC timestamp of the run's last event."""
         # Clamp timestamps from a writer whose clock is ahead.
         max_stamp = ms_to_hlc(time_ms + MAX_AHEAD_MS)
-        self._stamp.append(max(self.run_timestamp(len(self) - 1), min(timestamp, max_stamp)))
+        self._stamp.append(max(self.run_timestamp(len(self) - 1), min(hlc_timestamp, max_stamp)))
         self._last.append(last_sequence)
         self._offset.append(offset)
         self._time_ms.append(time_ms)
@@ -60,9 +60,9 @@ class StreamIndex:
         """Returns the index of the run that contains an event, or the number of runs if no run contains it."""
         return bisect_left(self._last, sequence)
 
-    def first_run_after(self, timestamp: int) -> int:
-        """Returns the index of the first run written after `timestamp`, or the number of runs if there is none."""
-        return bisect_right(self._stamp, timestamp)
+    def first_run_after(self, hlc_timestamp: int) -> int:
+        """Returns the index of the first run written after `hlc_timestamp`, or the number of runs if there is none."""
+        return bisect_right(self._stamp, hlc_timestamp)
 
     def run_timestamp(self, run: int) -> int:
         """Returns the highest timestamp up to the end of the run at index `run`, or 0 for a negative index.
@@ -71,9 +71,11 @@ class StreamIndex:
         """
         return self._stamp[run] if run >= 0 else 0
 
-    def clamp_timestamp(self, run_index: int, timestamp: int) -> int:
+    def clamp_timestamp(self, run_index: int, hlc_timestamp: int) -> int:
         """Clamps an event's timestamp to the time range of the run that contains it."""
-        return min(max(timestamp, self.run_timestamp(run_index - 1)), self.run_timestamp(run_index))
+        return min(
+            max(hlc_timestamp, self.run_timestamp(run_index - 1)), self.run_timestamp(run_index)
+        )
 
     def floor_run_end(self, sequence: int) -> int:
         """Rounds `sequence` down to the end of a run. Returns 0 if no run ends at or before it."""

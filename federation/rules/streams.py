@@ -37,11 +37,11 @@ class ReceivedRun(NamedTuple):
     def count_by_kind(self) -> dict[str, int]:
         """Counts the events by backlog kind. Pruned and invalid events are counted as messages."""
         aspects = [write.aspect for write in self.writes if write]
-        kinds = {"message": len(self.writes) - len(aspects)}
+        counts_by_kind = {"message": len(self.writes) - len(aspects)}
         for aspect in set(aspects):
             kind = aspect.backlog_kind
-            kinds[kind] = kinds.get(kind, 0) + aspects.count(aspect)
-        return kinds
+            counts_by_kind[kind] = counts_by_kind.get(kind, 0) + aspects.count(aspect)
+        return counts_by_kind
 
     def with_events(self, events: Sequence[bytes], previous_hash: bytes) -> ReceivedRun:
         """Returns a copy that carries the serialized events and preceding chain hash, so that it can be rechecked."""
@@ -77,10 +77,10 @@ class StreamState:
 
     def key_ranges(self) -> Iterator[tuple[int, int, str]]:
         """Yields (first, last, key ID) for each range of applied events, omitting ranges without a key ID."""
-        ends = [first - 1 for first, _ in self.keys[1:]] + [self.applied]
-        for (first, key_id), last in zip(self.keys, ends, strict=True):
-            if key_id and first <= last:
-                yield first, min(last, self.applied), key_id
+        ends = [first_sequence - 1 for first_sequence, _ in self.keys[1:]] + [self.applied]
+        for (first_sequence, key_id), last_sequence in zip(self.keys, ends, strict=True):
+            if key_id and first_sequence <= last_sequence:
+                yield first_sequence, min(last_sequence, self.applied), key_id
 
     def skip_to(self, last_sequence: int) -> None:
         """Advances the applied position to `last_sequence` without applying the events in between."""

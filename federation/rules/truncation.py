@@ -88,11 +88,11 @@ class Truncations(dict[StreamId, list[Truncation]]):
         runs = [run for run, dropped_by in self.runs(commit) if dropped_by is None]
         if runs == list(commit.runs):
             return commit
-        filtered = event_pb2.Commit()
-        filtered.CopyFrom(commit)
-        del filtered.runs[:]
-        filtered.runs.extend(runs)
-        return filtered
+        filtered_commit = event_pb2.Commit()
+        filtered_commit.CopyFrom(commit)
+        del filtered_commit.runs[:]
+        filtered_commit.runs.extend(runs)
+        return filtered_commit
 
     def runs(self, commit: event_pb2.Commit) -> Iterator[tuple[event_pb2.Run, int | None]]:
         """Yields each run of a commit with the offset of the truncation that dropped it, or None if it is valid."""
@@ -102,12 +102,12 @@ class Truncations(dict[StreamId, list[Truncation]]):
         for run in commit.runs:
             stream = stream_from_message(run.stream)
             yield run, self._dropped_by(stream, commit.offset, run.seal.sequence)
-        for adopted in commit.repair.adopted:
-            run = adopted.run
+        for adopted_run in commit.repair.adopted:
+            run = adopted_run.run
             stream = stream_from_message(run.stream)
             for truncation in self.get(stream, ()):
                 if (
-                    truncation.peer == adopted.peer
+                    truncation.peer == adopted_run.peer
                     and truncation.adopted_offset is not None
                     and truncation.adopted_offset <= commit.offset < truncation.offset
                 ):
@@ -179,11 +179,11 @@ class ReappendQueue:
         self._offsets = deque(self._waiting.pop(truncation_offset, ()))
         self.truncation_offset, self._events_done = truncation_offset, 0
 
-    def record_progress(self, offset: int, events: int) -> None:
-        """Records that all commits before `offset`, and the first `events` events at `offset`, are reappended."""
+    def record_progress(self, offset: int, event_count: int) -> None:
+        """Records that all commits before `offset`, and the first `event_count` events at `offset`, are reappended."""
         while self._offsets and self._offsets[0] < offset:
             self._offsets.popleft()
-        self._events_done = events
+        self._events_done = event_count
 
     def next_offsets(self, count: int) -> list[int]:
         """Returns the offsets of up to `count` commits to reappend next."""

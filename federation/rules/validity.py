@@ -88,11 +88,11 @@ class ValidityChecker:
 
     def add_invalidation(self, aspect: Aspect, body: Any) -> None:
         """Adds a record of one of the `INVALIDATING_ASPECTS`, and requests a rebuild if it affects applied events."""
-        raw = body.SerializeToString(deterministic=True)
-        self.discovered.add(aspect, raw)
+        encoded_body = body.SerializeToString(deterministic=True)
+        self.discovered.add(aspect, encoded_body)
         if aspect == KEY_SUCCESSION:
             self._keys.add_successor(body)
-        if raw not in self.preloaded.records.get(aspect, ()):
+        if encoded_body not in self.preloaded.records.get(aspect, ()):
             self._load_record(aspect, body)
             self.needs_rebuild = self.needs_rebuild or self._has_invalid_events(body.controller)
 
@@ -182,9 +182,9 @@ class ValidityChecker:
             self.discovered.records == self.preloaded.records
             and self.discovered.truncations == self.preloaded.truncations
         )
-        contradicted = self.discovered.contradicted if is_unchanged else set()
+        contradicted_streams = self.discovered.contradicted if is_unchanged else set()
         return KnownInvalidations(
-            self.discovered.records, contradicted, self.discovered.truncations
+            self.discovered.records, contradicted_streams, self.discovered.truncations
         )
 
     # Stream limits.
@@ -324,7 +324,7 @@ class ValidityChecker:
             return True
         return stream.origin.controller != self._controller and any(
             self._keys.check_entitlement(
-                stream, stream.domain, first, last, key_id, self._authority
+                stream, stream.domain, first_sequence, last_sequence, key_id, self._authority
             )
-            for first, last, key_id in stream_state.key_ranges()
+            for first_sequence, last_sequence, key_id in stream_state.key_ranges()
         )

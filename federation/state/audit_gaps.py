@@ -109,9 +109,9 @@ class AuditGapFinder:
 
 def _parse_events(run: event_pb2.Run) -> Iterator[tuple[int, event_pb2.Event]]:
     """Yields (sequence number, event) pairs. Skips corrupt events, which hash chain verification reports."""
-    for sequence, raw in enumerate(run.events, run.first_sequence):
+    for sequence, encoded_event in enumerate(run.events, run.first_sequence):
         with suppress(DecodeError):
-            yield sequence, event_pb2.Event.FromString(raw)
+            yield sequence, event_pb2.Event.FromString(encoded_event)
 
 
 def _build_gap(stream: StreamId, writes: list[_AuditedWrite]) -> audit_pb2.AuditGap:

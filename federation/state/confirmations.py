@@ -48,12 +48,12 @@ class Confirmations:
             confirmation.sequence, self.confirmed_sequences.get(stream, 0)
         )
         self.change_count += 1
-        unconfirmed = self.unconfirmed.pop(stream, {})
-        remaining = {
+        unconfirmed_writes = self.unconfirmed.pop(stream, {})
+        remaining_writes = {
             key: sequence
-            for key, sequence in unconfirmed.items()
+            for key, sequence in unconfirmed_writes.items()
             if sequence > confirmation.sequence
         }
-        if remaining:
-            self.unconfirmed[stream] = remaining
-        return [key for key in unconfirmed if key not in remaining]
+        if remaining_writes:
+            self.unconfirmed[stream] = remaining_writes
+        return [key for key in unconfirmed_writes if key not in remaining_writes]

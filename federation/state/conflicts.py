@@ -64,12 +64,12 @@ class ConflictLedger:
         self._unrecorded_by_key: dict[Key, set[str]] = {}
         self._recorded_dots: dict[Key, list[frozenset[Dot]]] = {}
 
-    def record_concurrent(self, key: Key, concurrent: Siblings) -> None:
-        """Updates a key's conflict after a merge. An empty `concurrent` means that there is no longer a conflict."""
-        if not concurrent:
+    def record_concurrent(self, key: Key, concurrent_writes: Siblings) -> None:
+        """Updates a key's conflict after a merge. An empty `concurrent_writes` means that there is no longer a conflict."""
+        if not concurrent_writes:
             self.open_keys.pop(key, None)
             return
-        by_dot = {write.dot: write for write in concurrent}
+        by_dot = {write.dot: write for write in concurrent_writes}
         conflict_id = compute_conflict_id(key, tuple(by_dot))
         self.open_keys[key] = conflict_id
         conflict = self._get_or_create(key, conflict_id, tuple(by_dot))
@@ -181,7 +181,7 @@ class ConflictLedger:
 
 def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts_pb2.RecordedValue]:
     """Converts concurrent writes to conflict record entries, winner first."""
-    ranked = sorted(((rank(key, write), write) for write in writes), reverse=True)
+    ranked_writes = sorted(((rank(key, write), write) for write in writes), reverse=True)
     return [
         facts_pb2.RecordedValue(
             controller=write.origin.controller,
@@ -196,7 +196,7 @@ def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts
             event=write.raw,
             winner=index == 0,
         )
-        for index, (precedence, write) in enumerate(ranked)
+        for index, (precedence, write) in enumerate(ranked_writes)
     ]
 
 

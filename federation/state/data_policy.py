@@ -29,9 +29,9 @@ def restricting_domain(
     If several policies apply, the domain closest to the root is returned. Restricting observations also restricts
     blobs.
     """
-    table = state.authority
-    for ancestor in table.path_of(domain) or (domain,):
-        if table.is_within(reader_domain, ancestor):
+    authority_table = state.authority
+    for ancestor in authority_table.path_of(domain) or (domain,):
+        if authority_table.is_within(reader_domain, ancestor):
             continue
         spec = state.winner(Key(ancestor, f"domains/{ancestor}", DOMAIN_SPEC))
         restricted_kinds = spec.body().restricted_data if spec is not None else ()

@@ -40,7 +40,7 @@ class MergeTarget(Protocol):
 
 
 def merge_fast_path(
-    state: MergeTarget, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
+    state: MergeTarget, stream: StreamId, writes: Iterable[Write], applied_commit: AppliedCommit
 ) -> Iterator[Write]:
     """Merges the writes that qualify for the fast path, and yields the rest, in stream order.
 
@@ -57,7 +57,7 @@ def merge_fast_path(
         return
     domain, origin, _ = stream
     term, last_applied = state.authority.term_of(domain), state.streams[stream].applied
-    get_aspects, changed_keys = state.table.mutable_aspects, applied.keys
+    get_aspects, changed_keys = state.table.mutable_aspects, applied_commit.keys
     values: Siblings
     for write in writes:
         (
@@ -83,7 +83,7 @@ def merge_fast_path(
             item = as_audit_item((stream, sequence, raw))
             state.audits.append(item)
             state.audits_seen += 1
-            applied.audits.append(item)
+            applied_commit.audits.append(item)
             continue
         aspects = get_aspects(domain, subject)
         previous = aspects.get(aspect)
@@ -105,6 +105,6 @@ def merge_fast_path(
         if not is_reported:
             changed_keys.append(as_key((domain, subject, aspect)))
         if aspect in TRANSITION_ASPECTS:
-            applied.transitions.append((as_key((domain, subject, aspect)), write))
+            applied_commit.transitions.append((as_key((domain, subject, aspect)), write))
         if request_id:
-            state.requests.add(stream, write, applied.offset)
+            state.requests.add(stream, write, applied_commit.offset)

@@ -38,11 +38,11 @@ def domains_retired_after(state: FederationState, time_ms: int) -> list[str]:
                 return True
         return False
 
-    table = state.authority
+    authority_table = state.authority
     return [
         retired_domain
-        for retired_domain in table.retired
-        if not any(map(was_already_retired, table.path_of(retired_domain) or ()))
+        for retired_domain in authority_table.retired
+        if not any(map(was_already_retired, authority_table.path_of(retired_domain) or ()))
     ]
 
 
@@ -61,11 +61,13 @@ def retirement_message(state: FederationState, domain: str) -> str:
 
 
 def _format_received(state: FederationState, domain: str) -> str:
-    table = state.authority
+    authority_table = state.authority
     arrivals_ms = (
         stream_state.index.commit_time_ms(stream_state.received) or 0
         for stream, stream_state in state.streams.items()
-        if table.is_within(table.domain_served_by(stream.origin.controller) or "", domain)
+        if authority_table.is_within(
+            authority_table.domain_served_by(stream.origin.controller) or "", domain
+        )
     )
     last_ms = max(arrivals_ms, default=0)
     since = f" since {_format_time(last_ms)}" if last_ms else ""

@@ -41,7 +41,11 @@ class RunApplier:
     blocked: set[StreamId] = field(default_factory=set)
 
     def advance(
-        self, stream: StreamId, state: StreamState, applied: AppliedCommit, merges: MergeFunctions
+        self,
+        stream: StreamId,
+        state: StreamState,
+        applied_commit: AppliedCommit,
+        merges: MergeFunctions,
     ) -> None:
         """Applies a stream's waiting runs in order, until none remain or one is blocked.
 
@@ -56,7 +60,7 @@ class RunApplier:
             return
         previous_reason, state.quarantine_reason = state.quarantine_reason, ""
         while waiting:
-            reason = self._apply_run(stream, state, waiting[0], applied, merges)
+            reason = self._apply_run(stream, state, waiting[0], applied_commit, merges)
             state.waiting_reason = reason
             if reason:
                 break
@@ -68,7 +72,7 @@ class RunApplier:
         if reason not in PENDING_REASONS:
             state.quarantine_reason = reason
             if reason != previous_reason:
-                applied.quarantined.append((stream, reason))
+                applied_commit.quarantined.append((stream, reason))
             if reason in FINAL_REASONS:
                 waiting.clear()
                 self.blocked.discard(stream)
@@ -78,7 +82,7 @@ class RunApplier:
         stream: StreamId,
         state: StreamState,
         run: ReceivedRun,
-        applied: AppliedCommit,
+        applied_commit: AppliedCommit,
         merges: MergeFunctions,
     ) -> str:
         """Applies as many of the run's events as possible. Returns why the rest are blocked, or an empty string."""
@@ -108,7 +112,7 @@ class RunApplier:
                 state.record_signing_key(key_id)
                 end_sequence = state.applied + 1
             writes = filter(None, run.writes[applied_count : end_sequence - base_sequence])
-            for write in merges.plain(stream, writes, applied):
+            for write in merges.plain(stream, writes, applied_commit):
                 state.applied = write.sequence - 1
                 if not is_local and (
                     stream.lane is Lane.CONTROL or write.term > term_of(stream.domain)
@@ -117,7 +121,7 @@ class RunApplier:
                     if reason:
                         return reason
                 state.applied += 1
-                merges.single(stream, write, applied)
+                merges.single(stream, write, applied_commit)
             state.applied = end_sequence
         return ""
 

@@ -223,10 +223,10 @@ class FederationState:
             if stream.origin.controller == self.controller and stream.lane is not Lane.AUDIT
         }
 
-    def control_offsets_within(self, first: int, last: int) -> frozenset[int]:
-        """Returns the offsets from `first` to `last`, inclusive, whose commits contain control events."""
+    def control_offsets_within(self, first: int, last_offset: int) -> frozenset[int]:
+        """Returns the offsets from `first` to `last_offset`, inclusive, whose commits contain control events."""
         offsets = self.control_offsets
-        return frozenset(offsets[bisect_left(offsets, first) : bisect_right(offsets, last)])
+        return frozenset(offsets[bisect_left(offsets, first) : bisect_right(offsets, last_offset)])
 
     def subjects_of(self, domain: str, kind: str) -> Iterator[str]:
         """Returns the names of all resources of one kind ("nodes", "policies", …) ever written in a domain."""
@@ -249,11 +249,11 @@ class FederationState:
         self,
         offset: int,
         commit: event_pb2.Commit,
-        prepared: dict[tuple[StreamId, int], ReceivedRun] | None = None,
+        prepared_runs: dict[tuple[StreamId, int], ReceivedRun] | None = None,
     ) -> AppliedCommit:
         """Applies the commit at `offset` and returns the resulting changes.
 
-        `prepared` can supply runs that are already decoded, keyed by (stream, first sequence number).
+        `prepared_runs` can supply runs that are already decoded, keyed by (stream, first sequence number).
 
         Raises:
             CorruptLog: If commit offsets or sequence numbers are not consecutive.
@@ -262,7 +262,7 @@ class FederationState:
             raise CorruptLog(
                 f"event log is corrupt: expected commit {self.next_offset}, got commit {offset}"
             )
-        applied = AppliedCommit(offset)
+        applied_commit = AppliedCommit(offset)
         if commit.clock < self.clock:
             self.timestamp_caps.handle_clock_regression(self.own_streams(), commit)
         self.clock = commit.clock
@@ -277,30 +277,32 @@ class FederationState:
                 else:
                     self.dropped.add(stream.domain, decode_run(self.decoder, stream, run).writes)
                 continue
-            received_run = prepared.get((stream, run.first_sequence)) if prepared else None
+            received_run = (
+                prepared_runs.get((stream, run.first_sequence)) if prepared_runs else None
+            )
             if received_run is None:
                 received_run = decode_run(self.decoder, stream, run)
-            self._append_run(stream, run, received_run, commit, applied)
-        for rejected in commit.quarantined:
-            stream = stream_from_message(rejected.run.stream)
+            self._append_run(stream, run, received_run, commit, applied_commit)
+        for rejected_run in commit.quarantined:
+            stream = stream_from_message(rejected_run.run.stream)
             decisions = self.validity.restrictions.decisions(stream)
-            self.evidence.add(stream, rejected, offset, commit.time_ms, decisions)
-            applied.quarantined.append((stream, rejected.reason))
+            self.evidence.add(stream, rejected_run, offset, commit.time_ms, decisions)
+            applied_commit.quarantined.append((stream, rejected_run.reason))
         if commit.HasField("repair"):
-            self._apply_repair(commit, applied)
-        applied.keys = list(dict.fromkeys(applied.keys))
+            self._apply_repair(commit, applied_commit)
+        applied_commit.keys = list(dict.fromkeys(applied_commit.keys))
         self.next_offset = offset + 1
-        return applied
+        return applied_commit
 
-    def _apply_repair(self, commit: event_pb2.Commit, applied: AppliedCommit) -> None:
+    def _apply_repair(self, commit: event_pb2.Commit, applied_commit: AppliedCommit) -> None:
         repair = commit.repair
         if repair.truncations:
             self.validity.truncate(parse_truncations(commit))
             self.reappend_queue.start(commit.offset)
-            applied.authority_changed = True
+            applied_commit.authority_changed = True
         if repair.HasField("reappended"):
             self.reappend_queue.record_progress(repair.reappended.offset, repair.reappended.events)
-            applied.authority_changed |= not self.reappend_queue
+            applied_commit.authority_changed |= not self.reappend_queue
 
     def _append_run(
         self,
@@ -308,10 +310,10 @@ class FederationState:
         run: event_pb2.Run,
         received_run: ReceivedRun,
         commit: event_pb2.Commit,
-        applied: AppliedCommit,
+        applied_commit: AppliedCommit,
     ) -> None:
         """Adds a run of events to its stream, applies it if possible, and retries any streams that it unblocks."""
-        offset = applied.offset
+        offset = applied_commit.offset
         stream_state = self.streams.get(stream)
         if stream_state is None:
             stream_state = self.streams[stream] = StreamState(0, chain_start(stream))
@@ -324,9 +326,13 @@ class FederationState:
         stream_state.received = run.seal.sequence
         stream_state.chain_hash = run.seal.chain_hash
         last_write = received_run.writes[-1]
-        timestamp = last_write.stamp if last_write is not None else run.removed_stamp
+        hlc_timestamp = last_write.stamp if last_write is not None else run.removed_stamp
         stream_state.index.add(
-            stream_state.received, offset, commit.time_ms, received_run.count_by_kind(), timestamp
+            stream_state.received,
+            offset,
+            commit.time_ms,
+            received_run.count_by_kind(),
+            hlc_timestamp,
         )
         if self.validity.restrictions.affects(stream):
             received_run = received_run.with_events(run.events, previous_hash)
@@ -340,12 +346,12 @@ class FederationState:
                 stream, run.seal.chain_hash, received_run.writes, commit.time_ms, commit.clock
             )
             self.dropped.record_applied(stream.domain, received_run.writes)
-        applied.streams.add(stream)
+        applied_commit.streams.add(stream)
         control_offsets = self.control_offsets
         if stream.lane is Lane.CONTROL and not (control_offsets and control_offsets[-1] == offset):
             control_offsets.append(offset)
         merges = MergeFunctions(self._merge_fast_path, self._merge)
-        self._applier.advance(stream, stream_state, applied, merges)
+        self._applier.advance(stream, stream_state, applied_commit, merges)
         if stream_state.waiting and stream_state.waiting[-1] is received_run:
             stream_state.waiting[-1] = received_run.with_events(run.events, previous_hash)
         while self._needs_recheck:
@@ -353,25 +359,27 @@ class FederationState:
             for blocked_stream in sorted(
                 self.blocked, key=lambda stream_id: (stream_id.lane, stream_id)
             ):
-                self._applier.advance(blocked_stream, self.streams[blocked_stream], applied, merges)
+                self._applier.advance(
+                    blocked_stream, self.streams[blocked_stream], applied_commit, merges
+                )
 
     def _merge_fast_path(
-        self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
+        self, stream: StreamId, writes: Iterable[Write], applied_commit: AppliedCommit
     ) -> Iterator[Write]:
-        return merge_fast_path(self, stream, writes, applied)
+        return merge_fast_path(self, stream, writes, applied_commit)
 
-    def _merge(self, stream: StreamId, write: Write, applied: AppliedCommit) -> None:
+    def _merge(self, stream: StreamId, write: Write, applied_commit: AppliedCommit) -> None:
         """Merges one write into the state, and updates conflict tracking and any affected control state."""
         domain, subject, aspect = stream.domain, write.subject, write.aspect
         if aspect == AUDIT:
             item = as_audit_item((stream, write.sequence, write.raw))
             self.audits.append(item)
             self.audits_seen += 1
-            applied.audits.append(item)
+            applied_commit.audits.append(item)
             return
         key = as_key((domain, subject, aspect))
         if aspect in TRANSITION_ASPECTS:
-            applied.transitions.append((key, write))
+            applied_commit.transitions.append((key, write))
         if write.unconfirmed:
             # Track superseded writes too. A controller that has not received the superseding write is still waiting for
             # the confirmation.
@@ -385,24 +393,24 @@ class FederationState:
         else:
             siblings = merge(previous, write)
             if self.validity.truncations:
-                for masked in self.validity.find_masked_writes(
+                for masked_write in self.validity.find_masked_writes(
                     stream, (*previous, write), siblings
                 ):
-                    self.reappend_queue.masked[key] = masked
+                    self.reappend_queue.masked[key] = masked_write
             if siblings is previous:
-                self._handle_superseded_write(stream, key, write, previous, applied)
+                self._handle_superseded_write(stream, key, write, previous, applied_commit)
                 return
             aspects[aspect] = siblings
             if len(previous) > 1 or len(siblings) > 1:
                 self.conflicts.record_concurrent(key, conflicting_writes(key, siblings, self.rank))
         if write.resolves:
             self.conflicts.record_resolution(key, write, previous or (), self._is_applied)
-        applied.keys.append(key)
+        applied_commit.keys.append(key)
         if write.request_id:
-            self.requests.add(stream, write, applied.offset)
+            self.requests.add(stream, write, applied_commit.offset)
         if aspect.contested:
             if write.term < self.authority.term_of(domain):
-                self._report_late_write(key, write, applied)
+                self._report_late_write(key, write, applied_commit)
             # A write cannot be concurrent with a deletion by the same origin.
             existence = aspects.get(EXISTENCE, ())
             has_other_writer = len(existence) > 1 or (
@@ -411,14 +419,21 @@ class FederationState:
             if has_other_writer or aspect == EXISTENCE:
                 self._update_lost_changes(key, aspects)
         if stream.lane is Lane.CONTROL:
-            self._apply_control_record(stream, key, write, applied)
+            self._apply_control_record(stream, key, write, applied_commit)
         elif aspect == CONFLICT:
             self.conflicts.add_record_event(write)
         elif aspect == CONFIRMATION:
-            applied.keys += self.confirmations.record_confirmation(stream.domain, write.body())
+            applied_commit.keys += self.confirmations.record_confirmation(
+                stream.domain, write.body()
+            )
 
     def _handle_superseded_write(
-        self, stream: StreamId, key: Key, write: Write, siblings: Siblings, applied: AppliedCommit
+        self,
+        stream: StreamId,
+        key: Key,
+        write: Write,
+        siblings: Siblings,
+        applied_commit: AppliedCommit,
     ) -> None:
         """Handles a write that is already superseded when it arrives.
 
@@ -428,11 +443,11 @@ class FederationState:
         if write.resolves:
             self.conflicts.record_resolution(key, write, siblings, self._is_applied)
         if write.request_id:
-            self.requests.add(stream, write, applied.offset)
+            self.requests.add(stream, write, applied_commit.offset)
         if write.aspect in ACCUMULATING_ASPECTS:
-            self._apply_control_record(stream, key, write, applied)
+            self._apply_control_record(stream, key, write, applied_commit)
 
-    def _report_late_write(self, key: Key, write: Write, applied: AppliedCommit) -> None:
+    def _report_late_write(self, key: Key, write: Write, applied_commit: AppliedCommit) -> None:
         """Reports `write` if a former master-of-record made it after the successor's tenure started.
 
         Writes made before the transfer are legitimate, however late they arrive.
@@ -442,7 +457,7 @@ class FederationState:
         term = self.authority.term_of(key.domain)
         is_outranked = self.authority.rank_term(key.domain, write) < term
         if is_outranked and write.stamp > self.term_start_stamps.get(key.domain, 0):
-            applied.superseded.append((key, write))
+            applied_commit.superseded.append((key, write))
 
     def _update_lost_changes(self, key: Key, aspects: Aspects) -> None:
         """Tracks whether the key's resource has updates that were concurrent with its deletion."""
@@ -457,7 +472,7 @@ class FederationState:
         return stream is not None and dot.sequence <= stream.applied
 
     def _apply_control_record(
-        self, stream: StreamId, key: Key, write: Write, applied: AppliedCommit
+        self, stream: StreamId, key: Key, write: Write, applied_commit: AppliedCommit
     ) -> None:
         """Applies a control record's side effects on authority, signing keys and validity.
 
@@ -466,16 +481,16 @@ class FederationState:
         aspect = write.aspect
         if aspect == ADMISSION:
             capped_stream = self.timestamp_caps.put(stream.domain, write.body())
-            self._recheck_winners(capped_stream, applied)
+            self._recheck_winners(capped_stream, applied_commit)
             return
         if aspect == NAME_COLLISION:
             # The node ID may now resolve to a different node (see `federation.state.name_collisions`).
             placement = Key(key.domain, key.subject.partition("/")[2], PLACEMENT)
             if self.siblings(placement):
-                applied.keys.append(placement)
+                applied_commit.keys.append(placement)
             return
         if aspect == AUTHORITY:
-            self._update_authority(key, applied)
+            self._update_authority(key, applied_commit)
         elif aspect == RETIREMENT:
             # A retired controller only loses its uplink. It still treats its own domain as active.
             own_domain = self.authority.domain_served_by(self.controller) or ""
@@ -491,7 +506,7 @@ class FederationState:
             self._apply_invalidation(stream, write)
         else:
             return
-        applied.authority_changed = True
+        applied_commit.authority_changed = True
         self._needs_recheck = True
 
     def _apply_invalidation(self, stream: StreamId, write: Write) -> None:
@@ -513,7 +528,7 @@ class FederationState:
         if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
             self.evidence.discard(decision_stream(body), body.chain_hash)
 
-    def _update_authority(self, key: Key, applied: AppliedCommit) -> None:
+    def _update_authority(self, key: Key, applied_commit: AppliedCommit) -> None:
         for write in self.siblings(key):
             self.authority.observe_term(write.body())
         winner = self.winner(key)
@@ -526,21 +541,21 @@ class FederationState:
         self.authority.put(record)
         for open_key in self.conflicts.open_keys:
             if self.authority.is_within(open_key.domain, record.domain):
-                applied.keys.append(open_key)
+                applied_commit.keys.append(open_key)
 
-    def _recheck_winners(self, capped_stream: StreamId, applied: AppliedCommit) -> None:
+    def _recheck_winners(self, capped_stream: StreamId, applied_commit: AppliedCommit) -> None:
         """Re-evaluates conflicts after a new timestamp cap, which can change winners, including authority records."""
         for key in self.conflicts.open_keys:
             if key.domain == capped_stream.domain and key.aspect.lane is capped_stream.lane:
-                applied.keys.append(key)
+                applied_commit.keys.append(key)
         authority_key = Key(capped_stream.domain, f"domains/{capped_stream.domain}", AUTHORITY)
         record = self.winner(authority_key)
         if record is not None and record.stamp == self.term_start_stamps.get(capped_stream.domain):
             self.term_start_stamps[capped_stream.domain] = self.effective_stamp(
                 authority_key, record
             )
-            applied.authority_changed = True
+            applied_commit.authority_changed = True
         if authority_key in self.conflicts.open_keys and capped_stream.lane is Lane.CONTROL:
-            self._update_authority(authority_key, applied)
-            applied.authority_changed = True
+            self._update_authority(authority_key, applied_commit)
+            applied_commit.authority_changed = True
             self._needs_recheck = True

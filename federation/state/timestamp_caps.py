@@ -112,7 +112,7 @@ class TimestampCaps:
         chain_hash: bytes,
         writes: Sequence[Write | None],
         time_ms: int,
-        clock: int,
+        hlc_timestamp: int,
     ) -> None:
         """Adds a pending cap for any received events whose timestamps are in the future.
 
@@ -123,14 +123,15 @@ class TimestampCaps:
             time_ms: The wall-clock time of the receiving commit, in milliseconds since the epoch.
             clock: The HLC timestamp of the receiving commit. An event must be ahead of both times to be capped.
         """
-        limit = max(clock, ms_to_hlc(time_ms + MAX_AHEAD_MS))
+        max_timestamp = max(hlc_timestamp, ms_to_hlc(time_ms + MAX_AHEAD_MS))
         future_sequences = [
-            write.sequence for write in writes if write is not None and write.stamp > limit
+            write.sequence for write in writes if write is not None and write.stamp > max_timestamp
         ]
         if not future_sequences:
             return
         self._add_pending(
-            stream, build_cap(stream, future_sequences, chain_hash, max(clock, ms_to_hlc(time_ms)))
+            stream,
+            build_cap(stream, future_sequences, chain_hash, max(hlc_timestamp, ms_to_hlc(time_ms))),
         )
 
     def track_future_copies(
@@ -150,11 +151,13 @@ class TimestampCaps:
             writes: The run's decoded events.
             commit: The enclosing commit, whose time is used as the cap.
         """
-        limit = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
+        max_timestamp = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
         stamps = {
             write.sequence: write.stamp
             for write in writes
-            if write is not None and write.stamp > limit and write.event().HasField("moved_from")
+            if write is not None
+            and write.stamp > max_timestamp
+            and write.event().HasField("moved_from")
         }
         if stamps:
             record = build_cap(
@@ -174,17 +177,17 @@ class TimestampCaps:
         # The HLC follows the parent's clock, which may be corrected before the local wall clock is.
         time_ms = min(commit.time_ms, hlc_to_ms(commit.clock))
         for stream, stream_state in local_streams.items():
-            pending = [
+            pending_records = [
                 record
                 for record in self.uncapped.pop(stream, ())
                 if original_time_ms(stream_state, record) > time_ms
             ]
-            if pending:
-                self.uncapped[stream] = pending
+            if pending_records:
+                self.uncapped[stream] = pending_records
         for stream, record in caps_for_future_events(local_streams, time_ms):
-            pending = self.uncapped.setdefault(stream, [])
-            if len(pending) < MAX_UNCAPPED_PER_STREAM:
-                pending.append(record)
+            pending_records = self.uncapped.setdefault(stream, [])
+            if len(pending_records) < MAX_UNCAPPED_PER_STREAM:
+                pending_records.append(record)
 
     def effective_stamp(self, domain: str, lane: Lane, write: Write) -> int:
         """Returns the write's timestamp, limited by all caps that cover it."""
@@ -194,35 +197,44 @@ class TimestampCaps:
         if not ranges:
             return write.stamp
         return min(
-            [write.stamp, *(cap for first, last, cap in ranges if first <= write.sequence <= last)]
+            [
+                write.stamp,
+                *(
+                    cap
+                    for first_sequence, last_sequence, cap in ranges
+                    if first_sequence <= write.sequence <= last_sequence
+                ),
+            ]
         )
 
     def _add_pending(self, stream: StreamId, record: facts_pb2.Admission) -> None:
-        pending = self.uncapped.setdefault(stream, [])
-        if len(pending) < MAX_UNCAPPED_PER_STREAM:
-            pending.append(record)
+        pending_records = self.uncapped.setdefault(stream, [])
+        if len(pending_records) < MAX_UNCAPPED_PER_STREAM:
+            pending_records.append(record)
         else:
-            pending[-1].last_sequence = record.last_sequence
-            pending[-1].received_stamp = record.received_stamp
-            pending[-1].copied_stamp = max(pending[-1].copied_stamp, record.copied_stamp)
+            pending_records[-1].last_sequence = record.last_sequence
+            pending_records[-1].received_stamp = record.received_stamp
+            pending_records[-1].copied_stamp = max(
+                pending_records[-1].copied_stamp, record.copied_stamp
+            )
 
     def _remove_covered(
         self, stream: StreamId, first_sequence: int, last_sequence: int, cap: int
     ) -> None:
         """Removes the pending timestamp caps that are redundant now that the given cap has been recorded."""
-        pending = self.uncapped.get(stream)
-        if pending is None:
+        pending_records = self.uncapped.get(stream)
+        if pending_records is None:
             return
-        remaining = [
+        remaining_records = [
             record
-            for record in pending
+            for record in pending_records
             if not (
                 first_sequence <= record.first_sequence
                 and record.last_sequence <= last_sequence
                 and cap <= record.received_stamp
             )
         ]
-        if remaining:
-            self.uncapped[stream] = remaining
+        if remaining_records:
+            self.uncapped[stream] = remaining_records
         else:
             del self.uncapped[stream]

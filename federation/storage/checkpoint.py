@@ -175,12 +175,12 @@ class CheckpointRecorder:
             ],
         ).SerializeToString()
         self._put_waiting(delta, stream, stream_state, stream_number)
-        end = len(stream_state.index)
-        for first in _part_starts(self._stored_run_counts.get(stream, 0), end, RUNS_PER_PART):
-            columns = stream_state.index.columns(first, min(end, first + RUNS_PER_PART))
+        end_index = len(stream_state.index)
+        for first in _part_starts(self._stored_run_counts.get(stream, 0), end_index, RUNS_PER_PART):
+            columns = stream_state.index.columns(first, min(end_index, first + RUNS_PER_PART))
             name = f"index/{stream_number:08}/{first:012}"
             delta.encode[name] = partial(_encode_index_part, stream, first, columns)
-        self._stored_run_counts[stream] = end
+        self._stored_run_counts[stream] = end_index
 
     def _put_waiting(
         self,
@@ -212,9 +212,9 @@ class CheckpointRecorder:
 
     def _put_control_offsets(self, delta: CheckpointDelta) -> None:
         offsets = self._state.control_offsets
-        for first in _part_starts(self._stored_offset_count, len(offsets), OFFSETS_PER_PART):
-            delta.put[f"control/{first:012}"] = snapshot_pb2.ControlOffsetsPart(
-                first=first, offsets=offsets[first : first + OFFSETS_PER_PART]
+        for first_index in _part_starts(self._stored_offset_count, len(offsets), OFFSETS_PER_PART):
+            delta.put[f"control/{first_index:012}"] = snapshot_pb2.ControlOffsetsPart(
+                first=first_index, offsets=offsets[first_index : first_index + OFFSETS_PER_PART]
             ).SerializeToString()
         self._stored_offset_count = len(offsets)
 
@@ -251,15 +251,17 @@ class CheckpointRecorder:
         requests = self._state.requests
         if requests.total_count == self._stored_request_count:
             return
-        start = max(
+        start_index = max(
             self._stored_request_count // REQUESTS_PER_PART * REQUESTS_PER_PART,
             requests.evicted_count,
         )
-        entries = requests.newest_entries(requests.total_count - start)
-        for first, end in _part_ranges(start, requests.total_count, REQUESTS_PER_PART):
-            batch = entries[first - start : end - start]
-            name = f"requests/{first // REQUESTS_PER_PART:012}"
-            delta.encode[name] = partial(_encode_requests_part, requests, first, batch)
+        entries = requests.newest_entries(requests.total_count - start_index)
+        for first_index, end_index in _part_ranges(
+            start_index, requests.total_count, REQUESTS_PER_PART
+        ):
+            batch = entries[first_index - start_index : end_index - start_index]
+            name = f"requests/{first_index // REQUESTS_PER_PART:012}"
+            delta.encode[name] = partial(_encode_requests_part, requests, first_index, batch)
         self._stored_request_count = requests.total_count
         evicted_parts = requests.evicted_count // REQUESTS_PER_PART
         delta.dropped.extend(
@@ -273,12 +275,14 @@ class CheckpointRecorder:
         if total_count == self._stored_audit_count:
             return
         evicted_count = total_count - len(audits)
-        start = max(self._stored_audit_count // AUDITS_PER_PART * AUDITS_PER_PART, evicted_count)
-        entries = [*islice(reversed(audits), total_count - start)][::-1]
-        for first, end in _part_ranges(start, total_count, AUDITS_PER_PART):
-            batch = entries[first - start : end - start]
-            name = f"audit/{first // AUDITS_PER_PART:012}"
-            delta.encode[name] = partial(_encode_audit_part, first, batch)
+        start_index = max(
+            self._stored_audit_count // AUDITS_PER_PART * AUDITS_PER_PART, evicted_count
+        )
+        entries = [*islice(reversed(audits), total_count - start_index)][::-1]
+        for first_index, end_index in _part_ranges(start_index, total_count, AUDITS_PER_PART):
+            batch = entries[first_index - start_index : end_index - start_index]
+            name = f"audit/{first_index // AUDITS_PER_PART:012}"
+            delta.encode[name] = partial(_encode_audit_part, first_index, batch)
         self._stored_audit_count = total_count
         evicted_parts = evicted_count // AUDITS_PER_PART
         delta.dropped.extend(
@@ -287,36 +291,40 @@ class CheckpointRecorder:
         self._audits_dropped = evicted_parts
 
 
-def _part_starts(written: int, end: int, size: int) -> range:
-    """Returns the start indexes of the parts that contain the entries from `written` to `end`."""
-    return range(written // size * size, end, size) if end > written else range(0)
+def _part_starts(written_count: int, end_index: int, part_size: int) -> range:
+    """Returns the start indexes of the parts that contain the entries from `written_count` to `end_index`."""
+    return (
+        range(written_count // part_size * part_size, end_index, part_size)
+        if end_index > written_count
+        else range(0)
+    )
 
 
-def _part_ranges(start: int, end: int, size: int) -> Iterator[tuple[int, int]]:
-    """Splits the range from `start` to `end` at multiples of `size`."""
-    while start < end:
-        part_end = min(end, (start // size + 1) * size)
-        yield start, part_end
-        start = part_end
+def _part_ranges(start_index: int, end_index: int, part_size: int) -> Iterator[tuple[int, int]]:
+    """Splits the range from `start_index` to `end_index` at multiples of `part_size`."""
+    while start_index < end_index:
+        part_end = min(end_index, (start_index // part_size + 1) * part_size)
+        yield start_index, part_end
+        start_index = part_end
 
 
-def _intern_stream(numbers: dict[StreamId, int], streams: Any, stream: StreamId) -> int:
-    number = numbers.get(stream)
+def _intern_stream(stream_numbers: dict[StreamId, int], streams: Any, stream: StreamId) -> int:
+    number = stream_numbers.get(stream)
     if number is None:
-        number = numbers[stream] = len(numbers)
+        number = stream_numbers[stream] = len(stream_numbers)
         streams.append(stream_to_message(stream))
     return number
 
 
 def _encode_index_part(stream: StreamId, first: int, columns: Sequence[Sequence[int]]) -> bytes:
-    last, offset, time_ms, stamp, *counts = columns
+    last_sequences, offsets, times_ms, hlc_timestamps, *counts = columns
     return snapshot_pb2.StreamIndexPart(
         stream=stream_to_message(stream),
         first=first,
-        last_sequence=last,
-        offset=offset,
-        time_ms=time_ms,
-        stamp=stamp,
+        last_sequence=last_sequences,
+        offset=offsets,
+        time_ms=times_ms,
+        stamp=hlc_timestamps,
         counts=[snapshot_pb2.RunningCounts(events=column) for column in counts],
     ).SerializeToString()
 
@@ -325,14 +333,14 @@ def _encode_requests_part(
     requests: IdempotencyCache, first: int, entries: Sequence[tuple[bytes, bytes]]
 ) -> bytes:
     part = snapshot_pb2.RequestsPart(first=first)
-    numbers: dict[StreamId, int] = {}
+    stream_numbers: dict[StreamId, int] = {}
     for digest, packed in entries:
         outcome = requests.unpack(packed)
         part.requests.add(
             digest=digest,
             subject=outcome.subject,
             aspect=outcome.aspect,
-            stream=_intern_stream(numbers, part.streams, outcome.stream),
+            stream=_intern_stream(stream_numbers, part.streams, outcome.stream),
             sequence=outcome.sequence,
             offset=outcome.offset,
             request_digest=outcome.request_digest,
@@ -342,10 +350,10 @@ def _encode_requests_part(
 
 def _encode_audit_part(first: int, entries: Sequence[AuditItem]) -> bytes:
     part = snapshot_pb2.AuditPart(first=first)
-    numbers: dict[StreamId, int] = {}
-    for stream, sequence, raw in entries:
-        number = _intern_stream(numbers, part.streams, stream)
-        part.entries.add(origin=number, sequence=sequence, event=raw)
+    stream_numbers: dict[StreamId, int] = {}
+    for stream, sequence, encoded_event in entries:
+        number = _intern_stream(stream_numbers, part.streams, stream)
+        part.entries.add(origin=number, sequence=sequence, event=encoded_event)
     return part.SerializeToString()
 
 

@@ -51,7 +51,7 @@ class _Restorer:
         position = snapshot_pb2.Position.FromString(self._parts["position"])
         state.next_offset, state.clock = position.next_offset, position.clock
         self._restore_authorities()
-        numbers = self._restore_streams()
+        stream_numbers = self._restore_streams()
         for part in self._read_parts("index", snapshot_pb2.StreamIndexPart):
             index = state.streams[stream_from_message(part.stream)].index
             if len(index) != part.first:
@@ -67,11 +67,11 @@ class _Restorer:
         self._restore_confirmations()
         for lost in self._read_parts("lost", snapshot_pb2.LostChanges):
             state.lost_changes.update((entry.domain, entry.subject) for entry in lost.subjects)
-        for dropped in self._read_parts("dropped", snapshot_pb2.AllDroppedEvents):
-            state.dropped.restore(dropped)
+        for dropped_events in self._read_parts("dropped", snapshot_pb2.AllDroppedEvents):
+            state.dropped.restore(dropped_events)
         self._restore_requests()
         self._restore_audits()
-        return numbers
+        return stream_numbers
 
     def _read_parts(self, kind: str, message_type: Any) -> Iterable[Any]:
         """Parses and yields the parts of one kind, sorted by name."""
@@ -131,8 +131,8 @@ class _Restorer:
         stream = stream_from_message(run.stream)
         first_sequence = run.seal.sequence - len(run.events) + 1
         writes = [
-            self._state.decoder.decode(stream, sequence, raw)
-            for sequence, raw in enumerate(run.events, first_sequence)
+            self._state.decoder.decode(stream, sequence, encoded_event)
+            for sequence, encoded_event in enumerate(run.events, first_sequence)
         ]
         waiting = self._state.streams[stream].waiting
         waiting.append(ReceivedRun(run.seal, writes, run.verified, run.follows, tuple(run.events)))

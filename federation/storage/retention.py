@@ -112,9 +112,9 @@ class SupersededEventFinder:
 
 
 def prune_commits(
-    commits: Iterable[event_pb2.Commit], superseded: Mapping[StreamId, Collection[int]]
+    commits: Iterable[event_pb2.Commit], superseded_sequences: Mapping[StreamId, Collection[int]]
 ) -> list[event_pb2.Commit]:
-    """Returns consecutive commits with the `superseded` events (sequence numbers by stream) removed.
+    """Returns consecutive commits with the `superseded_sequences` events (sequence numbers by stream) removed.
 
     A run that becomes empty is joined to the stream's next run if that run is also pruned, so a commit may end up
     with no runs. Retained events stay in their original commits.
@@ -126,13 +126,13 @@ def prune_commits(
         runs: list[event_pb2.Run | None] = []
         for run in commit.runs:
             stream = stream_from_message(run.stream)
-            pruned_run = _remove_events(run, superseded.get(stream, ()))
+            pruned_run = _remove_events(run, superseded_sequences.get(stream, ()))
             empty_location = empty_runs.pop(stream, None)
             if empty_location is not None:
                 earlier_runs, index = empty_location
-                joined = _join_runs(earlier_runs[index], pruned_run)
-                if joined is not None:
-                    earlier_runs[index], pruned_run = None, joined
+                joined_run = _join_runs(earlier_runs[index], pruned_run)
+                if joined_run is not None:
+                    earlier_runs[index], pruned_run = None, joined_run
             if not any(pruned_run.events):
                 empty_runs[stream] = runs, len(runs)
             runs.append(pruned_run)
@@ -140,21 +140,22 @@ def prune_commits(
     return [_with_runs(commit, runs) for commit, runs in pruned_commits]
 
 
-def _remove_events(run: event_pb2.Run, superseded: Collection[int]) -> event_pb2.Run:
+def _remove_events(run: event_pb2.Run, superseded_sequences: Collection[int]) -> event_pb2.Run:
     """Returns the run with its superseded events replaced by placeholders."""
     first, events = run.first_sequence, run.events
-    remaining = [
-        REMOVED if sequence in superseded else event for sequence, event in enumerate(events, first)
+    remaining_events = [
+        REMOVED if sequence in superseded_sequences else event
+        for sequence, event in enumerate(events, first)
     ]
-    if not superseded or remaining == events:
+    if not superseded_sequences or remaining_events == events:
         return run
     removed_stamp = run.removed_stamp
-    if events[-1] and not remaining[-1]:
+    if events[-1] and not remaining_events[-1]:
         removed_stamp = event_pb2.Event.FromString(events[-1]).stamp
     return event_pb2.Run(
         stream=run.stream,
         first_sequence=first,
-        events=remaining,
+        events=remaining_events,
         seal=run.seal,
         removed_stamp=removed_stamp,
     )

@@ -43,35 +43,35 @@ class PendingAcknowledgements:
             events = self._waiting.get(chunk)
             if events is None:
                 if len(self._waiting) >= MAX_CHUNKS:
-                    first = self._overflow.get(stream, sequence)
-                    self._overflow[stream] = min(first, sequence)
+                    first_sequence = self._overflow.get(stream, sequence)
+                    self._overflow[stream] = min(first_sequence, sequence)
                     return
                 events = self._waiting[chunk] = set()
             if (stream, sequence) not in events:
                 events.add((stream, sequence))
-                missing = self._events.setdefault(stream, {})
-                missing[sequence] = missing.get(sequence, 0) + 1
+                missing_counts = self._events.setdefault(stream, {})
+                missing_counts[sequence] = missing_counts.get(sequence, 0) + 1
 
     def resolve(self, chunk: Hashable) -> set[StreamId]:
         """Stops waiting for a chunk that has arrived or is lost. Returns the streams with an unblocked event."""
         unblocked_streams = set()
         for stream, sequence in self._waiting.pop(chunk, ()):
-            missing = self._events[stream]
-            missing[sequence] -= 1
-            if missing[sequence] == 0:
-                del missing[sequence]
+            missing_counts = self._events[stream]
+            missing_counts[sequence] -= 1
+            if missing_counts[sequence] == 0:
+                del missing_counts[sequence]
                 unblocked_streams.add(stream)
-            if not missing:
+            if not missing_counts:
                 del self._events[stream]
         return unblocked_streams
 
-    def durable_sequence(self, stream: StreamId, received: int) -> int:
-        """Returns the last sequence number that can be acknowledged in a stream received up to `received`."""
+    def durable_sequence(self, stream: StreamId, received_sequence: int) -> int:
+        """Returns the last sequence number that can be acknowledged in a stream received up to `received_sequence`."""
         if stream.lane is not Lane.TELEMETRY:
-            return received
+            return received_sequence
         if not self.known:
             return 0
-        first_blocked = received + 1
+        first_blocked = received_sequence + 1
         for sequence in self._events.get(stream, ()):
             first_blocked = min(first_blocked, sequence)
         return min(first_blocked, self._overflow.get(stream, first_blocked)) - 1
@@ -206,11 +206,11 @@ class Acknowledgements:
         self, domain: str, positions: Mapping[StreamId, int], child_domain: str
     ) -> list[sync_pb2.Frame]:
         """Builds frames that relay the upstream `domain`'s acknowledgements to a child, for the child's own subtree."""
-        table = self._state.authority
+        authority_table = self._state.authority
         subtree_positions = {
             stream: sequence
             for stream, sequence in positions.items()
-            if table.is_within(stream.domain, child_domain)
+            if authority_table.is_within(stream.domain, child_domain)
             and self._scope.is_unambiguous(stream.domain)
         }
         return self._build_frames(domain, subtree_positions)
@@ -231,13 +231,13 @@ class Acknowledgements:
 
     def _last_valid_sequence(self, stream: StreamId) -> int:
         """Returns the highest sequence number that the peer will accept. Peers reject revoked events."""
-        received = self._state.received(stream)
+        received_sequence = self._state.received(stream)
         limit = self._state.limit(stream)
-        return received if limit is None else min(received, limit.last)
+        return received_sequence if limit is None else min(received_sequence, limit.last)
 
     def _is_unacknowledged(self, stream: StreamId) -> bool:
-        acked = self.acked.get(stream, 0)
-        return self._scope.is_sent(stream) and acked < self._last_valid_sequence(stream)
+        acked_sequence = self.acked.get(stream, 0)
+        return self._scope.is_sent(stream) and acked_sequence < self._last_valid_sequence(stream)
 
     def _advance(self, stream: StreamId, sequence: int) -> None:
         if self.acked.get(stream, 0) < sequence:

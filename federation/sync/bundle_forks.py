@@ -78,11 +78,13 @@ class ChildForkDetector:
         self._versions: dict[StreamId, _StreamFork | None] = {}
 
     def start(
-        self, positions: Iterable[sync_pb2.StreamPosition], rejected: Iterable[RejectedVersion]
+        self,
+        positions: Iterable[sync_pb2.StreamPosition],
+        rejected_versions: Iterable[RejectedVersion],
     ) -> LogQuery[None]:
-        """Compares the manifest's stream positions with the local log. `rejected` lists previously rejected forks."""
+        """Compares the manifest's stream positions with the local log. `rejected_versions` lists previously rejected forks."""
         state, scope = self._state, self._scope
-        rejected_ends = {fork.head.chain_hash: fork.last_sequence for fork in rejected}
+        rejected_ends = {fork.head.chain_hash: fork.last_sequence for fork in rejected_versions}
         for position in positions:
             stream = stream_from_message(position.stream)
             head = peer_position(stream, position)
@@ -207,14 +209,14 @@ def _answer_show_run(
 
 
 def plan_bundle_truncations(
-    state: FederationState, rejected: Iterable[RejectedVersion]
+    state: FederationState, rejected_versions: Iterable[RejectedVersion]
 ) -> LogQuery[dict[StreamId, int]]:
     """Returns the sequence number at which to truncate each stream whose local fork the parent has rejected.
 
     Raises the same errors as `plan_parent_truncations`.
     """
     request = sync_pb2.Truncate()
-    for fork in rejected:
+    for fork in rejected_versions:
         head = peer_position(stream_from_message(fork.head.stream), fork.head)
         if (yield from chain_hash_at(state, head.stream, head.sequence)) == head.chain_hash:
             request.streams.add(stream=fork.head.stream, sequence=fork.last_sequence)

@@ -138,26 +138,26 @@ class BundleChecker:
             )
             return RunStatus.DECLINED
         bundle_head = self._heads.get(stream)
-        received, chain_hash = bundle_head or (
+        received_sequence, chain_hash = bundle_head or (
             self._state.received(stream),
             self._state.chain_hash(stream),
         )
-        if run.seal.sequence <= received:
-            matches_log = run.seal.sequence < received or run.seal.chain_hash == chain_hash
+        if run.seal.sequence <= received_sequence:
+            matches_log = run.seal.sequence < received_sequence or run.seal.chain_hash == chain_hash
             return RunStatus.APPLIED if matches_log else RunStatus.ROLLBACK
-        if run.first_sequence > received + 1:
+        if run.first_sequence > received_sequence + 1:
             self.missing.setdefault(
-                stream, MissingRange(stream, received + 1, run.first_sequence - 1)
+                stream, MissingRange(stream, received_sequence + 1, run.first_sequence - 1)
             )
             return RunStatus.GAP
         if bundle_head is None:
-            if not matches_seal(chain_hash, trim_run(run, received)):
+            if not matches_seal(chain_hash, trim_run(run, received_sequence)):
                 return RunStatus.ROLLBACK
-            self._local_heads[stream] = StreamHead(received, chain_hash)
+            self._local_heads[stream] = StreamHead(received_sequence, chain_hash)
         if not self._seal_may_be_valid(stream, run.seal):
             return RunStatus.FORGED
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
-        self.new_events += run.seal.sequence - received
+        self.new_events += run.seal.sequence - received_sequence
         return RunStatus.NEW
 
     def _seal_may_be_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
@@ -194,8 +194,8 @@ class SecondPassVerifier:
         if head is None or run.seal.sequence <= head.received:
             return None
         self.heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
-        received, previous_hash = head
-        if run.first_sequence != received + 1:
+        received_sequence, previous_hash = head
+        if run.first_sequence != received_sequence + 1:
             return None
         keys, name = self.state.keys, (stream.origin.controller, run.seal.key_id)
         public_key = keys.public_key(*name)
@@ -223,12 +223,12 @@ def clamp_peer_positions(
     result = {}
     for position in positions:
         stream = stream_from_message(position.stream)
-        received = state.received(stream)
-        if position.sequence == received and position.chain_hash not in (
+        received_sequence = state.received(stream)
+        if position.sequence == received_sequence and position.chain_hash not in (
             b"",
             state.chain_hash(stream),
         ):
             continue
-        if min(position.sequence, received) > 0:
-            result[stream] = min(position.sequence, received)
+        if min(position.sequence, received_sequence) > 0:
+            result[stream] = min(position.sequence, received_sequence)
     return result

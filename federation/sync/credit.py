@@ -29,25 +29,25 @@ class FlowControl:
         """Bytes received from the peer that are not durable yet."""
         return CREDIT_BYTES - self._receive_credit_bytes
 
-    def set_initial(self, size: int) -> None:
+    def set_initial(self, size_bytes: int) -> None:
         """Sets the initial send credit from the peer's hello."""
-        self._send_credit_bytes = min(MAX_CREDIT_BYTES, size)
+        self._send_credit_bytes = min(MAX_CREDIT_BYTES, size_bytes)
 
-    def record_sent(self, size: int) -> None:
-        """Deducts a sent frame's `size` bytes of events from the send credit."""
-        self._send_credit_bytes -= size
-        self.in_flight_bytes += size
+    def record_sent(self, size_bytes: int) -> None:
+        """Deducts a sent frame's `size_bytes` bytes of events from the send credit."""
+        self._send_credit_bytes -= size_bytes
+        self.in_flight_bytes += size_bytes
 
-    def replenish(self, size: int) -> None:
-        """Records that the peer has returned credit for `size` bytes."""
-        self._send_credit_bytes = min(MAX_CREDIT_BYTES, self._send_credit_bytes + size)
-        self.in_flight_bytes = max(0, self.in_flight_bytes - size)
+    def replenish(self, size_bytes: int) -> None:
+        """Records that the peer has returned credit for `size_bytes` bytes."""
+        self._send_credit_bytes = min(MAX_CREDIT_BYTES, self._send_credit_bytes + size_bytes)
+        self.in_flight_bytes = max(0, self.in_flight_bytes - size_bytes)
 
-    def record_received(self, size: int) -> None:
-        """Deducts `size` received bytes from the peer's credit. Raises `PeerError` if it had none left."""
+    def record_received(self, size_bytes: int) -> None:
+        """Deducts `size_bytes` received bytes from the peer's credit. Raises `PeerError` if it had none left."""
         if self._receive_credit_bytes <= 0:
             raise PeerError("the peer exceeded its flow-control credit")
-        self._receive_credit_bytes -= size
+        self._receive_credit_bytes -= size_bytes
 
     def grant(self, size: int) -> None:
         """Returns credit to the peer for `size` bytes that are now durable."""

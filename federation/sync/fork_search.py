@@ -143,14 +143,14 @@ def has_position(state: FederationState, position: PeerPosition) -> LogQuery[boo
     If pruning has made either chain hash unavailable, timestamps are compared instead. Events written after a rollback
     are newer than the events that previously had the same sequence numbers.
     """
-    stream, sequence, peer_hash, stamp = position
+    stream, sequence, peer_hash, hlc_timestamp = position
     local_hash = yield from chain_hash_at(state, stream, sequence)
     if local_hash is not None and peer_hash:
         return local_hash == peer_hash
     stream_state = state.streams.get(stream)
     if stream_state is None or sequence > stream_state.received:
         return False
-    return stamp <= stream_state.index.run_timestamp(stream_state.index.find_run(sequence))
+    return hlc_timestamp <= stream_state.index.run_timestamp(stream_state.index.find_run(sequence))
 
 
 def answer_find_fork(
@@ -296,20 +296,20 @@ def compare(
         PeerError: If the peer sends an invalid response or invalid signatures.
     """
     result = ForkResult()
-    diverged = []
-    revoked: dict[PeerPosition, StreamLimit] = {}
+    diverged_positions = []
+    revoked_limits: dict[PeerPosition, StreamLimit] = {}
     for position in positions:
         if (yield from has_position(state, position)):
             continue
         if (limit := third_party_revocation(state, position.stream, peer)) is not None:
-            revoked[position] = limit
+            revoked_limits[position] = limit
         else:
-            diverged.append(position)
+            diverged_positions.append(position)
     #: The child's positions that are signed with a rotated-out key, mapped to the key ID.
     old_keys: dict[PeerPosition, str] = {}
     if not peer_is_parent:
-        verified_keys = yield from _verify_positions(state, diverged)
-        diverged = list(verified_keys)
+        verified_keys = yield from _verify_positions(state, diverged_positions)
+        diverged_positions = list(verified_keys)
         old_keys = {
             position: key_id
             for position, key_id in verified_keys.items()
@@ -318,7 +318,7 @@ def compare(
     result.lost_incarnation = max(
         (
             position.stream.origin.incarnation
-            for position in diverged
+            for position in diverged_positions
             if position.stream.origin.controller == state.controller
             and position.stream.origin.incarnation >= incarnation
             and position not in old_keys
@@ -328,13 +328,13 @@ def compare(
     if result.lost_incarnation:
         return result
     # Snapshot the local positions, because the log may grow during the search.
-    received = {position.stream: state.received(position.stream) for position in diverged}
+    received = {position.stream: state.received(position.stream) for position in diverged_positions}
     forks = yield from _find_forks(
         state, [stream for stream, last_sequence in received.items() if last_sequence]
     )
     truncations = state.validity.truncations
     to_adopt = []
-    for position in diverged:
+    for position in diverged_positions:
         if (yield from has_position(state, position)):
             continue  # Another peer delivered the same events during the search.
         stream, sequence, chain_hash, _ = position
@@ -371,7 +371,7 @@ def compare(
     result.adopted_offset = yield from _adopt_peer_events(
         state, to_adopt, peer_is_parent=peer_is_parent
     )
-    for position, limit in revoked.items():
+    for position, limit in revoked_limits.items():
         yield from _compare_revoked(state, position, limit, result)
     return result
 
@@ -502,8 +502,8 @@ def _verify_positions(
         PeerError: If the peer presents events in this controller's name with an invalid signature.
     """
     key_ids = {}
-    for first in range(0, len(positions), STREAMS_PER_QUERY):
-        batch = positions[first : first + STREAMS_PER_QUERY]
+    for first_index in range(0, len(positions), STREAMS_PER_QUERY):
+        batch = positions[first_index : first_index + STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
         for position in batch:
             query.streams.add(stream=stream_to_message(position.stream))
@@ -576,9 +576,11 @@ def _find_forks(
 ) -> PeerQuery[dict[StreamId, int]]:
     """Returns the last sequence number shared with the peer in each stream, rounded down to a run boundary."""
     forks: dict[StreamId, int] = {}
-    unresolved = [_SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams]
-    while unresolved:
-        batch = unresolved[:STREAMS_PER_QUERY]
+    unresolved_ranges = [
+        _SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams
+    ]
+    while unresolved_ranges:
+        batch = unresolved_ranges[:STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
         for search_range in batch:
             index = state.streams[search_range.stream].index
@@ -604,8 +606,8 @@ def _find_forks(
                 forks[search_range.stream] = yield from _round_to_run_end(
                     state, search_range.stream, common_sequence
                 )
-        unresolved = [
-            search_range for search_range in unresolved if search_range.stream not in forks
+        unresolved_ranges = [
+            search_range for search_range in unresolved_ranges if search_range.stream not in forks
         ]
     return forks
 

@@ -137,12 +137,12 @@ class IntakeLimiter:
         """
         if self._budget is None:
             return list(runs)
-        throttled = {throttle.data for throttle in self._budget.throttles(now_ms)}
+        throttled_categories = {throttle.data for throttle in self._budget.throttles(now_ms)}
         accepted_runs = []
         for stream, run in runs:
             if self._scope.is_from_downstream(stream):
                 category = CATEGORY_BY_LANE[stream.lane]
-                if category in throttled:
+                if category in throttled_categories:
                     continue
                 new_events = run.events[
                     max(0, self._state.received(stream) + 1 - run.first_sequence) :
@@ -154,13 +154,13 @@ class IntakeLimiter:
             accepted_runs.append((stream, run))
         return accepted_runs
 
-    def build_credit_frame(self, size: int, now_ms: int) -> sync_pb2.Frame:
-        """Builds a frame that returns `size` bytes of credit and lists the active throttles."""
+    def build_credit_frame(self, size_bytes: int, now_ms: int) -> sync_pb2.Frame:
+        """Builds a frame that returns `size_bytes` bytes of credit and lists the active throttles."""
         throttles = self._budget.throttles(now_ms) if self._budget is not None else []
         self._announced = {throttle.data for throttle in throttles}
         return sync_pb2.Frame(
             credit=sync_pb2.Credit(
-                bytes=size,
+                bytes=size_bytes,
                 waits=[
                     sync_pb2.Wait(
                         data=f"LIMITED_DATA_{throttle.data.name}",
@@ -176,8 +176,10 @@ class IntakeLimiter:
         """Returns a frame to notify the child if the throttled categories have changed."""
         if self._budget is None:
             return []
-        throttled = {throttle.data for throttle in self._budget.throttles(now_ms)}
-        return [self.build_credit_frame(0, now_ms)] if throttled != self._announced else []
+        throttled_categories = {throttle.data for throttle in self._budget.throttles(now_ms)}
+        return (
+            [self.build_credit_frame(0, now_ms)] if throttled_categories != self._announced else []
+        )
 
 
 def parse_throttles(credit: sync_pb2.Credit, now_ms: int) -> tuple[ChildThrottle, ...]:

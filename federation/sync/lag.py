@@ -51,18 +51,18 @@ def sync_debt(
 
     `oldest_ms` is the commit time of the oldest unacknowledged event, or None if the peer is in sync.
     """
-    events = sum(by_kind.values())
-    if oldest_ms is None or events == 0:
+    event_count = sum(by_kind.values())
+    if oldest_ms is None or event_count == 0:
         return SyncDebt(0, 0, dict.fromkeys(BACKLOG_KINDS, 0), rate_events_per_s, None)
-    duration_ms = int(events * 1000 / rate_events_per_s) if rate_events_per_s > 0 else None
+    duration_ms = int(event_count * 1000 / rate_events_per_s) if rate_events_per_s > 0 else None
     return SyncDebt(
-        max(0, now_ms - oldest_ms), events, dict(by_kind), rate_events_per_s, duration_ms
+        max(0, now_ms - oldest_ms), event_count, dict(by_kind), rate_events_per_s, duration_ms
     )
 
 
 def compute_sync_debt(
     streams: Mapping[StreamId, StreamState],
-    acked: Mapping[StreamId, int],
+    acked_sequences: Mapping[StreamId, int],
     is_sent: Callable[[StreamId], bool],
     rate_events_per_s: float,
     now_ms: int,
@@ -79,7 +79,7 @@ def compute_sync_debt(
     oldest_ms: int | None = None
     by_kind = dict.fromkeys(BACKLOG_KINDS, 0)
     for stream, stream_state in streams.items():
-        acked_sequence = acked.get(stream, 0)
+        acked_sequence = acked_sequences.get(stream, 0)
         if acked_sequence >= stream_state.received or not is_sent(stream):
             continue
         for kind, count in stream_state.index.counts_after(acked_sequence).items():

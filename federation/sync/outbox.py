@@ -161,8 +161,8 @@ class _RunQueue:
 
     def pop_part(self) -> list[_JoinedRun]:
         """Removes and returns the first part of the first run, or the whole run if it cannot be split."""
-        first = self.runs[0]
-        part = first.pop_part() if first.split_points else self.runs.popleft()
+        first_run = self.runs[0]
+        part = first_run.pop_part() if first_run.split_points else self.runs.popleft()
         self.size -= part.size
         return [part]
 
@@ -216,11 +216,11 @@ class Outbox:
             if stream.lane is Lane.CONTROL:
                 self._control_cursor = min(self._control_cursor, offset)
 
-    def pause_lanes(self, lanes: frozenset[Lane], acked: Mapping[StreamId, int]) -> None:
+    def pause_lanes(self, lanes: frozenset[Lane], acked_sequences: Mapping[StreamId, int]) -> None:
         """Pauses sending in `lanes`, and resumes all other lanes.
 
         The peer may have dropped unacknowledged events, so the affected streams are rewound to their positions in
-        `acked`.
+        `acked_sequences`.
         """
         if lanes == self.paused_lanes:
             return
@@ -229,14 +229,14 @@ class Outbox:
             queue.drop(affected_lanes)
         for stream in self.sent:
             if stream.lane in affected_lanes:
-                self.sent[stream] = acked.get(stream, 0)
+                self.sent[stream] = acked_sequences.get(stream, 0)
         self.reposition()
 
     @property
     def is_drained(self) -> bool:
         """Whether the whole log has been read and no runs remain queued."""
-        end = self._state.next_offset
-        return not (self._ready.runs or self._deferred.runs) and self._cursor >= end
+        end_offset = self._state.next_offset
+        return not (self._ready.runs or self._deferred.runs) and self._cursor >= end_offset
 
     @property
     def has_backlog(self) -> bool:
@@ -281,14 +281,14 @@ class Outbox:
 
     def next_read(self) -> ReadLog | None:
         """Returns the next log read, or None. The read is control-only if too many other events are deferred."""
-        end = self._state.next_offset
+        end_offset = self._state.next_offset
         if self._ready.runs:
             return None
         if self._max_deferred_bytes is None:
-            return ReadLog(self._cursor, control_only=False) if self._cursor < end else None
+            return ReadLog(self._cursor, control_only=False) if self._cursor < end_offset else None
         control_offset = self._control_position()
-        may_defer = self._cursor < end and self._deferred.size < self._max_deferred_bytes
-        if control_offset < end and (
+        may_defer = self._cursor < end_offset and self._deferred.size < self._max_deferred_bytes
+        if control_offset < end_offset and (
             not may_defer or control_offset - self._cursor > CONTROL_SEEK_COMMITS
         ):
             self._control_cursor = control_offset
@@ -335,8 +335,8 @@ class Outbox:
     def _is_slow_link(self) -> bool:
         if self._transport is None:
             return False
-        rate = self._transport.path.bytes_per_s or 0.0
-        return rate * SLOW_LINK_FRAME_S < MAX_JOINED_BYTES
+        bytes_per_s = self._transport.path.bytes_per_s or 0.0
+        return bytes_per_s * SLOW_LINK_FRAME_S < MAX_JOINED_BYTES
 
     def _control_position(self) -> int:
         """Returns the offset of the next commit with control runs, or the end of the log."""
@@ -374,13 +374,13 @@ class Outbox:
         if first_sequence <= sent_sequence:
             events = events[sent_sequence + 1 - first_sequence :]
             first_sequence = sent_sequence + 1
-        size = sum(map(len, events))
+        size_bytes = sum(map(len, events))
         is_pruned = REMOVED in events
         batch = batches.get(stream)
         if batch is not None and (
             batch.seal.key_id != seal.key_id
             or batch.is_pruned != is_pruned
-            or batch.size + size > MAX_JOINED_BYTES
+            or batch.size + size_bytes > MAX_JOINED_BYTES
             or len(batch.events) + len(events) > (self.batch_events or DEFAULT_BATCH_EVENTS)
         ):
             # Flush earlier control runs first. The peer needs a domain's declaration to detect ID collisions.
@@ -397,7 +397,7 @@ class Outbox:
             batch = None
         if batch is None:
             batch = batches[stream] = _JoinedRun(stream, first_sequence, seal, is_pruned=is_pruned)
-        batch.append(events, size, run)
+        batch.append(events, size_bytes, run)
         self.sent[stream] = sequence
 
     def _flush(
@@ -411,9 +411,9 @@ class Outbox:
         )
         (self._deferred if must_defer else self._ready).put(run)
 
-    def _build_frame(self, joined: list[_JoinedRun], *, is_backlog: bool) -> RunsFrame:
+    def _build_frame(self, joined_runs: list[_JoinedRun], *, is_backlog: bool) -> RunsFrame:
         frame = sync_pb2.Frame()
-        for run in joined:
+        for run in joined_runs:
             frame.runs.runs.add(
                 stream=stream_to_message(run.stream),
                 first_sequence=run.first_sequence,
@@ -421,4 +421,4 @@ class Outbox:
                 seal=run.seal,
                 removed_stamp=run.removed_stamp,
             )
-        return RunsFrame(frame, sum(run.size for run in joined), is_backlog)
+        return RunsFrame(frame, sum(run.size for run in joined_runs), is_backlog)

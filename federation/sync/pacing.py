@@ -20,9 +20,11 @@ REPORTS: Final = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 BURST = 4
 
 
-def has_only_reports(applied: AppliedCommit) -> bool:
+def has_only_reports(applied_commit: AppliedCommit) -> bool:
     """Returns whether a commit contains only node reports, and so may be delayed until the next tick."""
-    return not applied.audits and 0 < len(applied.keys) == len(applied.keys_for(*REPORTS))
+    return not applied_commit.audits and 0 < len(applied_commit.keys) == len(
+        applied_commit.keys_for(*REPORTS)
+    )
 
 
 class Pacer:
@@ -45,14 +47,14 @@ class Pacer:
         if self._should_defer is None or not self._should_defer():
             self._released_offset = end
 
-    def on_reports(self, end: int) -> None:
+    def on_reports(self, end_offset: int) -> None:
         """Releases new report-only commits immediately if the burst allowance permits."""
         if self._burst:
             self._burst -= 1
-            self.release(end)
+            self.release(end_offset)
 
-    def tick(self, end: int) -> None:
+    def tick(self, end_offset: int) -> None:
         """Releases the delayed commits, and refills the burst allowance if there were none."""
-        if self._released_offset == end:
+        if self._released_offset == end_offset:
             self._burst = min(BURST, self._burst + 1)
-        self.release(end)
+        self.release(end_offset)

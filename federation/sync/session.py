@@ -132,20 +132,20 @@ class SyncSession:
 
     # Inputs.
 
-    def on_open(self, now_ms: int, clock: int) -> list[Effect]:
+    def on_open(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         """Starts the session on a new connection. The child sends the first hello."""
         self.heartbeats.start(now_ms)
         if self._settings.peer_role is PeerRole.PARENT:
-            return [self._build_hello(next(iter(self._settings.peers)), now_ms, clock)]
+            return [self._build_hello(next(iter(self._settings.peers)), now_ms, hlc_timestamp)]
         return []
 
-    def on_frame(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
+    def on_frame(self, frame: sync_pb2.Frame, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         """Handles an incoming frame. A frame that is not allowed in the current phase closes the session."""
         if self.phase is SyncPhase.CLOSED:
             return []
         self.heartbeats.record_activity(now_ms)
         if not (self.transport.is_open and frame.HasField("packet")):
-            return self._process_frame(frame, now_ms, clock)
+            return self._process_frame(frame, now_ms, hlc_timestamp)
         try:
             frames = self.transport.unpack(frame.packet, now_ms)
         except PeerError as error:
@@ -153,10 +153,12 @@ class SyncSession:
         return [
             effect
             for inner_frame in frames
-            for effect in self._process_frame(inner_frame, now_ms, clock)
+            for effect in self._process_frame(inner_frame, now_ms, hlc_timestamp)
         ]
 
-    def _process_frame(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
+    def _process_frame(
+        self, frame: sync_pb2.Frame, now_ms: int, hlc_timestamp: int
+    ) -> list[Effect]:
         if self.phase is SyncPhase.CLOSED:
             return []
         kind = frame.WhichOneof("kind") or "none"
@@ -179,7 +181,7 @@ class SyncSession:
                 )
             return []
         try:
-            return self._handle(kind, frame, now_ms, clock)
+            return self._handle(kind, frame, now_ms, hlc_timestamp)
         except (PeerError, InvalidWrite) as error:
             return self._protocol_error(str(error))
 
@@ -213,23 +215,25 @@ class SyncSession:
             self._pacer.release(self._state.next_offset)
         return self._pump(now_ms)
 
-    def on_compared(self, now_ms: int, clock: int) -> list[Effect]:
+    def on_compared(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         """Starts streaming after a `Compare` effect found no forks, and processes the buffered frames."""
         frames, self._buffered_frames = self._buffered_frames or [], None
         if self.phase is not SyncPhase.SYNCING:
             return []
         effects = self._start_streaming(now_ms)
         for frame in frames:
-            effects.extend(self._process_frame(frame, now_ms, clock))
+            effects.extend(self._process_frame(frame, now_ms, hlc_timestamp))
         return effects
 
-    def on_ingested(self, streams: Collection[StreamId], size: int, now_ms: int) -> list[Effect]:
+    def on_ingested(
+        self, streams: Collection[StreamId], size_bytes: int, now_ms: int
+    ) -> list[Effect]:
         """Acknowledges the runs of a completed `Ingest` effect, and returns their credit to the peer."""
         if self.phase is SyncPhase.CLOSED:
             return []
         self._divergence.record_ingested(streams)
-        self._credit.grant(size)
-        credit = self._intake.build_credit_frame(size, now_ms)
+        self._credit.grant(size_bytes)
+        credit = self._intake.build_credit_frame(size_bytes, now_ms)
         return send_effects([*self._acknowledgements.build_ack_frames(streams), credit])
 
     def await_key(self, key_id: str) -> None:
@@ -294,11 +298,11 @@ class SyncSession:
             effects.append(Send(self._build_heartbeat(clock, now_ms)))
         return effects
 
-    def announce_in_sync(self, now_ms: int, clock: int) -> list[Effect]:
+    def announce_in_sync(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         """Sends an immediate heartbeat if this side has just finished sending all its events."""
         if self.phase is not SyncPhase.SYNCING or self._announced_in_sync or not self.is_in_sync:
             return []
-        heartbeat = Send(self._build_heartbeat(clock, now_ms))
+        heartbeat = Send(self._build_heartbeat(hlc_timestamp, now_ms))
         return [heartbeat, *self._close_if_in_sync(now_ms)]
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
@@ -343,9 +347,11 @@ class SyncSession:
 
     # Frame handlers.
 
-    def _handle(self, kind: str, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
+    def _handle(
+        self, kind: str, frame: sync_pb2.Frame, now_ms: int, hlc_timestamp: int
+    ) -> list[Effect]:
         if kind == "hello":
-            return self._on_hello(frame.hello, now_ms, clock)
+            return self._on_hello(frame.hello, now_ms, hlc_timestamp)
         if kind == "have_digests":
             return self._on_digests(frame.have_digests)
         if kind == "have_positions":
@@ -366,13 +372,13 @@ class SyncSession:
             return self._close_if_in_sync(now_ms)
         return [Deliver(frame)]
 
-    def _build_hello(self, peer: str, now_ms: int, clock: int) -> Send:
-        hello = build_hello(self._state, self._settings, clock)
+    def _build_hello(self, peer: str, now_ms: int, hlc_timestamp: int) -> Send:
+        hello = build_hello(self._state, self._settings, hlc_timestamp)
         self.transport.offer(peer, hello)
         self.heartbeats.mark_hello(hello, now_ms)
         return Send(sync_pb2.Frame(hello=hello))
 
-    def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, clock: int) -> list[Effect]:
+    def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         if (rejection := check_hello(hello, self._settings, self._state)) is not None:
             return self._close_with_goodbye(SyncTrigger.REJECTED, rejection)
         self.peer, self.peer_hello = hello.controller, hello
@@ -389,7 +395,9 @@ class SyncSession:
         self.transport.accept(hello)
         self._transition(SyncTrigger.ADMITTED)
         is_response = self.peer_role is PeerRole.PARENT
-        effects: list[Effect] = [] if is_response else [self._build_hello(self.peer, now_ms, clock)]
+        effects: list[Effect] = (
+            [] if is_response else [self._build_hello(self.peer, now_ms, hlc_timestamp)]
+        )
         effects.extend(
             Send(sync_pb2.Frame(have_digests=page)) for page in self._comparison.digests()
         )
@@ -430,8 +438,8 @@ class SyncSession:
         received_runs = self._inbox.parse_runs(runs)
         if not received_runs:
             raise PeerError("the peer sent an empty event frame")
-        size = sum(sum(map(len, run.events[:])) for _, run in received_runs)
-        self._credit.record_received(size)
+        size_bytes = sum(sum(map(len, run.events[:])) for _, run in received_runs)
+        self._credit.record_received(size_bytes)
         accepted_runs = self._intake.admit_runs(received_runs, now_ms)
         for stream, run in accepted_runs:
             self._acknowledgements.record_received(stream, run.seal.sequence)
@@ -440,8 +448,8 @@ class SyncSession:
         if len(accepted_runs) < len(received_runs):
             self._replay.release()
         if not accepted_runs:
-            return self.on_ingested((), size, now_ms)
-        return [Ingest([run for _, run in accepted_runs], size)]
+            return self.on_ingested((), size_bytes, now_ms)
+        return [Ingest([run for _, run in accepted_runs], size_bytes)]
 
     def _apply_throttles(self, credit: sync_pb2.Credit, now_ms: int) -> None:
         """Pauses the lanes that the parent is throttling, and resumes the others."""
@@ -482,14 +490,14 @@ class SyncSession:
             return effects
         credit = self._credit
         while credit.can_send:
-            outgoing = self._outbox.next_frame(
+            runs_frame = self._outbox.next_frame(
                 credit.in_flight_bytes, expect_control_events=now_ms < self._control_live_until_ms
             )
-            if outgoing is None:
+            if runs_frame is None:
                 break
-            credit.record_sent(outgoing.size)
+            credit.record_sent(runs_frame.size)
             self._announced_in_sync = False
-            effects.append(Send(outgoing.frame, outgoing.is_backlog))
+            effects.append(Send(runs_frame.frame, runs_frame.is_backlog))
         if self._pending_read is None and credit.can_send:
             read_request = self._outbox.next_read()
             if read_request is not None and self._pacer.may_read(read_request.first_offset):
@@ -506,10 +514,12 @@ class SyncSession:
         close = Close(sync_pb2.GOODBYE_REASON_IN_SYNC, "both sides are in sync")
         return self._close_with_goodbye(SyncTrigger.IN_SYNC, close)
 
-    def _build_heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
+    def _build_heartbeat(self, hlc_timestamp: int, now_ms: int) -> sync_pb2.Frame:
         in_sync = self._announced_in_sync = self.is_in_sync
         has_backlog = self._outbox.has_backlog or not self._credit.can_send
-        return self.heartbeats.build_frame(now_ms, clock, in_sync=in_sync, has_backlog=has_backlog)
+        return self.heartbeats.build_frame(
+            now_ms, hlc_timestamp, in_sync=in_sync, has_backlog=has_backlog
+        )
 
     def _protocol_error(self, message: str) -> list[Effect]:
         return self._close_with_goodbye(

@@ -89,7 +89,7 @@ class MembershipCopies:
         #: Decisions about domains that are missing from the tree, by the key of their copy.
         self._orphans: dict[Key, MembershipDecision] = {}
 
-    def on_commit(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Queues the membership records and backup copies that a commit has changed.
 
         Writes from downstream controllers are ignored. Key distribution waits until the queue is empty, so they could
@@ -97,14 +97,14 @@ class MembershipCopies:
         """
         if not self._is_loaded:
             return
-        for key in applied.keys_for(*_COLLECTIONS):
+        for key in applied_commit.keys_for(*_COLLECTIONS):
             is_copy = key.aspect == MEMBERSHIP_COPY
             is_relevant = (
                 key.domain == self._own_domain if is_copy else bool(self._find_uncopied(key))
             )
             if is_relevant:
                 self._pending[key] = None
-        if applied.authority_changed or applied.keys_for(MEMBERSHIP_COPY):
+        if applied_commit.authority_changed or applied_commit.keys_for(MEMBERSHIP_COPY):
             for copy_key, (key, _) in self._orphans.items():
                 if key.aspect == RETIREMENT or self._state.authority.path_of(key.domain):
                     self._pending[copy_key] = None

@@ -157,7 +157,7 @@ def _mark_disconnected(proposal: Proposal, move: DomainMove, subject: str) -> No
 def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple[Key, Write]]:
     """Returns the source domain's policies and other resources that have not been copied yet, in stream order."""
     source_existence = Key(move.source, f"domains/{move.source}", EXISTENCE)
-    uncopied = [
+    uncopied_writes = [
         (key, write)
         for kind in COPIED_KINDS
         for subject in state.subjects_of(move.source, kind)
@@ -167,7 +167,7 @@ def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple
         for write in siblings
         if write.sequence > move.copied.get(_stream_key(write), 0) and is_before_cutoff(move, write)
     ]
-    return sorted(uncopied, key=lambda entry: (_stream_key(entry[1]), entry[1].sequence))
+    return sorted(uncopied_writes, key=lambda entry: (_stream_key(entry[1]), entry[1].sequence))
 
 
 def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
@@ -193,14 +193,14 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
             ]  # fmt: skip
             context = join([*initial_specs, *(((), dot) for dot in context)])
         is_late = move.phase != move_pb2.MOVE_PHASE_COPYING
-        demoted = is_late or is_outranked(state, key, write, state.siblings(key))
+        is_demoted = is_late or is_outranked(state, key, write, state.siblings(key))
         copy_write(
             proposal,
             key,
             write,
             new_key,
             context,
-            demoted=demoted,
+            demoted=is_demoted,
             body=rewrite_for_successor(write.body(), move),
         )
         move.copied[_stream_key(write)] = write.sequence

@@ -124,8 +124,10 @@ def is_id_available(state: FederationState, successor: str) -> bool:
 
 def start_move(proposal: Proposal, move: DomainMove) -> None:
     """Fills in the remaining fields of a new move and writes it. Raises `NotFound` if a domain is unknown."""
-    table = proposal.state.authority
-    move.ancestor = common_ancestor(table, table.records[move.source].parent, move.parent)
+    authority_table = proposal.state.authority
+    move.ancestor = common_ancestor(
+        authority_table, authority_table.records[move.source].parent, move.parent
+    )
     move.coordinator, move.phase = proposal.identity.controller, move_pb2.MOVE_PHASE_ORDERED
     # Consider only this controller's own IDs, because a downstream controller could write the maximum value.
     used_ids = [previous_move.order_id for previous_move in coordinated_moves(proposal.state)]
@@ -214,8 +216,8 @@ def finished_writers(state: FederationState, move: DomainMove) -> list[str]:
 
 
 def _is_writer_finished(state: FederationState, move: DomainMove, writer: str) -> bool:
-    table = state.authority
-    domain = table.domain_served_by(writer) or ""
+    authority_table = state.authority
+    domain = authority_table.domain_served_by(writer) or ""
     writer_reply = read_reply(state, move, domain)
     if writer_reply.HasField("ended") and has_applied(
         state, index_stream_ends(writer, writer_reply.ended.ends)
@@ -225,7 +227,7 @@ def _is_writer_finished(state: FederationState, move: DomainMove, writer: str) -
     retirement = find_retirement(state, domain)
     return (
         retirement is not None
-        and table.controllers_on_path(retirement.domain)[1:2] == (move.coordinator,)
+        and authority_table.controllers_on_path(retirement.domain)[1:2] == (move.coordinator,)
         and is_fully_processed(state, move.source)
     )
 
@@ -355,12 +357,15 @@ def _write_move(proposal: Proposal, move: DomainMove, *domains: str) -> None:
 
 def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     """Creates the domain that replaces the moved domain under its new parent."""
-    table = proposal.state.authority
-    source, controller = table.records[move.source], controller_id_for_domain(move.successor)
+    authority_table = proposal.state.authority
+    source, controller = (
+        authority_table.records[move.source],
+        controller_id_for_domain(move.successor),
+    )
     master_of_record = source.master_of_record
     if master_of_record == source.controller:
         master_of_record = controller
-    elif master_of_record not in table.controllers_on_path(move.parent):
+    elif master_of_record not in authority_table.controllers_on_path(move.parent):
         master_of_record = move.offer.controller
     spec = DOMAIN_SPEC.read(proposal.state, move.source, f"domains/{move.source}")
     declaration = DomainDeclaration(
@@ -376,7 +381,9 @@ def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     )
     write = partial(proposal.write, principal=move.principal)
     ca_certificates = move.offer.certificates[:1]
-    declare_child(write, declaration, ca_certificates, table.term_of(move.parent), proposal.wall_ms)
+    declare_child(
+        write, declaration, ca_certificates, authority_table.term_of(move.parent), proposal.wall_ms
+    )
 
 
 def _retire_source(proposal: Proposal, move: DomainMove) -> None:

@@ -67,12 +67,12 @@ def find_placement_chains(
     reader: ValueReader,
     subject: str,
     domains: Sequence[str],
-    within: str = "",
+    within_domain: str = "",
 ) -> list[PlacementChain]:
     """Returns the placement history of each distinct node named `subject` in `domains`.
 
     There are several results only if node IDs collide. The first result is the node that owns the ID on this
-    controller, or in the subtree of `within` if given.
+    controller, or in the subtree of `within_domain` if given.
     """
     placements = {
         domain: write
@@ -88,13 +88,13 @@ def find_placement_chains(
         for group in _group_connected_domains(state, placements)
     ]
     if len(chains) > 1:
-        chains.sort(key=functools.partial(_ownership_sort_key, state, subject, within))
+        chains.sort(key=functools.partial(_ownership_sort_key, state, subject, within_domain))
     return chains
 
 
 @functools.lru_cache(maxsize=PLACEMENT_CACHE_SIZE)
-def _decode_placement(raw: bytes) -> _PlacementFields:
-    body = event_pb2.Event.FromString(raw).placement
+def _decode_placement(encoded_event: bytes) -> _PlacementFields:
+    body = event_pb2.Event.FromString(encoded_event).placement
     return _PlacementFields(body.epoch, body.domain, body.moved_from_domain, body.chain_id)
 
 
@@ -133,8 +133,10 @@ def _group_connected_domains(
                 if _is_valid_reference(state, write, candidate)
             ),
         }
-        overlapping = [other for other in groups if other & group]
-        groups = [other for other in groups if not other & group] + [group.union(*overlapping)]
+        overlapping_groups = [other for other in groups if other & group]
+        groups = [other for other in groups if not other & group] + [
+            group.union(*overlapping_groups)
+        ]
     for group in groups:
         yield tuple(domain for domain in placements if domain in group)
 
@@ -161,7 +163,7 @@ def _build_chain(
 
 
 def _ownership_sort_key(
-    state: FederationState, subject: str, within: str, chain: PlacementChain
+    state: FederationState, subject: str, within_domain: str, chain: PlacementChain
 ) -> tuple[object, ...]:
     """Returns a sort key that puts the node that owns the ID first.
 
@@ -169,7 +171,7 @@ def _ownership_sort_key(
     """
     controller, home = state.controller, chain.home or ""
     return (
-        bool(within) and not state.authority.is_within(home, within),
+        bool(within_domain) and not state.authority.is_within(home, within_domain),
         has_lost_collision(state, subject, chain),
         not (chain.claims and has_domain_in_scope(state, controller, home)),
         home not in state.authority.domains_represented_by(controller),

@@ -45,10 +45,10 @@ MOVED_ASPECTS = tuple(
 )
 
 
-def common_ancestor(table: AuthorityTable, first: str, second: str) -> str:
+def common_ancestor(table: AuthorityTable, first_domain: str, second_domain: str) -> str:
     """Returns the nearest domain that contains both domains. Raises `NotFound` if either path is unknown."""
     paths = []
-    for domain in (first, second):
+    for domain in (first_domain, second_domain):
         path = table.path_of(domain)
         if path is None:
             raise NotFound(
@@ -63,7 +63,10 @@ def common_ancestor(table: AuthorityTable, first: str, second: str) -> str:
         if first_ancestor == second_ancestor
     ]
     if not common_path:
-        raise NotFound(f"domains {first} and {second} have no common ancestor", domain=second)
+        raise NotFound(
+            f"domains {first_domain} and {second_domain} have no common ancestor",
+            domain=second_domain,
+        )
     nearest: str = common_path[-1]
     return nearest
 
@@ -181,7 +184,7 @@ def find_late_writes(
     state: FederationState, controller: str, subject: str
 ) -> list[tuple[Key, Write]]:
     """Returns the uncopied writes that reached the node's former domains after `controller` moved it."""
-    uncopied = []
+    uncopied_writes = []
     for domain, placement in former_placements(state, controller, subject):
         move_offset = _commit_offset(state, domain, Lane.CONTROL, placement)
         for aspect in MOVED_ASPECTS:
@@ -194,8 +197,8 @@ def find_late_writes(
                     write_offset == move_offset and not is_local
                 )
                 if is_late and is_before_cutoff(find_completed_move(state, domain), sibling):
-                    uncopied.append((key, sibling))
-    return uncopied
+                    uncopied_writes.append((key, sibling))
+    return uncopied_writes
 
 
 def copy_late_writes(proposal: Proposal, subject: str) -> int:
@@ -209,12 +212,12 @@ def copy_late_writes(proposal: Proposal, subject: str) -> int:
         for old_domain, placement_write in former_placements(state, controller, subject)
         if is_fully_processed(state, old_domain)
     }
-    uncopied = [
+    uncopied_writes = [
         (key, write)
         for key, write in find_late_writes(state, controller, subject)
         if key.domain in placements
     ]
-    for key, write in uncopied:
+    for key, write in uncopied_writes:
         new_key = key._replace(domain=placements[key.domain].body().domain)
         copy_write(
             proposal,
@@ -224,10 +227,10 @@ def copy_late_writes(proposal: Proposal, subject: str) -> int:
             translate_context(proposal, key, write, new_key),
             demoted=True,
         )
-    for domain in {key.domain for key, _ in uncopied}:
+    for domain in {key.domain for key, _ in uncopied_writes}:
         placement = placements[domain]
         proposal.write(domain, subject, PLACEMENT, placement.body(), principal=placement.principal)
-    return len(uncopied)
+    return len(uncopied_writes)
 
 
 def find_partial_moves(
@@ -298,9 +301,9 @@ def is_outranked(state: FederationState, key: Key, write: Write, siblings: Sibli
         write: The write to test.
         siblings: The key's concurrent writes, including `write`.
     """
-    best = max(state.rank(key, sibling) for sibling in siblings)
+    best_rank = max(state.rank(key, sibling) for sibling in siblings)
     term, weight, _ = state.rank(key, write)
-    return (term, weight) != (best.term, best.weight)
+    return (term, weight) != (best_rank.term, best_rank.weight)
 
 
 def copy_write(

@@ -201,14 +201,14 @@ class Proposal:
         request = (principal, request_id)
         return self._requests.get(request, self.state.requests.get_digest(request))
 
-    def drafts_since(self, mark: Savepoint) -> list[tuple[StreamId, Write]]:
-        """Returns the local writes staged since the savepoint `mark`, in order."""
-        return [(draft.stream, draft.write) for draft in self._drafts[mark.drafts :]]
+    def drafts_since(self, savepoint: Savepoint) -> list[tuple[StreamId, Write]]:
+        """Returns the local writes staged since the savepoint `savepoint`, in order."""
+        return [(draft.stream, draft.write) for draft in self._drafts[savepoint.drafts :]]
 
-    def replaced_since(self, mark: Savepoint) -> dict[Key, Siblings]:
-        """Returns the previous values of the keys written since the savepoint `mark`, in write order."""
+    def replaced_since(self, savepoint: Savepoint) -> dict[Key, Siblings]:
+        """Returns the previous values of the keys written since the savepoint `savepoint`, in write order."""
         previous_values: dict[Key, Siblings] = {}
-        for draft in self._drafts[mark.drafts :]:
+        for draft in self._drafts[savepoint.drafts :]:
             previous_values.setdefault(draft.key, draft.before or self.state.siblings(draft.key))
         return previous_values
 
@@ -273,7 +273,7 @@ class Proposal:
         if last_write_wins is None:
             last_write_wins = self._strategies.is_last_write_wins(domain, aspect)
         is_deletion = isinstance(body, facts_pb2.Existence) and not body.exists
-        raw = encode_event(
+        encoded_event = encode_event(
             self._origin,
             subject,
             aspect,
@@ -292,13 +292,13 @@ class Proposal:
             last_write_wins=last_write_wins,
             is_master=self.state.authority.is_master_of_record(self._origin.controller, domain),
         )
-        if len(raw) > MAX_EVENT_BYTES:
+        if len(encoded_event) > MAX_EVENT_BYTES:
             raise InvalidWrite(
-                f"the {aspect} of {subject} is too large ({len(raw)} bytes, limit {MAX_EVENT_BYTES}); "
+                f"the {aspect} of {subject} is too large ({len(encoded_event)} bytes, limit {MAX_EVENT_BYTES}); "
                 "split it, or store large content separately and refer to it by digest"
             )
         try:
-            event_pb2.Event.FromString(raw)
+            event_pb2.Event.FromString(encoded_event)
         except DecodeError as error:
             # Protobuf enforces its depth limit only when parsing, and no replica could apply or replay this event.
             raise InvalidWrite(f"the {aspect} of {subject} is nested too deeply") from error
@@ -315,7 +315,7 @@ class Proposal:
                 principal,
                 unconfirmed,
                 resolves,
-                raw,
+                encoded_event,
                 request_digest,
             )
         )
@@ -387,8 +387,10 @@ class Proposal:
         """
         principal = f"controller:{self.identity.controller}"
         for number, key in enumerate(successors, 1):
-            remaining = len(successors) - number
-            self._write_succession(key.public_key, principal, restated=True, remaining=remaining)
+            remaining_count = len(successors) - number
+            self._write_succession(
+                key.public_key, principal, restated=True, remaining=remaining_count
+            )
             self._signer = key
 
     def _write_succession(
@@ -489,9 +491,13 @@ class Proposal:
         )
         sequence = self._next_sequences.get(new_stream) or self.state.received(new_stream) + 1
         resolves = self._resolved_dots(key, siblings, context) if len(siblings) > 1 else ()
-        raw = with_context(dropped_write.raw, self._origin, context, resolves)
+        encoded_event = with_context(dropped_write.raw, self._origin, context, resolves)
         write = dropped_write._replace(
-            origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=raw
+            origin=self._origin,
+            sequence=sequence,
+            context=context,
+            resolves=resolves,
+            raw=encoded_event,
         )
         self._add_draft(
             _Draft(
@@ -516,10 +522,10 @@ class Proposal:
             self.repair.SerializeToString(),
         )
 
-    def revert(self, mark: Savepoint) -> None:
-        """Discards everything written or received since the savepoint `mark`."""
+    def revert(self, savepoint: Savepoint) -> None:
+        """Discards everything written or received since the savepoint `savepoint`."""
         for stream, write, key, previous_values, is_first, _ in reversed(
-            self._drafts[mark.drafts :]
+            self._drafts[savepoint.drafts :]
         ):
             self._next_sequences[stream] = write.sequence
             if write.aspect in (AUTHORITY, GENESIS):
@@ -530,18 +536,18 @@ class Proposal:
                 del self._overlay[key]
             else:
                 self._overlay[key] = previous_values
-        for stream, run, head in reversed(self._received[mark.received :]):
+        for stream, run, head in reversed(self._received[savepoint.received :]):
             del self._prepared[(stream, run.first_sequence)]
             if head is None:
                 del self._heads[stream]
             else:
                 self._heads[stream] = head
-        del self._drafts[mark.drafts :]
-        del self._received[mark.received :]
-        del self._rejected[mark.rejected :]
-        self.size = mark.size
-        self._closed = mark.closed
-        self.repair = event_pb2.LogRepair.FromString(mark.repair)
+        del self._drafts[savepoint.drafts :]
+        del self._received[savepoint.received :]
+        del self._rejected[savepoint.rejected :]
+        self.size = savepoint.size
+        self._closed = savepoint.closed
+        self.repair = event_pb2.LogRepair.FromString(savepoint.repair)
 
     # Receiving events from peers.
 
@@ -626,14 +632,14 @@ class Proposal:
         by_stream: dict[StreamId, list[Write]] = {}
         for stream, write in self._with_audit_stamps():
             by_stream.setdefault(stream, []).append(write)
-        prepared = dict(self._prepared)
+        prepared_runs = dict(self._prepared)
         own_runs = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):
             for run, run_writes in build_sealed_runs(
                 self._signer, stream, self.state.chain_hash(stream), writes
             ):
                 own_runs.append(run)
-                prepared[(stream, run.first_sequence)] = ReceivedRun(
+                prepared_runs[(stream, run.first_sequence)] = ReceivedRun(
                     run.seal, run_writes, verified=True
                 )
         commit = event_pb2.Commit(
@@ -647,4 +653,4 @@ class Proposal:
             clock=self._clock.read(self._clock_ms),
             repair=self.repair if self.repair.ByteSize() else None,
         )
-        return BuiltCommit(commit.SerializeToString(), commit, prepared)
+        return BuiltCommit(commit.SerializeToString(), commit, prepared_runs)

@@ -154,7 +154,9 @@ def _can_add_stream(stream: StreamId, state: FederationState, *, verified: bool)
     if len(state.blocked) < MAX_BLOCKED_STREAMS:
         return True
     writer = stream.origin.controller
-    return verified and all(blocked.origin.controller != writer for blocked in state.blocked)
+    return verified and all(
+        blocked_stream.origin.controller != writer for blocked_stream in state.blocked
+    )
 
 
 def _check_duplicate(
@@ -250,19 +252,24 @@ def _permanent_rejection_reason(
     if limit is not None and run.first_sequence > limit.last:
         return limit.reason
     keys, table = state.keys, state.authority
-    first, last, key_id = run.first_sequence, run.seal.sequence, run.seal.key_id
+    first_sequence, last_sequence, key_id = run.first_sequence, run.seal.sequence, run.seal.key_id
     controller = stream.origin.controller
     if not keys.has_restrictions(controller) or not keys.has_key(controller, key_id):
         return ""
     if table.path_of(stream.domain) is None:
         return ""
-    reason = keys.check_entitlement(stream, stream.domain, first, last, key_id, table)
+    reason = keys.check_entitlement(
+        stream, stream.domain, first_sequence, last_sequence, key_id, table
+    )
     if reason not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
     decisions = state.validity.restrictions.decisions(stream)
     return (
         ""
-        if any(decision.first <= first and last <= decision.last for decision in decisions)
+        if any(
+            decision.first <= first_sequence and last_sequence <= decision.last
+            for decision in decisions
+        )
         else reason
     )
 
@@ -277,9 +284,9 @@ def validate_run(stream: StreamId, run: event_pb2.Run) -> None:
         raise InvalidWrite(
             f"invalid event batch for {stream}: the signature is not for the last sequence number"
         )
-    if (size := sum(map(len, run.events[:]))) > MAX_RUN_BYTES:
+    if (size_bytes := sum(map(len, run.events[:]))) > MAX_RUN_BYTES:
         raise InvalidWrite(
-            f"event batch for {stream} is too large ({size} bytes, limit {MAX_RUN_BYTES})"
+            f"event batch for {stream} is too large ({size_bytes} bytes, limit {MAX_RUN_BYTES})"
         )
 
 

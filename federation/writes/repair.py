@@ -93,13 +93,13 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
         if dropped_by != truncation_offset or stream.origin.controller != state.controller:
             continue
         common_sequence = truncations.last_in_common(stream, truncation_offset)
-        for sequence, raw in enumerate(run.events, run.first_sequence):
+        for sequence, encoded_event in enumerate(run.events, run.first_sequence):
             event_count += 1
             if event_count <= already_reappended:
                 continue
             if proposal.is_full:
                 return event_count - 1
-            write = state.decoder.decode(stream, sequence, raw)
+            write = state.decoder.decode(stream, sequence, encoded_event)
             # A key rotation refers to sequence numbers in the truncated streams, so the leader writes a new one
             # instead.
             if write is not None and write.aspect != KEY_SUCCESSION:

@@ -86,7 +86,7 @@ def plan_transfer(
         NotFound: If the domain or the target is unknown.
         WrongState: If the domain is the root, or the transfer is already pending or complete.
     """
-    current = require_transferable(state, domain)
+    current_record = require_transferable(state, domain)
     if force and not reason:
         raise InvalidWrite(
             "reason is required for a forced transfer, and is recorded in the audit log",
@@ -102,24 +102,27 @@ def plan_transfer(
             f"{', '.join(reversed(state.authority.path_of(domain) or ()))}",
             field="to_controller",
         )
-    if to_controller == (current.next_master or current.master_of_record) and not force:
+    if (
+        to_controller == (current_record.next_master or current_record.master_of_record)
+        and not force
+    ):
         raise WrongState(
             (
                 f"a transfer of {domain} to {to_controller} is already waiting for "
-                f"{current.master_of_record} to release the domain"
+                f"{current_record.master_of_record} to release the domain"
             )
-            if current.next_master
+            if current_record.next_master
             else f"{to_controller} is already the master-of-record of {domain}",
             domain=domain,
-            master_of_record=current.master_of_record,
+            master_of_record=current_record.master_of_record,
         )
     return next_authority_record(
-        current,
+        current_record,
         to_controller,
         reason=reason,
-        parent_term=state.authority.term_of(current.parent),
+        parent_term=state.authority.term_of(current_record.parent),
         force=force,
-        is_released=current.master_of_record == controller,
+        is_released=current_record.master_of_record == controller,
     )
 
 

@@ -90,23 +90,25 @@ class LogStorage:
 
 
 async def read_segment_commits(
-    log: Log, first: int, end: float = math.inf
+    log: Log, first_offset: int, end_offset: float = math.inf
 ) -> tuple[list[CommitAt], bool]:
-    """Read up to one segment's worth of commits with offsets in [`first`, `end`).
+    """Read up to one segment's worth of commits with offsets in [`first_offset`, `end_offset`).
 
     Return the commits and a flag that is True if they fill a whole segment.
     """
     commits: list[CommitAt] = []
-    size = 0
-    while size < SEGMENT_BYTES and len(commits) < SEGMENT_COMMITS:
-        page = await log.read(first + len(commits), SEGMENT_BYTES - size)
+    size_bytes = 0
+    while size_bytes < SEGMENT_BYTES and len(commits) < SEGMENT_COMMITS:
+        page = await log.read(first_offset + len(commits), SEGMENT_BYTES - size_bytes)
         page = [
-            commit_at for commit_at in page[: SEGMENT_COMMITS - len(commits)] if commit_at[0] < end
+            commit_at
+            for commit_at in page[: SEGMENT_COMMITS - len(commits)]
+            if commit_at[0] < end_offset
         ]
         if not page:
             return commits, False
         commits += page
-        size += sum(len(commit) for _, commit in page)
+        size_bytes += sum(len(commit) for _, commit in page)
     return commits, True
 
 
@@ -214,9 +216,9 @@ class ArchivedLog:
             except Trimmed:
                 self._start = await self.store.start()
 
-    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
+    async def campaign(self, candidate_id: str, ttl_s: float) -> LeadershipLease:
         """Implements Log.campaign."""
-        return await self.store.campaign(candidate, ttl_s)
+        return await self.store.campaign(candidate_id, ttl_s)
 
     async def current_leader(self) -> str | None:
         """Implements Log.current_leader."""
@@ -342,13 +344,13 @@ class ArchivedLog:
         """
         await self._refresh()
         on_disk = await asyncio.to_thread(self.directory.segments, self._start.nonce)
-        replaced = [
+        replaced_segments = [
             segment
             for segment in on_disk
             if self._is_replaced(segment) and (only is None or segment in only)
         ]
-        await asyncio.to_thread(self.directory.delete, replaced)
-        return len(replaced)
+        await asyncio.to_thread(self.directory.delete, replaced_segments)
+        return len(replaced_segments)
 
     async def delete_temporary_files(self) -> None:
         """Delete abandoned temporary files, and count the remaining ones as used space. Raises OSError."""

@@ -142,18 +142,20 @@ class ArchiveDirectory:
         remaining_bytes = 0
         for path in list_temporary_files(self.path):
             with suppress(FileNotFoundError):  # The writer has already renamed the file.
-                status = path.stat()
-                if time.time() - status.st_mtime > ABANDONED_AFTER_S:
+                file_stat = path.stat()
+                if time.time() - file_stat.st_mtime > ABANDONED_AFTER_S:
                     path.unlink()
                 else:
-                    remaining_bytes += status.st_size
+                    remaining_bytes += file_stat.st_size
         return remaining_bytes
 
     def _create_directory(self) -> None:
-        missing = [self.path, *self.path.parents]
-        missing = missing[: next(i for i, path in enumerate(missing) if path.exists())]
+        missing_directories = [self.path, *self.path.parents]
+        missing_directories = missing_directories[
+            : next(i for i, path in enumerate(missing_directories) if path.exists())
+        ]
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
-        for path in missing:
+        for path in missing_directories:
             sync_directory(path.parent)
 
 

@@ -115,8 +115,8 @@ def build_segment(nonce: bytes, hash_before: bytes, commits: Sequence[CommitAt])
     chain_hash = hash_before
     for _, commit in commits:
         chain_hash = hash_after(chain_hash, commit)
-    size = sum(len(commit) for _, commit in commits)
-    return Segment(nonce, commits[0][0], commits[-1][0] + 1, hash_before, chain_hash, size)
+    size_bytes = sum(len(commit) for _, commit in commits)
+    return Segment(nonce, commits[0][0], commits[-1][0] + 1, hash_before, chain_hash, size_bytes)
 
 
 def encode_segment(segment: Segment, commits: Sequence[CommitAt]) -> bytes:
@@ -147,9 +147,19 @@ def decode_header(data: bytes) -> Segment:
         is_pruned or data.startswith(_FORMAT)
     ):
         raise LogCorrupt("not a log segment, or unsupported segment format")
-    _, nonce, first_offset, count, size, initial_hash, final_hash = _HEADER.unpack_from(data)
+    _, nonce, first_offset, commit_count, size_bytes, initial_hash, final_hash = (
+        _HEADER.unpack_from(data)
+    )
     level = _PRUNED_HEADER.unpack_from(data, HEADER_BYTES)[0] if is_pruned else 0
-    return Segment(nonce, first_offset, first_offset + count, initial_hash, final_hash, size, level)
+    return Segment(
+        nonce,
+        first_offset,
+        first_offset + commit_count,
+        initial_hash,
+        final_hash,
+        size_bytes,
+        level,
+    )
 
 
 def decode_segment(data: bytes) -> SegmentContent:
@@ -162,8 +172,8 @@ def decode_segment(data: bytes) -> SegmentContent:
         content = zstandard.ZstdDecompressor().decompress(compressed)
     except zstandard.ZstdError as error:
         raise LogCorrupt(f"failed to decompress segment: {error}") from error
-    count = segment.end - segment.first
-    position = count * _SIZE.size
+    commit_count = segment.end - segment.first
+    position = commit_count * _SIZE.size
     if len(content) != position + segment.commit_bytes:
         raise LogCorrupt("segment is truncated")
     commits: list[bytes] = []

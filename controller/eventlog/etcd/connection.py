@@ -438,8 +438,8 @@ async def _read_cluster_id(member: MemberChannel, token: str | None) -> int:
 
 def has_data_loss_bug(version: str) -> bool:
     """Returns whether `version` is etcd 3.5.0 to 3.5.2, which can lose writes when a member is killed under load."""
-    numbers = tuple(int(part) for part in re.findall(r"\d+", version)[:3])
-    return _FIRST_DATA_LOSS_VERSION <= numbers <= _LAST_DATA_LOSS_VERSION
+    version_parts = tuple(int(part) for part in re.findall(r"\d+", version)[:3])
+    return _FIRST_DATA_LOSS_VERSION <= version_parts <= _LAST_DATA_LOSS_VERSION
 
 
 def require_safe_version(version: str) -> None:

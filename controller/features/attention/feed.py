@@ -37,7 +37,7 @@ from controller.readmodel.live_columns import SLICE
 from controller.replica.replica import Replica
 from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.scheduling.time_slices import TimeSlices
+from controller.scheduling.time_slices import TimeSlicer
 from controller.scheduling.work_queue import MAX_COUNTED_S, WorkQueue
 from controller.sync.peer_view import PeerView
 from controller.telemetry import catalogue
@@ -143,7 +143,7 @@ class AttentionFeed:
     async def run(self) -> None:
         """Waits for the event log to be replayed, then updates the queue until cancelled."""
         await self._replica.wait_until_replayed()
-        slices = TimeSlices()
+        slices = TimeSlicer()
         with self._replica.changes.listen(self._on_commit), self._nodes.listen(self._on_rows):
             self._sources.add_all(self._named_sources)
             self._sources.scan(self._evaluator.resource_sources)

@@ -78,11 +78,11 @@ class DepositHandler:
                 f"the reports of node {deposit.node} were not submitted with its TPM-bound key"
             )
             return ack
-        staging = StagedBacklog(deposit.node, deposit.source, batch.first_sequence)
-        progress = staging.progress
+        staged_backlog = StagedBacklog(deposit.node, deposit.source, batch.first_sequence)
+        progress = staged_backlog.progress
         try:
-            staging.add_chunk(batch)
-            staging.verify_custody_signature(
+            staged_backlog.add_chunk(batch)
+            staged_backlog.verify_custody_signature(
                 batch.signature,
                 lambda message, signature: self._link_manager.verifier.verify(
                     key, message, signature
@@ -107,7 +107,7 @@ class DepositHandler:
                     placement.domain, deposit.node, incident, journal
                 )
             return ack
-        await self._commit(placement, staging, journal, ack)
+        await self._commit(placement, staged_backlog, journal, ack)
         return ack
 
     def _require_home(self, relay: str, deposit: relay_pb2.Deposit) -> NodePlacement:
@@ -151,26 +151,26 @@ class DepositHandler:
     async def _commit(
         self,
         placement: NodePlacement,
-        staging: StagedBacklog,
+        staged_backlog: StagedBacklog,
         journal: Journal,
         ack: relay_pb2.DepositAck,
     ) -> None:
         """Commits the new reports of a verified batch, up to the first report that is throttled or has
         missing blobs.
         """
-        reporter = Reporter(placement.domain, staging.node, staging.source)
+        reporter = Reporter(placement.domain, staged_backlog.node, staged_backlog.source)
         last_committed = ack.sequence = last_report_sequence(
             self._link_manager.replica.state, *reporter
         )
-        if staging.first > last_committed + 1:
-            ack.problem = (
-                f"report is out of sequence: expected {last_committed + 1}, got {staging.first}"
-            )
+        if staged_backlog.first > last_committed + 1:
+            ack.problem = f"report is out of sequence: expected {last_committed + 1}, got {staged_backlog.first}"
             return
         new_reports: list[CheckedReport] = []
         try:
-            for raw in staging.reports[last_committed + 1 - staging.first :]:
-                report = nodelink_pb2.Report.FromString(raw)
+            for encoded_report in staged_backlog.reports[
+                last_committed + 1 - staged_backlog.first :
+            ]:
+                report = nodelink_pb2.Report.FromString(encoded_report)
                 chunks = (
                     ContentClaim(placement.domain, digest)
                     for digest in inventory_chunk_digests(report.inventory)
@@ -192,7 +192,7 @@ class DepositHandler:
                 ack.sequence += result.reports
                 if result.wait_s:
                     ack.problem = (
-                        f"node {staging.node} is throttled for sending excessive or invalid reports; "
+                        f"node {staged_backlog.node} is throttled for sending excessive or invalid reports; "
                         "the remaining reports are deferred"
                     )
                     return

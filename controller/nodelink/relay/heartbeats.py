@@ -34,11 +34,13 @@ class RelayHeartbeats:
     def reserve_index(self, index: int) -> None:
         """Marks a node index as in use, growing the arrays if necessary."""
         if index >= len(self._links):
-            extra = max(INITIAL_CAPACITY, index + 1, 2 * len(self._links)) - len(self._links)
-            self._links += [None] * extra
-            self._used = np.concatenate([self._used, np.zeros(extra, np.bool_)])
-            self._linked = np.concatenate([self._linked, np.zeros(extra, np.bool_)])
-            self._rows = np.concatenate([self._rows, np.full(extra, -1, np.int64)])
+            extra_capacity = max(INITIAL_CAPACITY, index + 1, 2 * len(self._links)) - len(
+                self._links
+            )
+            self._links += [None] * extra_capacity
+            self._used = np.concatenate([self._used, np.zeros(extra_capacity, np.bool_)])
+            self._linked = np.concatenate([self._linked, np.zeros(extra_capacity, np.bool_)])
+            self._rows = np.concatenate([self._rows, np.full(extra_capacity, -1, np.int64)])
         self._used[index] = True
 
     def attach_link(self, index: int, link: Link) -> None:
@@ -72,24 +74,24 @@ class RelayHeartbeats:
         Raises:
             LinkProtocolError: If the array lengths differ or a node index is unknown.
         """
-        count = len(batch.nodes)
+        node_count = len(batch.nodes)
         for name, length in (("rtts_us", len(batch.rtts_us)), ("backlogs", len(batch.backlogs))):
-            if length not in (0, count):
+            if length not in (0, node_count):
                 raise LinkProtocolError(
-                    f"invalid heartbeat batch: {name} has {length} entries for {count} nodes"
+                    f"invalid heartbeat batch: {name} has {length} entries for {node_count} nodes"
                 )
-        if not count:
+        if not node_count:
             return
-        nodes = np.fromiter(batch.nodes, np.int64, count)
+        nodes = np.fromiter(batch.nodes, np.int64, node_count)
         self._check_indices(nodes)
-        rtts_s = np.full(count, np.nan)
+        rtts_s = np.full(node_count, np.nan)
         if batch.rtts_us:
-            measured_us = np.fromiter(batch.rtts_us, np.float64, count)
+            measured_us = np.fromiter(batch.rtts_us, np.float64, node_count)
             rtts_s = np.where(measured_us > 0, measured_us / _US_PER_S, np.nan)
-        backlogs = np.zeros(count, np.int64)
+        backlogs = np.zeros(node_count, np.int64)
         if batch.backlogs:
-            reported = np.fromiter(batch.backlogs, np.uint64, count)
-            backlogs = np.minimum(reported, MAX_BACKLOG).astype(np.int64)
+            reported_backlogs = np.fromiter(batch.backlogs, np.uint64, node_count)
+            backlogs = np.minimum(reported_backlogs, MAX_BACKLOG).astype(np.int64)
         links = self._links
         for index in batch.nodes:
             link = links[index]
@@ -109,15 +111,15 @@ class RelayHeartbeats:
 
     def _check_indices(self, nodes: npt.NDArray[np.int64]) -> None:
         in_range = nodes < len(self._links)
-        invalid = ~in_range
-        invalid[in_range] = ~self._used[nodes[in_range]]
-        if invalid.any():
-            index = int(nodes[np.argmax(invalid)])
+        is_invalid = ~in_range
+        is_invalid[in_range] = ~self._used[nodes[in_range]]
+        if is_invalid.any():
+            index = int(nodes[np.argmax(is_invalid)])
             raise LinkProtocolError(f"received a heartbeat for unknown node index {index}")
 
     def _refresh_rows(self) -> None:
         """Looks up all rows again. The table may have reused rows after nodes were removed from it."""
         self._layout = self._table.layout_version
-        linked = np.flatnonzero(self._linked)
+        linked_indices = np.flatnonzero(self._linked)
         names = [link.node for link in self._links if link is not None]
-        self._rows[linked] = self._table.find_rows(names)
+        self._rows[linked_indices] = self._table.find_rows(names)

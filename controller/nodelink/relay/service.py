@@ -97,13 +97,13 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             ).goodbye
             yield Response(goodbye=body)
             return
-        reader = spawn(self._read(stream, journal, request_iterator), on_failure=None)
+        reader_task = spawn(self._read(stream, journal, request_iterator), on_failure=None)
         _log.info("relay connected", extra={"relay": stream.relay})
         try:
             async for message in stream.frames():
                 yield message
         finally:
-            reader.cancel()
+            reader_task.cancel()
             if self.streams.get(stream.relay) is stream:
                 del self.streams[stream.relay]
                 self._suspended_fragments.suspend(stream.relay, stream.flow.reassembler)
@@ -159,19 +159,23 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         Raises:
             ConnectionRejected: If a different relay with the same ID is alive, or the relay limit is reached.
         """
-        existing = self.streams.get(hello.relay)
-        if existing is not None:
-            silent_s = now_s - existing.heard_s
-            grace_s = existing.allowed_silence_s(self._timing.node_silence_s)
-            if existing.source != hello.source and not existing.is_closed and silent_s <= grace_s:
+        existing_stream = self.streams.get(hello.relay)
+        if existing_stream is not None:
+            silent_s = now_s - existing_stream.heard_s
+            grace_s = existing_stream.allowed_silence_s(self._timing.node_silence_s)
+            if (
+                existing_stream.source != hello.source
+                and not existing_stream.is_closed
+                and silent_s <= grace_s
+            ):
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
                     f"another relay is already connected as {hello.relay} (last seen {silent_s:.1f} s "
                     "ago); give each relay a unique ID, or wait for the other connection to time out",
                     max(1.0, grace_s - silent_s),
                 )
-            existing.close(nodelink_pb2.LINK_END_DUPLICATE, "the relay has reconnected")
-            self._suspended_fragments.suspend(hello.relay, existing.flow.reassembler)
+            existing_stream.close(nodelink_pb2.LINK_END_DUPLICATE, "the relay has reconnected")
+            self._suspended_fragments.suspend(hello.relay, existing_stream.flow.reassembler)
         elif len(self.streams) >= MAX_RELAYS:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
@@ -186,9 +190,9 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
     ) -> None:
         """Reads the stream until it closes or fails, and records the reason."""
         try:
-            async with asyncio.TaskGroup() as deposits:
+            async with asyncio.TaskGroup() as deposit_tasks:
                 with contextlib.suppress(StopAsyncIteration):
-                    await self._read_frames(stream, journal, requests, deposits)
+                    await self._read_frames(stream, journal, requests, deposit_tasks)
             stream.mark_disconnected()
         except* (LinkProtocolError, FragmentError) as protocol_errors:
             cause = str(protocol_errors.exceptions[0])
@@ -204,7 +208,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         stream: RelayStream,
         journal: Journal,
         requests: AsyncIterator[Request],
-        deposits: asyncio.TaskGroup,
+        deposit_tasks: asyncio.TaskGroup,
     ) -> None:
         async for received in requests:
             if stream.is_closed:
@@ -224,7 +228,9 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                             f"{MAX_CONCURRENT_DEPOSITS})"
                         )
                     stream.deposits += 1
-                    deposits.create_task(self._handle_deposit(stream, journal, request.deposit))
+                    deposit_tasks.create_task(
+                        self._handle_deposit(stream, journal, request.deposit)
+                    )
                 case "goodbye":
                     return
                 case "hello":

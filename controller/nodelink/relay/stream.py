@@ -268,9 +268,9 @@ class RelayStream:
     def _close_locally(self, index: int, stream: _NodeStream) -> None:
         if self._is_closed:
             return
-        closed = relay_pb2.RelayedResponse(node=index, closed=relay_pb2.StreamClosed())
+        closed_frame = relay_pb2.RelayedResponse(node=index, closed=relay_pb2.StreamClosed())
         self._challenges.pop(index, None)
-        self._outbox.put(closed)
+        self._outbox.put(closed_frame)
         self._wake_sender.set()
         if stream.state is _IndexState.CLOSED_REMOTE:
             self._release_index(index)

@@ -353,12 +353,12 @@ class AgentSession:
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:
-            isolated = nodelink_pb2.Isolated(
+            isolation_notice = nodelink_pb2.Isolated(
                 reason="BACKLOG_REJECTED",
                 message="the node is still quarantined because its backlog was rejected; an operator "
                 "must release it",
             )
-            link.send(Response(isolated=isolated))
+            link.send(Response(isolated=isolation_notice))
         link_manager.dispatcher.link_opened(link)
         link.on_answer = link_manager.connectivity.link_opened
         link_manager.attestation.link_opened(link)
@@ -399,14 +399,16 @@ class AgentSession:
     async def _read(self, reconnect: Reconnect) -> None:
         """Reads and dispatches the agent's frames until the stream closes."""
         link_manager, link = self._link_manager, reconnect.link
-        async for received in self._requests:
+        async for received_frame in self._requests:
             if not link.is_open:
                 return
             link.record_activity(time.monotonic())
             if link.duplicate_attempt is not None:
                 await link_manager.record_duplicate_agent(link, reconnect.journal)
             request = (
-                received if self._signed_frames is None else self._signed_frames.unwrap(received)
+                received_frame
+                if self._signed_frames is None
+                else self._signed_frames.unwrap(received_frame)
             )
             if request is None or (request := link.receive(request)) is None:
                 continue

@@ -115,12 +115,12 @@ class Reconnect:
             )
             result.set_result(violation)
 
-    def _on_reports_committed(self, reports: int) -> None:
+    def _on_reports_committed(self, report_count: int) -> None:
         self._link_manager.replica.connectivity.record_committed_reports(
-            self.link.node, reports, time.monotonic()
+            self.link.node, report_count, time.monotonic()
         )
         if self._replay.ended_s is None:
-            self._replay.applied += reports
+            self._replay.applied += report_count
 
     def suspend(self) -> None:
         """Saves the staged reports so that the node's next link can resume. Safe to call more than once."""
@@ -133,23 +133,23 @@ class Reconnect:
         """Receives, verifies and applies one round of the node's buffered reports."""
         link, link_manager = self.link, self._link_manager
         self._last_seen_s = time.monotonic()
-        staging = link_manager.suspended_replays.resume(
+        staged_backlog = link_manager.suspended_replays.resume(
             link.node, link.source, self.intake.last_sequence + 1, self._last_seen_s
         )
-        self._staging = staging
-        self._is_resumed = staging.next_chunk > 1
+        self._staging = staged_backlog
+        self._is_resumed = staged_backlog.next_chunk > 1
         self._result = asyncio.get_running_loop().create_future()
         link_manager.replica.connectivity.record_replay_start(link.node, self._last_seen_s)
         if self._replay.slot_granted_s is None:
             self._replay.slot_granted_s = self._last_seen_s
-            self._replay.resumed = len(staging.reports)
-        self._record_progress(staging)
+            self._replay.resumed = len(staged_backlog.reports)
+        self._record_progress(staged_backlog)
         self._transition(SessionTrigger.SLOT_GRANTED)
         turn = nodelink_pb2.ReplayTurn(
-            first_sequence=staging.first,
-            staged_sequence=staging.last,
-            staged_hash=staging.head,
-            next_chunk=staging.next_chunk,
+            first_sequence=staged_backlog.first,
+            staged_sequence=staged_backlog.last,
+            staged_hash=staged_backlog.head,
+            next_chunk=staged_backlog.next_chunk,
             max_reports=MAX_REPORTS,
             max_bytes=MAX_BYTES,
         )
@@ -162,7 +162,7 @@ class Reconnect:
             self._staging = None
             self._remaining = result
             async with link_manager.admission.slots.acquire(ReconnectStage.REPLAY):
-                await self.intake.replay(staging.reports)
+                await self.intake.replay(staged_backlog.reports)
             if result:
                 self._transition(SessionTrigger.MORE_BACKLOG)
             else:
@@ -198,8 +198,8 @@ class Reconnect:
         link_manager.dispatcher.link_opened(link)
         link_manager.attestation.link_opened(link)
         link_manager.drift_corrector.link_opened(link)
-        fields = {"node": link.node, "reports": self._replay.applied}
-        _log.info("node reconnected", extra=fields)
+        log_fields = {"node": link.node, "reports": self._replay.applied}
+        _log.info("node reconnected", extra=log_fields)
 
     async def _isolate(self, violation: BacklogViolation) -> None:
         """Quarantines the node because its backlog failed verification."""
@@ -223,8 +223,10 @@ class Reconnect:
         )
         self._replay.reason = violation.reason
         self._transition(SessionTrigger.VIOLATION)
-        isolated = nodelink_pb2.Isolated(reason=violation.reason, message=violation.evidence)
-        link.send(Response(isolated=isolated))
+        isolation_notice = nodelink_pb2.Isolated(
+            reason=violation.reason, message=violation.evidence
+        )
+        link.send(Response(isolated=isolation_notice))
         self._link_manager.dispatcher.link_opened(link)
         self._link_manager.attestation.link_opened(link)
         _log.warning("node backlog rejected", extra={"node": link.node, "cause": str(violation)})
@@ -253,6 +255,6 @@ class Reconnect:
                 self._replay, self.link.session.state, time.monotonic()
             )
 
-    def _record_progress(self, staging: StagedBacklog) -> None:
-        self._replay.staged = self._replay.applied + len(staging.reports)
+    def _record_progress(self, staged_backlog: StagedBacklog) -> None:
+        self._replay.staged = self._replay.applied + len(staged_backlog.reports)
         self._link_manager.connectivity.record_replay_progress(self.link, self._replay.staged)

@@ -29,27 +29,27 @@ class Sealer:
         answer = nodelink_pb2.Challenge(
             hello=hello, exchange_key=own_key.public_key().public_bytes_raw()
         )
-        completed = Response(challenge=answer)
-        completed.MergeFrom(challenge)
-        raw = completed.SerializeToString()
+        challenge_frame = Response(challenge=answer)
+        challenge_frame.MergeFrom(challenge)
+        encoded_frame = challenge_frame.SerializeToString()
         try:
-            self._tags = FrameTags(own_key, hello.exchange_key, raw)
+            self._tags = FrameTags(own_key, hello.exchange_key, encoded_frame)
         except ValueError as error:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR,
                 "exchange_key is not an X25519 key",
                 REJECTED_RETRY_S,
             ) from error
-        sealed = nodelink_pb2.SealedFrame(
-            frame=raw,
-            seal=sign_with_tls_key(credentials.key, challenge_message(raw)),
+        sealed_frame = nodelink_pb2.SealedFrame(
+            frame=encoded_frame,
+            seal=sign_with_tls_key(credentials.key, challenge_message(encoded_frame)),
             certificates=[
                 to_der(certificate)
                 for certificate in credentials.certificates
                 if certificate not in credentials.roots
             ],
         )
-        self.challenge = Response(sealed=sealed)
+        self.challenge = Response(sealed=sealed_frame)
 
     def seal(self, frame: Response) -> Response:
         """Adds an authentication tag to a frame. Frame types that a relay may generate itself are returned
@@ -58,5 +58,9 @@ class Sealer:
         kind = frame.WhichOneof("kind")
         if kind == "goodbye" or (kind == "heartbeat_ack" and not frame.heartbeat_ack.nonce):
             return frame
-        raw = frame.SerializeToString()
-        return Response(sealed=nodelink_pb2.SealedFrame(frame=raw, seal=self._tags.next_tag(raw)))
+        encoded_frame = frame.SerializeToString()
+        return Response(
+            sealed=nodelink_pb2.SealedFrame(
+                frame=encoded_frame, seal=self._tags.next_tag(encoded_frame)
+            )
+        )

@@ -37,19 +37,19 @@ class SignedFrameVerifier:
             raise LinkProtocolError(f"relayed {kind} frame is unsigned")
         if kind != "signed":
             return request
-        signed = request.signed
-        message = signed_frame_message(self._token, signed.number, signed.frame)
-        if not self._verifier.verify(self._public_key, message, signed.signature):
+        signed_frame = request.signed
+        message = signed_frame_message(self._token, signed_frame.number, signed_frame.frame)
+        if not self._verifier.verify(self._public_key, message, signed_frame.signature):
             raise LinkProtocolError("a relayed frame has an invalid signature")
-        if signed.number <= self._count:
+        if signed_frame.number <= self._count:
             return None
         self._count += 1
-        if signed.number != self._count:
+        if signed_frame.number != self._count:
             raise LinkProtocolError(
-                f"signed frame is out of sequence: expected {self._count}, got {signed.number}"
+                f"signed frame is out of sequence: expected {self._count}, got {signed_frame.number}"
             )
         try:
-            frame = nodelink_pb2.ConnectRequest.FromString(signed.frame)
+            frame = nodelink_pb2.ConnectRequest.FromString(signed_frame.frame)
         except DecodeError as error:
             raise LinkProtocolError("failed to parse signed frame") from error
         if frame.WhichOneof("kind") not in SIGNED_KINDS:

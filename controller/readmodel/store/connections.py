@@ -116,9 +116,9 @@ class StoreConnections:
         with close_on_error(self._connect(self._path)) as writer:
             writer.executescript("BEGIN IMMEDIATE; ROLLBACK")
             reader = self._connect(self._path)
-        replaced = self._reader
+        old_reader = self._reader
         self._writer, self._reader = writer, reader
-        self._previous_reader = replaced
+        self._previous_reader = old_reader
         self._is_read_only = False
 
     def open_in_memory(self) -> None:

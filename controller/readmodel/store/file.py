@@ -49,12 +49,15 @@ class Compression:
 
     def __init__(self, dictionary: bytes = b"") -> None:
         self.dictionary = dictionary
-        trained = zstandard.ZstdCompressionDict(dictionary) if dictionary else None
-        self._kind = _WITH_DICTIONARY if trained else _WITHOUT_DICTIONARY
+        zstd_dictionary = zstandard.ZstdCompressionDict(dictionary) if dictionary else None
+        self._kind = _WITH_DICTIONARY if zstd_dictionary else _WITHOUT_DICTIONARY
         self._compress = zstandard.ZstdCompressor(
-            level=COMPRESSION_LEVEL, dict_data=trained, write_checksum=False, write_dict_id=False
+            level=COMPRESSION_LEVEL,
+            dict_data=zstd_dictionary,
+            write_checksum=False,
+            write_dict_id=False,
         ).compress
-        self._with_dictionary = zstandard.ZstdDecompressor(dict_data=trained).decompress
+        self._with_dictionary = zstandard.ZstdDecompressor(dict_data=zstd_dictionary).decompress
         self._without_dictionary = zstandard.ZstdDecompressor().decompress
 
     def pack(self, data: bytes) -> bytes:
@@ -85,10 +88,10 @@ class Compression:
 def train_dictionary(samples: Sequence[bytes]) -> bytes:
     """Trains a zstd dictionary on sample rows. Returns empty bytes if training fails."""
     try:
-        trained = zstandard.train_dictionary(DICTIONARY_BYTES, list(samples[:MAX_SAMPLES]))
+        zstd_dictionary = zstandard.train_dictionary(DICTIONARY_BYTES, list(samples[:MAX_SAMPLES]))
     except zstandard.ZstdError:
         return b""
-    return bytes(trained.as_bytes())
+    return bytes(zstd_dictionary.as_bytes())
 
 
 #: Version of the schema, including the encoding of its blobs and flags.
@@ -293,7 +296,7 @@ class StoreFile:
 
     def index(self, after_id: int, limit: int) -> list[IndexRow]:
         """Returns a page of subjects, in the order in which they were added."""
-        names = {number: name for name, number in self._domains.items()}
+        names = {row_id: name for name, row_id in self._domains.items()}
         rows = self._connections.writer.execute(
             "SELECT id, domain, subject, mark, CASE WHEN pinned THEN aspects END FROM subjects WHERE id > ?"
             " ORDER BY id LIMIT ?",
@@ -301,13 +304,13 @@ class StoreFile:
         )
         return [
             IndexRow(
-                number,
+                row_id,
                 names[domain],
                 subject,
                 mark,
                 self._writer_codec.unpack(aspects) if aspects is not None else None,
             )
-            for number, domain, subject, mark, aspects in rows
+            for row_id, domain, subject, mark, aspects in rows
         ]
 
     def links(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
@@ -338,8 +341,10 @@ class StoreFile:
     def set_summary_format(self, format_id: str) -> None:
         """Deletes all summaries that were stored in another format."""
         connection = self._connections.writer
-        stored = connection.execute("SELECT value FROM meta WHERE name = 'summaries'").fetchone()
-        if stored != (format_id.encode(),):
+        stored_format = connection.execute(
+            "SELECT value FROM meta WHERE name = 'summaries'"
+        ).fetchone()
+        if stored_format != (format_id.encode(),):
             connection.execute("BEGIN IMMEDIATE")
             connection.execute("DELETE FROM summaries")
             self._put_meta(summaries=format_id.encode())
@@ -393,8 +398,8 @@ class StoreFile:
 
     def _write_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> None:
         """Executes a multi-row statement in batches."""
-        remaining = iter(rows)
-        while chunk := list(islice(remaining, ROWS_PER_STATEMENT)):
+        remaining_rows = iter(rows)
+        while chunk := list(islice(remaining_rows, ROWS_PER_STATEMENT)):
             row = f"({', '.join('?' * len(chunk[0]))})"
             self._connections.writer.execute(
                 statement.format(rows=", ".join([row] * len(chunk))),
@@ -404,12 +409,12 @@ class StoreFile:
     def _encode_row(self, subject_row: SubjectRow, data: bytes) -> tuple[Any, ...]:
         domain, subject, aspects = subject_row
         has_conflict = any(len(siblings) > 1 for siblings in aspects.values())
-        pinned = has_conflict or subject.partition("/")[0] not in EVICTABLE_KINDS
-        flags = 0 if pinned else compute_flags(domain, aspects)
-        link = None if pinned else aspects.get(LINK_STATE)
+        is_pinned = has_conflict or subject.partition("/")[0] not in EVICTABLE_KINDS
+        flags = 0 if is_pinned else compute_flags(domain, aspects)
+        link = None if is_pinned else aspects.get(LINK_STATE)
         raw_link = link[0].raw if link else None
         packed = self._writer_codec.pack(data)
-        return (self._get_or_add_domain(domain), subject, pinned, flags, raw_link, packed)
+        return (self._get_or_add_domain(domain), subject, is_pinned, flags, raw_link, packed)
 
     def _merge_history(
         self, domain: str, subject: str, new_writes: Sequence[Write]

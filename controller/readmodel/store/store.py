@@ -247,13 +247,13 @@ class Store:
         """
         self._raise_failure()
         self._recorder.record_commit(applied)
-        changed = self._changed
+        changed_subjects = self._changed
         for key in applied.keys:
-            changed[key[:2]] = None
+            changed_subjects[key[:2]] = None
         for key, _ in applied.transitions:
-            changed[key[:2]] = None
+            changed_subjects[key[:2]] = None
         self._position = LogPosition(applied.offset + 1, log_hash)
-        if len(changed) >= BATCH_SUBJECTS:
+        if len(changed_subjects) >= BATCH_SUBJECTS:
             self._wake.set()
 
     # Reads for the replication core and node histories.
@@ -303,12 +303,12 @@ class Store:
             yield page
 
     async def _pages(
-        self, read: Callable[[int, int], list[tuple[int, str, str, bytes | None]]]
+        self, read_page: Callable[[int, int], list[tuple[int, str, str, bytes | None]]]
     ) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
         after = 0
         while True:
             rows = await self._run_in_thread(
-                lambda after=after: read(after, PAGE_ROWS)  # type: ignore[misc]
+                lambda after=after: read_page(after, PAGE_ROWS)  # type: ignore[misc]
             )
             if not rows:
                 return
@@ -407,27 +407,27 @@ class Store:
     async def _restore(self) -> None:
         state = self._state
         roots = state.keys.roots
-        restored = FederationState(
+        restored_state = FederationState(
             state.controller, state.keys.verifier, roots.root_key, root_chain=roots.configured_chain
         )
         parts = await self._run_in_thread(self._file.parts)
-        numbers = restore(restored, parts)
+        stream_numbers = restore(restored_state, parts)
         after = 0
         while rows := await self._run_in_thread(
             lambda after=after: self._file.index(after, PAGE_ROWS)  # type: ignore[misc]
         ):
             for row in rows:
                 if row.aspects is None:
-                    restored.table.put_cold(row.domain, row.subject, row.mark)
+                    restored_state.table.put_cold(row.domain, row.subject, row.mark)
                 else:
-                    aspects = unpack_aspects(row.aspects, restored.decoder)
-                    restored.table.mutable_aspects(row.domain, row.subject).update(aspects)
+                    aspects = unpack_aspects(row.aspects, restored_state.decoder)
+                    restored_state.table.mutable_aspects(row.domain, row.subject).update(aspects)
             after = rows[-1].id
         for name, fold in self._folds.items():
             if f"{FOLD}/{name}" in parts:
                 fold.restore(parts[f"{FOLD}/{name}"])
-        state.replace_with(restored)
-        self._recorder.mark_stored(numbers)
+        state.replace_with(restored_state)
+        self._recorder.mark_stored(stream_numbers)
 
     # Failures.
 

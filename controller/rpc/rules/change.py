@@ -26,11 +26,11 @@ T = TypeVar("T")
 class ProposalSnapshot:
     """A `StateView` view of a proposal that excludes the writes drafted after `mark`."""
 
-    def __init__(self, proposal: Proposal, mark: Savepoint) -> None:
+    def __init__(self, proposal: Proposal, savepoint: Savepoint) -> None:
         self.state = proposal.state
         self._proposal = proposal
         #: The keys written after the mark, in order, with their previous values.
-        self.replaced = proposal.replaced_since(mark)
+        self.replaced = proposal.replaced_since(savepoint)
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns a key's concurrent values as of the savepoint."""

@@ -192,11 +192,14 @@ class AdmissionChecker:
         Raises `FederationError` on rejection, in which case the caller must revert those writes.
         """
         proposal = context.proposal
-        before = ProposalSnapshot(proposal, self._checked_mark)
-        for key in dict.fromkeys(_changed_keys(proposal, before)):
+        state_before = ProposalSnapshot(proposal, self._checked_mark)
+        for key in dict.fromkeys(_changed_keys(proposal, state_before)):
             rule = RULES[key.aspect]
             self._require_role(rule.role, key, proposal)
-            old, new = _read_live_value(before, key, rule), _read_live_value(proposal, key, rule)
+            old, new = (
+                _read_live_value(state_before, key, rule),
+                _read_live_value(proposal, key, rule),
+            )
             if old is None and new is None:
                 check_autonomy(context, rule.permissions, key.domain)
                 continue
@@ -204,7 +207,7 @@ class AdmissionChecker:
                 key,
                 old,
                 new,
-                before,
+                state_before,
                 context,
                 self._caller,
                 self._request,
@@ -231,7 +234,7 @@ class AdmissionChecker:
             self._granted.add((role, domain))
 
 
-def _changed_keys(proposal: Proposal, before: ProposalSnapshot) -> Iterator[Key]:
+def _changed_keys(proposal: Proposal, state_before: ProposalSnapshot) -> Iterator[Key]:
     """Yields the drafted keys to which admission rules apply.
 
     A move is checked once, as a placement change in the source domain. Its writes in the target domain are only copies
@@ -239,11 +242,11 @@ def _changed_keys(proposal: Proposal, before: ProposalSnapshot) -> Iterator[Key]
     """
     moved_nodes = {
         (target_domain, key.subject)
-        for key in before.replaced
+        for key in state_before.replaced
         if key.aspect == PLACEMENT
         and (target_domain := PLACEMENT.require(proposal, *key[:2]).domain) != key.domain
     }
-    for key in before.replaced:
+    for key in state_before.replaced:
         if key[:2] not in moved_nodes:
             for aspect in aspects_to_check(key):
                 yield key if aspect == key.aspect else Key(key.domain, key.subject, aspect)

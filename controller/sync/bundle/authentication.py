@@ -38,8 +38,8 @@ def _find_public_key(state: FederationState, parent: ParentSection | None, key: 
     # The configured key has no domain, so make sure that it cannot impersonate an ancestor of the parent.
     if (domains := state.keys.domains_of(key.controller)) and key.domain not in domains:
         return b""
-    configured = bytes.fromhex(parent.public_key)
-    return configured if compute_key_id(configured) == key.key_id else b""
+    configured_key = bytes.fromhex(parent.public_key)
+    return configured_key if compute_key_id(configured_key) == key.key_id else b""
 
 
 def _check_trusted(state: FederationState, proof: KeyProof) -> None:

@@ -572,13 +572,13 @@ def _batch_runs(
 ) -> Iterator[list[event_pb2.Run]]:
     """Groups consecutive runs into batches of one proposal each."""
     batch: list[event_pb2.Run] = []
-    size = 0
+    size_bytes = 0
     for run in runs:
         run_bytes = run.ByteSize()
-        if batch and (size + run_bytes > MAX_PROPOSAL_BYTES or starts_batch(run)):
+        if batch and (size_bytes + run_bytes > MAX_PROPOSAL_BYTES or starts_batch(run)):
             yield batch
-            batch, size = [], 0
+            batch, size_bytes = [], 0
         batch.append(run)
-        size += run_bytes
+        size_bytes += run_bytes
     if batch:
         yield batch

@@ -112,12 +112,12 @@ class OwnStreamChecker:
             raise full_bundle_required_error(self._peer)
 
 
-async def repair_from_child(replica: Replica, child_forks: ChildForkDetector, child: str) -> None:
+async def repair_from_child(replica: Replica, fork_detector: ChildForkDetector, child: str) -> None:
     """Repairs any forks between the local log and a child's bundle.
 
     Raises `ServiceError` if the child's events cannot be verified, or if the bundle must be imported again.
     """
-    search = child_forks.compare()
+    search = fork_detector.compare()
     reply: Any = None
     try:
         while True:

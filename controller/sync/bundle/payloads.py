@@ -63,7 +63,7 @@ def select_images(
 
 async def select_payloads(
     payloads: Payloads,
-    needed: Collection[str],
+    needed_digests: Collection[str],
     requested: Collection[str],
     excluded: Collection[str],
 ) -> PayloadSelection:
@@ -80,9 +80,13 @@ async def select_payloads(
         OSError: If the store cannot be read.
     """
     selection, may_fetch = PayloadSelection(), True
-    for digest in sorted({*requested, *needed} - set(excluded)):
+    for digest in sorted({*requested, *needed_digests} - set(excluded)):
         payload = await payloads.stat(digest)
-        if may_fetch and digest in needed and payload.state != payload_pb2.PAYLOAD_STATE_PRESENT:
+        if (
+            may_fetch
+            and digest in needed_digests
+            and payload.state != payload_pb2.PAYLOAD_STATE_PRESENT
+        ):
             may_fetch = await _try_fetch(payloads, digest)
             payload = await payloads.stat(digest)
         if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT and payload.size_bytes:

@@ -237,14 +237,15 @@ class BlobExchange:
 
     async def _store(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> bool:
         """Stores and replicates a received chunk. Returns False if it was withheld, missing or could not be stored."""
-        fields = {"digest": chunk.digest, "peer": driver.session.peer}
+        log_fields = {"digest": chunk.digest, "peer": driver.session.peer}
         if chunk.restricted_by:
             _log.info(
-                "blob withheld by a data policy", extra={**fields, "domain": chunk.restricted_by}
+                "blob withheld by a data policy",
+                extra={**log_fields, "domain": chunk.restricted_by},
             )
             return False
         if chunk.missing:
-            _log.warning("blob not found on peer", extra=fields)
+            _log.warning("blob not found on peer", extra=log_fields)
             return False
         if driver.is_child:
             self._budgets.for_child(driver.session.peer).charge(
@@ -253,7 +254,7 @@ class BlobExchange:
         try:
             await self._blobs.put(chunk.digest, chunk.data, chunk.domain)
         except BlobStoreError as error:
-            _log.warning("failed to store a blob chunk", extra={**fields, "error": str(error)})
+            _log.warning("failed to store a blob chunk", extra={**log_fields, "error": str(error)})
             return False
         await self._blobs.additions.wait_until_replicated()
         return True

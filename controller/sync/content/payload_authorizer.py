@@ -53,8 +53,8 @@ class PayloadAuthorizer:
             return
         if query_error:
             raise PayloadUnavailable(query_error)
-        table = self._state.authority
-        domain = min(readers, key=lambda reader: len(table.path_of(reader) or ()))
+        authority_table = self._state.authority
+        domain = min(readers, key=lambda reader: len(authority_table.path_of(reader) or ()))
         raise PayloadNotFound(
             f"payload {digest} has not been uploaded for domain {domain}, and no ancestor domain "
             f"shares it through an artifact; run `souverixctl create payload FILE --domain {domain}`"

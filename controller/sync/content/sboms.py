@@ -221,12 +221,12 @@ class SbomExchange:
                 try:
                     await self._fetch(driver, peer, sbom)
                 except (BlobStoreError, OSError) as error:
-                    fields = {
+                    log_fields = {
                         "digest": sbom.digest,
                         "peer": driver.session.peer,
                         "error": str(error),
                     }
-                    _log.warning("failed to store a blob chunk", extra=fields)
+                    _log.warning("failed to store a blob chunk", extra=log_fields)
         finally:
             peer.fetch_task = None
             driver.set_fetching(False)

@@ -135,13 +135,15 @@ class Transport:
         """
         if self._is_closed:
             return
-        size, count = frame.ByteSize(), sum(map(len, self._queues))
-        if count >= MAX_WAITING_FRAMES or self._waiting_bytes + size > MAX_WAITING_BYTES:
+        size_bytes, count = frame.ByteSize(), sum(map(len, self._queues))
+        if count >= MAX_WAITING_FRAMES or self._waiting_bytes + size_bytes > MAX_WAITING_BYTES:
             raise PeerTooSlow(
                 f"the peer is reading too slowly: the send queue is full ({count} frames)"
             )
-        self._waiting_bytes += size
-        self._queues[_priority(frame, size, is_backlog)].append(_QueuedFrame(frame, size))
+        self._waiting_bytes += size_bytes
+        self._queues[_priority(frame, size_bytes, is_backlog)].append(
+            _QueuedFrame(frame, size_bytes)
+        )
 
     def close(self) -> None:
         """Drops all queued frames except messages, such as the goodbye, which then bypass the send window."""
@@ -155,9 +157,9 @@ class Transport:
         if messages and (not self.is_open or messages[0].frame.HasField("hello")):
             return self._pop(messages)
         frame = sync_pb2.Frame()
-        size = self._fill(frame.packet) if self.is_open else 0
-        if size:
-            self._window.record_sent(size, now_ms / 1000)
+        size_bytes = self._fill(frame.packet) if self.is_open else 0
+        if size_bytes:
+            self._window.record_sent(size_bytes, now_ms / 1000)
         elif self._received_bytes - self._confirmed_bytes < MIN_FRAGMENT_BYTES:
             return None
         if self._confirmed_bytes < self._received_bytes:
@@ -174,33 +176,37 @@ class Transport:
         available_bytes = self.path.window_bytes - self._window.in_flight_bytes
         if self._is_closed:
             available_bytes = MAX_WAITING_BYTES
-        size = 0
+        size_bytes = 0
         for queue in self._queues:
             while queue and queue[0].size_bytes <= SMALL_FRAME_BYTES:
-                if size >= min(available_bytes + MAX_FRAGMENT_BYTES, self.path.fragment_bytes):
-                    return size
-                size += queue[0].size_bytes
+                if size_bytes >= min(
+                    available_bytes + MAX_FRAGMENT_BYTES, self.path.fragment_bytes
+                ):
+                    return size_bytes
+                size_bytes += queue[0].size_bytes
                 packet.frames.append(self._pop(queue).SerializeToString())
             if queue:
-                return size + (self._add_fragment(queue, packet) if available_bytes > 0 else 0)
-        return size
+                return size_bytes + (
+                    self._add_fragment(queue, packet) if available_bytes > 0 else 0
+                )
+        return size_bytes
 
     def _add_fragment(self, queue: deque[_QueuedFrame], packet: sync_pb2.Packet) -> int:
-        queued = queue[0]
-        if queued.fragmenter is None:
-            queued.fragmenter = Fragmenter(_compress(queued.frame.SerializeToString()))
-            queued.fragmenter.resume(self._resume_offsets)
-            self._resume_offsets.pop(queued.fragmenter.digest, None)
-        fragment = queued.fragmenter.next_fragment(self.path.fragment_bytes)
+        queued_frame = queue[0]
+        if queued_frame.fragmenter is None:
+            queued_frame.fragmenter = Fragmenter(_compress(queued_frame.frame.SerializeToString()))
+            queued_frame.fragmenter.resume(self._resume_offsets)
+            self._resume_offsets.pop(queued_frame.fragmenter.digest, None)
+        fragment = queued_frame.fragmenter.next_fragment(self.path.fragment_bytes)
         packet.fragment.CopyFrom(sync_pb2.FrameFragment(**fragment._asdict()))
-        if not queued.fragmenter.remaining_bytes:
+        if not queued_frame.fragmenter.remaining_bytes:
             self._pop(queue)
         return len(fragment.data)
 
     def _pop(self, queue: deque[_QueuedFrame]) -> sync_pb2.Frame:
-        queued = queue.popleft()
-        self._waiting_bytes -= queued.size_bytes
-        return queued.frame
+        queued_frame = queue.popleft()
+        self._waiting_bytes -= queued_frame.size_bytes
+        return queued_frame.frame
 
     # Receiving.
 
@@ -210,8 +216,8 @@ class Transport:
             self._handle_ack(packet, now_ms)
         frames, part = packet.frames[:], packet.fragment
         fragment = Fragment(part.digest, part.total_bytes, part.offset, part.data)
-        if size := sum(map(len, frames)) + len(fragment.data):
-            self._received_bytes += size
+        if size_bytes := sum(map(len, frames)) + len(fragment.data):
+            self._received_bytes += size_bytes
             self._received_ms = now_ms
         if len(frames) > MAX_FRAGMENT_BYTES:
             raise PeerError(f"malformed packet: too many frames ({len(frames)})")
@@ -242,9 +248,9 @@ def _priority(frame: sync_pb2.Frame, size_bytes: int, is_backlog: bool) -> Frame
     return FramePriority.LARGE_WRITE if is_large_write else FramePriority.MESSAGE
 
 
-def _compress(plain: bytes) -> bytes:
-    compressed = zstandard.compress(plain, COMPRESSION_LEVEL)
-    return compressed.ljust(math.ceil(len(plain) / MAX_EXPANSION), b"\0")
+def _compress(data: bytes) -> bytes:
+    compressed = zstandard.compress(data, COMPRESSION_LEVEL)
+    return compressed.ljust(math.ceil(len(data) / MAX_EXPANSION), b"\0")
 
 
 def _decompress(compressed: bytes) -> bytes:

@@ -12,7 +12,7 @@ from controller.scheduling.time_slices import (
     IDLE_SHARE,
     MAX_PAUSE_S,
     RpcCounter,
-    TimeSlices,
+    TimeSlicer,
 )
 
 #: The real one, for tests that let others run.
@@ -56,12 +56,12 @@ BUSY_PAUSE_S = 0.004 * (1 / BUSY_SHARE - 1)
 
 
 async def test_stalled_slice_does_not_pause_work_for_long(loop: Loop) -> None:
-    await TimeSlices(RpcCounter()).pause(30.0)
+    await TimeSlicer(RpcCounter()).pause(30.0)
     assert loop.pauses == [MAX_PAUSE_S]
 
 
 async def test_slices_stay_within_their_share_on_an_idle_loop(loop: Loop) -> None:
-    pace = TimeSlices()
+    pace = TimeSlicer()
     loop.load = BUSY_LOAD - 0.01
     for _ in range(2):
         await pace.pause(0.004)
@@ -69,7 +69,7 @@ async def test_slices_stay_within_their_share_on_an_idle_loop(loop: Loop) -> Non
 
 
 async def test_work_yields_only_while_the_loop_is_busy(loop: Loop) -> None:
-    pace = TimeSlices()
+    pace = TimeSlicer()
     loop.load = BUSY_LOAD + 0.01
     await pace.pause(0.004)
     loop.load = 0.0
@@ -82,7 +82,7 @@ async def test_work_yields_to_a_series_of_short_calls(
     loop: Loop,
 ) -> None:
     calls = RpcCounter()
-    pace = TimeSlices(calls)
+    pace = TimeSlicer(calls)
     calls.count += 1
     await pace.pause(0.004)
     loop.on_sleep = lambda pause_s: setattr(calls, "count", calls.count + 1)
