@@ -58,8 +58,8 @@ def _unit_for(seconds: float) -> str:
 
 def parse_size_bytes(text: str) -> int | None:
     """Parses a size such as "100MB", "4MiB" or "512" into bytes. Returns None if it is invalid."""
-    parts = re.fullmatch(r"([0-9]{1,30})([a-z]*)", text.strip().lower())
-    return int(parts[1]) * _SIZE_UNITS[parts[2]] if parts and parts[2] in _SIZE_UNITS else None
+    match = re.fullmatch(r"([0-9]{1,30})([a-z]*)", text.strip().lower())
+    return int(match[1]) * _SIZE_UNITS[match[2]] if match and match[2] in _SIZE_UNITS else None
 
 
 def format_size(byte_count: int) -> str:
@@ -83,15 +83,15 @@ def normalize_numbers(value: Any) -> Any:
 
 def format_count(number: int, noun: str) -> str:
     """Formats a count with a singular or plural noun: "1 node", "2 nodes", "2 batches"."""
-    ending = "" if number == 1 else "es" if noun.endswith("ch") else "s"
-    return f"{number} {noun}{ending}"
+    plural_suffix = "" if number == 1 else "es" if noun.endswith("ch") else "s"
+    return f"{number} {noun}{plural_suffix}"
 
 
-def format_fault_tolerance(failures: int | None) -> str:
+def format_fault_tolerance(tolerated_failures: int | None) -> str:
     """Describes how many more failures a controller survives. None means unknown."""
-    if failures == 0:
+    if tolerated_failures == 0:
         return "fault tolerance 0 (one more failure can stop writes)"
-    return f"fault tolerance {failures or 'unknown'}"
+    return f"fault tolerance {tolerated_failures or 'unknown'}"
 
 
 def format_availability(reply: Any) -> str:

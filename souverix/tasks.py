@@ -26,9 +26,9 @@ _spawned: set[asyncio.Task[Any]] = set()
 
 
 def spawn(
-    work: Coroutine[Any, Any, T], *, on_failure: Callable[[Exception], object] | None
+    coroutine: Coroutine[Any, Any, T], *, on_failure: Callable[[Exception], object] | None
 ) -> asyncio.Task[T]:
-    """Starts `work` as a background task. If it fails, logs the error and passes it to `on_failure`.
+    """Starts `coroutine` as a background task. If it fails, logs the error and passes it to `on_failure`.
 
     `on_failure` closes whatever depends on the task, such as a session that the peer then reopens. Pass None only if
     the end of the task already has that effect, or if the work is retried elsewhere.
@@ -45,17 +45,17 @@ def spawn(
                 if on_failure is not None:
                     on_failure(error)
 
-    task = asyncio.create_task(work, name=coroutine_name(work))
+    task = asyncio.create_task(coroutine, name=coroutine_name(coroutine))
     _spawned.add(task)
     task.add_done_callback(on_done)
     return task
 
 
-async def restart_on_failure(start: Callable[[], Coroutine[Any, Any, T]]) -> T:
+async def restart_on_failure(create_coroutine: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Runs `start()` until it returns, and returns its result. Logs each failure, and retries with backoff."""
     delay_s = MIN_RESTART_DELAY_S
     while True:
-        coroutine, started_s = start(), time.monotonic()
+        coroutine, started_s = create_coroutine(), time.monotonic()
         try:
             return await coroutine
         except Exception:  # noqa: BLE001 any failure is retried
@@ -81,9 +81,9 @@ async def first_done(*coroutines: Coroutine[Any, Any, T]) -> T:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def coroutine_name(work: Coroutine[Any, Any, Any]) -> str:
-    """Returns the name of the function that `work` runs, for log lines and errors."""
-    return getattr(work, "__qualname__", type(work).__name__)
+def coroutine_name(coroutine: Coroutine[Any, Any, Any]) -> str:
+    """Returns the name of the function that `coroutine` runs, for log lines and errors."""
+    return getattr(coroutine, "__qualname__", type(coroutine).__name__)
 
 
 def is_on_event_loop() -> bool:

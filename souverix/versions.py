@@ -89,41 +89,45 @@ def version_difference(desired: str, actual: str) -> VersionDifference | None:
     return None
 
 
-def is_downgrade(running: str, desired: str) -> bool:
-    """Returns whether `desired` is known to be older than `running`.
+def is_downgrade(running_version: str, desired_version: str) -> bool:
+    """Returns whether `desired_version` is known to be older than `running_version`.
 
     "7.2-1" may be a pre-release of 7.2 or a distribution's first revision of it, so it is not known to be older.
     """
-    versions = (running, desired)
+    versions = (running_version, desired_version)
     if any(map(_PACKAGE_VERSION.fullmatch, versions)) or all(
         map(_LONG_VERSION.fullmatch, versions)
     ):
         from univers.debian import Version  # Imported lazily to keep startup fast.
 
         try:
-            return bool(Version.from_string(desired) < Version.from_string(running))
+            return bool(Version.from_string(desired_version) < Version.from_string(running_version))
         except ValueError:
             return False
-    difference = version_difference(desired, running)
-    old, new = read_version(running), read_version(desired)
-    if not (difference and old and new) or difference.impact != "ahead_of_desired":
+    difference = version_difference(desired_version, running_version)
+    old_version, new_version = read_version(running_version), read_version(desired_version)
+    if not (difference and old_version and new_version) or difference.impact != "ahead_of_desired":
         return False
-    return old.release != new.release or bool(old.prerelease) or not new.prerelease[:1].isdecimal()
+    return (
+        old_version.release != new_version.release
+        or bool(old_version.prerelease)
+        or not new_version.prerelease[:1].isdecimal()
+    )
 
 
 def explain_irreversible(
-    running: str,
-    wanted: str,
-    irreversible: Mapping[str, str],
+    running_version: str,
+    desired_version: str,
+    irreversible_versions: Mapping[str, str],
     replaced: Iterable[tuple[str, str]] = (),
 ) -> str:
-    """Returns why a change from `running` to `wanted` would cross an irreversible release, or an empty string.
+    """Returns why a change from `running_version` to `desired_version` would cross an irreversible release, or an empty string.
 
-    `irreversible` maps each such version to its reason. A change crosses one if wanted < version <= running.
+    `irreversible_versions` maps each such version to its reason. A change crosses one if wanted < version <= running.
     `replaced` holds the previous and the new version of the component's recent updates. It orders versions that
     cannot be compared, such as Git hashes.
     """
-    if not running or wanted in ("", running):
+    if not running_version or desired_version in ("", running_version):
         return ""
     updates = set(replaced)
 
@@ -131,9 +135,11 @@ def explain_irreversible(
         was_replaced = older != newer and (older, newer) in updates
         return is_downgrade(newer, older) or (was_replaced and not is_downgrade(older, newer))
 
-    for version, reason in sorted(irreversible.items()):
-        is_reached = version_difference(version, running) is None or precedes(version, running)
-        if is_reached and precedes(wanted, version):
+    for version, reason in sorted(irreversible_versions.items()):
+        is_reached = version_difference(version, running_version) is None or precedes(
+            version, running_version
+        )
+        if is_reached and precedes(desired_version, version):
             return f"cannot roll back from version {version}: {reason}"
     return ""
 

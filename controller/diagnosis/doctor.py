@@ -19,7 +19,7 @@ from controller.eventlog.errors import LogError
 from controller.replica.configured_log import external_log_exists
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding, first_failure
 from souverix.diagnosis.service import Service
-from souverix.diagnosis.steps import Answer, Destination, RouteTest
+from souverix.diagnosis.steps import Answer, Destination, RouteProbe
 from souverix.diagnosis.walk import as_warnings, check_link_role, diagnose_destination
 from souverix.dial.dialer import Dialer, run_blocking
 from souverix.dial.routes import Route
@@ -137,7 +137,7 @@ def _test_own_listener(
         renewal=_RENEWAL_HINT,
         check_role=_check_leadership,
     )
-    findings = RouteTest(destination, Route(address, address), timeout_s).run().findings
+    findings = RouteProbe(destination, Route(address, address), timeout_s).run().findings
     if (
         last_finding := findings[-1]
     ).step is CheckStep.ROUTE and last_finding.outcome is CheckOutcome.FAILED:

@@ -177,9 +177,9 @@ def _group_by_component(
     edits: dict[str, _ComponentEdit] = defaultdict(_ComponentEdit)
 
     def split(text: str, separator: str) -> tuple[_ComponentEdit, str]:
-        name, found, rest = text.partition(separator)
+        name, matched_separator, rest = text.partition(separator)
         # A separator can also be part of a path, as in ./a=b.yaml, or of a value, as in url=sip:host.
-        if not found or "/" in name or "=" in name:
+        if not matched_separator or "/" in name or "=" in name:
             name, rest = "", text
         return edits[name.strip() or default_name], rest
 

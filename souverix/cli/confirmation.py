@@ -68,8 +68,12 @@ class Subtree:
 
 def any_of(filters: Iterable[str]) -> str:
     """Joins node filters with OR. If any filter is empty (matches all nodes), returns an empty filter."""
-    distinct = sorted(set(filters))
-    return "" if "" in distinct else " OR ".join(f"({expression})" for expression in distinct)
+    unique_filters = sorted(set(filters))
+    return (
+        ""
+        if "" in unique_filters
+        else " OR ".join(f"({expression})" for expression in unique_filters)
+    )
 
 
 def confirm(session: Session, node_count: int | None, option_values: Mapping[str, Any]) -> None:
@@ -100,8 +104,8 @@ def confirm(session: Session, node_count: int | None, option_values: Mapping[str
 
 def dry_run(session: Session, request: Any) -> Any:
     """Sends a copy of a write request with `validate_only`, and returns the reply. Raises `ApiError`."""
-    copy = type(request)()
-    copy.CopyFrom(request)
-    copy.validate_only = True
-    copy.ClearField("request_id")
-    return session.connection.call(copy)
+    dry_run_request = type(request)()
+    dry_run_request.CopyFrom(request)
+    dry_run_request.validate_only = True
+    dry_run_request.ClearField("request_id")
+    return session.connection.call(dry_run_request)

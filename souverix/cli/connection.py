@@ -21,8 +21,10 @@ RETRY_FOR_S = 2.0
 
 def client_context(settings: ChainMap[str, Any]) -> Context:
     """Builds the client context from the global options, environment and contexts file. Raises `BadInput`."""
-    resolved = resolve_context(settings.maps[0].get("context", ""), context_fields(settings))
-    return Context(**{"retry_for_s": RETRY_FOR_S, **resolved})
+    resolved_context = resolve_context(
+        settings.maps[0].get("context", ""), context_fields(settings)
+    )
+    return Context(**{"retry_for_s": RETRY_FOR_S, **resolved_context})
 
 
 def context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:

@@ -99,17 +99,17 @@ def edit_configuration(
 
 def _unset(document: Struct, field_path: Sequence[str]) -> None:
     """Removes a field, if present, along with any parent objects that become empty."""
-    first, *rest = field_path
-    if first not in document.fields:
+    field_name, *remaining_path = field_path
+    if field_name not in document.fields:
         return
-    if rest:
-        inner = document.fields[first].struct_value
-        if not inner.fields:
+    if remaining_path:
+        nested_document = document.fields[field_name].struct_value
+        if not nested_document.fields:
             return
-        _unset(inner, rest)
-        if inner.fields:
+        _unset(nested_document, remaining_path)
+        if nested_document.fields:
             return
-    del document.fields[first]
+    del document.fields[field_name]
 
 
 def read_document(path: str, encrypt: Encrypt = reject_secret) -> dict[str, Any]:
@@ -127,9 +127,9 @@ def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[str, dict[str,
     Raises BadInput and FilesUnusable.
     """
     file, text = read_text(path)
-    for number, document in enumerate(read_documents_text(text, file), 1):
+    for document_number, document in enumerate(read_documents_text(text, file), 1):
         if document is not None:
-            location = f"{file}, document {number}"
+            location = f"{file}, document {document_number}"
             with prefix_errors(location):
                 mapping = _encrypt_mapping(document, "the document", encrypt)
             yield location, mapping

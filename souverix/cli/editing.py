@@ -28,9 +28,11 @@ def add_edit(kind: Resource) -> None:
     def run(session: Session, name: str, **option_values: Any) -> None:
         import tempfile  # Imported lazily: all resource commands load this module.
 
-        _, before = kind.fetch(session, name)
-        declared = kind.declared_fields(before)
-        document = {section: declared.get(section, {}) for section in kind.writable_json_names}
+        _, current_resource = kind.fetch(session, name)
+        declared_fields = kind.declared_fields(current_resource)
+        document = {
+            section: declared_fields.get(section, {}) for section in kind.writable_json_names
+        }
         with tempfile.NamedTemporaryFile(
             "w", encoding="utf-8", prefix="souverixctl-edit-", suffix=".yaml", delete=False
         ) as file:
@@ -38,7 +40,7 @@ def add_edit(kind: Resource) -> None:
             file.write(f"{write_yaml(document)}\n")
         try:
             click.edit(filename=file.name)
-            _apply_file(session, kind, before, file.name, option_values)
+            _apply_file(session, kind, current_resource, file.name, option_values)
         except BaseException as error:
             session.output.note(f"your changes were saved to {file.name}", "")
             if isinstance(error, ApiError) and error.reason == ETAG_MISMATCH:
@@ -58,7 +60,11 @@ def add_edit(kind: Resource) -> None:
 
 
 def _apply_file(
-    session: Session, kind: Resource, before: Any, path: str, option_values: Mapping[str, Any]
+    session: Session,
+    kind: Resource,
+    current_resource: Any,
+    path: str,
+    option_values: Mapping[str, Any],
 ) -> None:
     """Updates the resource fields that were changed in the edited file. Raises `BadInput` and `ApiError`."""
     document = read_document(path)
@@ -68,27 +74,33 @@ def _apply_file(
             "use {} for an empty field",
         )
     # Round-trip the original as well, so that fields omitted from the file are not treated as changes.
-    original, after = kind.message(), kind.message()
-    parse_into(kind.declared_fields(before), original, before.name)
-    parse_into(document, after, path)
+    original_resource, edited_resource = kind.message(), kind.message()
+    parse_into(kind.declared_fields(current_resource), original_resource, current_resource.name)
+    parse_into(document, edited_resource, path)
     paths = [
         f"{section}.{field}"
         for section in kind.writable
-        for field in _changed_fields(getattr(original, section), getattr(after, section))
+        for field in _changed_fields(
+            getattr(original_resource, section), getattr(edited_resource, section)
+        )
     ]
     if not paths:
         session.output.note("nothing was changed")
         return
-    after.name, after.etag = before.name, before.etag
-    reply = kind.update(session, after, paths, option_values)
-    kind.present_write(session, reply, before.name, f"changed: {', '.join(paths)}", option_values)
+    edited_resource.name, edited_resource.etag = current_resource.name, current_resource.etag
+    reply = kind.update(session, edited_resource, paths, option_values)
+    kind.present_write(
+        session, reply, current_resource.name, f"changed: {', '.join(paths)}", option_values
+    )
 
 
 def _changed_fields(before: Any, after: Any) -> list[str]:
-    old, new = (
+    old_fields, new_fields = (
         {field.name: value for field, value in message.ListFields()} for message in (before, after)
     )
-    return [name for name in old | new if old.get(name) != new.get(name)]
+    return [
+        name for name in old_fields | new_fields if old_fields.get(name) != new_fields.get(name)
+    ]
 
 
 def add_label(kind: Resource) -> None:
@@ -145,12 +157,14 @@ def write_labels(
     """
 
     def write() -> Any:
-        _, current = kind.fetch(session, name)
-        updated = kind.message(name=name, etag=option_values.get("etag") or current.etag)
-        labels = {**current.spec.labels, **changes}
-        updated.spec.labels.update(
+        _, current_resource = kind.fetch(session, name)
+        updated_resource = kind.message(
+            name=name, etag=option_values.get("etag") or current_resource.etag
+        )
+        labels = {**current_resource.spec.labels, **changes}
+        updated_resource.spec.labels.update(
             {key: value for key, value in labels.items() if value is not None}
         )
-        return kind.update(session, updated, ["spec.labels"], option_values)
+        return kind.update(session, updated_resource, ["spec.labels"], option_values)
 
     return write() if option_values.get("etag") else retry_on_etag_mismatch(write)

@@ -80,7 +80,7 @@ def _explain_invalid_value(field: FieldDescriptor, value: Any, path: str) -> Ite
     elif field.type in _SCALAR_TYPES:
         yield f"{path} must be {_SCALAR_TYPES[field.type]}"
     elif field.message_type is not None:
-        if expected := _WELL_KNOWN_TYPES.get(field.message_type.full_name):
-            yield f"{path} must be {expected}"
+        if expected_format := _WELL_KNOWN_TYPES.get(field.message_type.full_name):
+            yield f"{path} must be {expected_format}"
         else:
             yield from field_errors(value, field.message_type, path)

@@ -30,7 +30,7 @@ def run(arguments: Sequence[str]) -> int:
     """Runs one invocation. Returns its exit code."""
     color = "--no-color" not in arguments
     try:
-        code = program.main(
+        exit_code = program.main(
             args=list(arguments),
             prog_name=PROGRAM,
             complete_var=COMPLETION_VARIABLE,
@@ -60,7 +60,7 @@ def run(arguments: Sequence[str]) -> int:
             raise
         _create_output(color).error(client_error)
         return exit_code_for_error(client_error)
-    return int(code or ExitCode.OK)
+    return int(exit_code or ExitCode.OK)
 
 
 def _create_output(color: bool) -> Output:

@@ -227,8 +227,8 @@ def is_given(parameter: str) -> bool:
     )
 
 
-def reject_other_options(conflicts_with: str, *allowed: str) -> None:
-    """Raises `BadInput` if the user set a parameter that is not in `allowed`.
+def reject_other_options(conflicts_with: str, *allowed_options: str) -> None:
+    """Raises `BadInput` if the user set a parameter that is not in `allowed_options`.
 
     `conflicts_with` names the option or argument that excludes the other parameters, for the error message.
     """
@@ -236,7 +236,7 @@ def reject_other_options(conflicts_with: str, *allowed: str) -> None:
     for parameter in context.command.params:
         if (
             parameter.name in context.params
-            and parameter.name not in allowed
+            and parameter.name not in allowed_options
             and is_given(str(parameter.name))
         ):
             raise BadInput(
@@ -246,7 +246,7 @@ def reject_other_options(conflicts_with: str, *allowed: str) -> None:
 
 
 #: The noun that error messages use for each top-level collection.
-_KINDS = {
+_NOUNS_BY_COLLECTION = {
     "attention": "an attention item",
     "commands": "a command",
     "conflicts": "a conflict",
@@ -267,7 +267,7 @@ def parse_resource_ids(pattern: str, text: str, list_command: str = "") -> list[
     is_full_name = segments[::2] == pattern_segments[: len(segments)][::2]
     # A domain can be named "nodes", in which case its policies must be specified by their full names.
     other_kind = (
-        _KINDS.get(segments[0])
+        _NOUNS_BY_COLLECTION.get(segments[0])
         if len(segments) == 2 and (is_short_name or not is_full_name)
         else None
     )

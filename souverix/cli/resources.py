@@ -136,19 +136,21 @@ class Resource:
 
     def declared_fields(self, resource: Any, extra_fields: Sequence[str] = ()) -> dict[str, Any]:
         """Returns a JSON document with a resource's writable fields and any `extra_fields`."""
-        declared = self.message()
-        FieldMask(paths=[*extra_fields, *self.writable]).MergeMessage(resource, declared)
+        declared_resource = self.message()
+        FieldMask(paths=[*extra_fields, *self.writable]).MergeMessage(resource, declared_resource)
         return {
             field_name: value
-            for field_name, value in normalize_numbers(as_document(declared)).items()
+            for field_name, value in normalize_numbers(as_document(declared_resource)).items()
             if value
         }
 
     def build_create_request(self, resource: Any) -> Any:
         """Builds the Create request for a resource, whose full name must be set."""
         request = self.request("Create")
-        *parent_ids, id = options.parse_resource_ids(self.names, resource.name, self.list_command)
-        setattr(request, f"{self.field}_id", id)
+        *parent_ids, resource_id = options.parse_resource_ids(
+            self.names, resource.name, self.list_command
+        )
+        setattr(request, f"{self.field}_id", resource_id)
         if domain := "".join(parent_ids) or getattr(resource, "domain", ""):
             request.domain = domain
         for field_name in self.writable:
@@ -180,12 +182,12 @@ class Resource:
         request = self.request("Update", update_mask=mask, **{self.field: changed})
 
         def fetch_before_and_after() -> tuple[Any, Any]:
-            _, before = self.fetch(session, changed.name)
-            after = self.message(name=before.name, spec=before.spec)
+            _, old_resource = self.fetch(session, changed.name)
+            new_resource = self.message(name=old_resource.name, spec=old_resource.spec)
             mask.MergeMessage(
-                changed, after, replace_message_field=True, replace_repeated_field=True
+                changed, new_resource, replace_message_field=True, replace_repeated_field=True
             )
-            return before, after
+            return old_resource, new_resource
 
         impact = self.node_impact
         # The bare path "spec" replaces all spec fields.
@@ -302,13 +304,13 @@ class Resource:
         )
 
     @staticmethod
-    def is_single_watch(option_values: Mapping[str, Any], *allowed: str) -> bool:
+    def is_single_watch(option_values: Mapping[str, Any], *allowed_options: str) -> bool:
         """Returns whether the user asked to watch a single named resource, as in `get node NAME -w`.
 
-        Raises `BadInput` if a list-only option is set, unless the option is in `allowed`.
+        Raises `BadInput` if a list-only option is set, unless the option is in `allowed_options`.
         """
         listing.reject_selector(option_values)
-        options.reject_other_options("a name", "name", "watch", *allowed)
+        options.reject_other_options("a name", "name", "watch", *allowed_options)
         return bool(option_values.get("watch"))
 
     def add_describe(self, extra_help: str = "") -> None:
@@ -391,7 +393,7 @@ class Resource:
         def run(
             session: Session, name: str, file: str | None, etag: str | None, **option_values: Any
         ) -> None:
-            updated = self.message(name=name)
+            updated_resource = self.message(name=name)
             replaced_fields: list[str] = []
             encrypt = _select_encryptor(session, name, option_values)
             if file:
@@ -403,20 +405,20 @@ class Resource:
                     )
                 replaced_fields = [field for field in self.writable if from_file.HasField(field)]
                 for field in replaced_fields:
-                    getattr(updated, field).CopyFrom(getattr(from_file, field))
+                    getattr(updated_resource, field).CopyFrom(getattr(from_file, field))
                 etag = etag or from_file.etag
-            updated.etag = etag or ""
+            updated_resource.etag = etag or ""
             edits = ComponentEdits(option_values, encrypt)
 
             def write() -> Any:
                 if edits and not file:
-                    _, current = self.fetch(session, name)
-                    updated.spec.CopyFrom(current.spec)
-                    updated.etag = etag or current.etag
-                set_paths = apply_options(updated.spec, option_values)
-                set_paths += unset(updated.spec, option_values["unset"], set_paths)
+                    _, current_resource = self.fetch(session, name)
+                    updated_resource.spec.CopyFrom(current_resource.spec)
+                    updated_resource.etag = etag or current_resource.etag
+                set_paths = apply_options(updated_resource.spec, option_values)
+                set_paths += unset(updated_resource.spec, option_values["unset"], set_paths)
                 if edits:
-                    self._edit_components(session, updated, edits)
+                    self._edit_components(session, updated_resource, edits)
                     set_paths.append("components")
                 if not set_paths and not file:
                     raise BadInput(
@@ -424,7 +426,7 @@ class Resource:
                     )
                 return self.update(
                     session,
-                    updated,
+                    updated_resource,
                     replaced_fields or [f"spec.{path}" for path in set_paths],
                     option_values,
                 )

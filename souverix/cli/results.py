@@ -112,9 +112,9 @@ def _format_column(source: str | Callable[[Any], Cell], messages: Sequence[Any])
         return (cell(message, source) for message in messages)
     elif field.type == field.TYPE_STRING:
         return map(escape_unprintable, values)
-    samples = dict(zip(values, messages, strict=True))
-    formatted = {value: cell(message, source) for value, message in samples.items()}
-    return map(formatted.__getitem__, values)
+    messages_by_value = dict(zip(values, messages, strict=True))
+    cells_by_value = {value: cell(message, source) for value, message in messages_by_value.items()}
+    return map(cells_by_value.__getitem__, values)
 
 
 def exact_time(path: str) -> Callable[[Any], str]:

@@ -60,7 +60,7 @@ _NO_ROLLOUT_WRITES = (
 )
 
 #: Hints for kubectl options.
-_OPTIONS = {
+_OPTION_HINTS = {
     **dict.fromkeys(("-A", "--all-namespaces"), "All domains are listed by default."),
     **dict.fromkeys(("-n", "--namespace"), "Use --domain DOMAIN to list one domain."),
 }
@@ -71,7 +71,7 @@ def hint_for(error: click.ClickException) -> str:
     if isinstance(error, click.NoSuchOption):
         if error.option_name == "--target-version":  # The field's name in files and in the API.
             return "Use --version NAME=VERSION."
-        return _OPTIONS.get(error.option_name, "") if _accepts_domain_hint(error.ctx) else ""
+        return _OPTION_HINTS.get(error.option_name, "") if _accepts_domain_hint(error.ctx) else ""
     context = getattr(error, "ctx", None)
     if context is None or "unexpected extra argument" not in error.message:
         return ""
@@ -103,21 +103,21 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
     arguments = [*context.command_path.split()[1:], *rest]
     words = list(takewhile(lambda word: not word.startswith("-"), arguments))
     for guess, equivalent in EQUIVALENTS.items():
-        length = len(guess.split())
-        if words[:length] == guess.split():
-            name = words[-1] if len(words) > length else "NODE"
-            remaining_arguments = shlex.join(arguments[length:]) or "--help"
+        word_count = len(guess.split())
+        if words[:word_count] == guess.split():
+            name = words[-1] if len(words) > word_count else "NODE"
+            remaining_arguments = shlex.join(arguments[word_count:]) or "--help"
             return f"Use: souverixctl {equivalent.replace('NAME', name).replace('WORDS', remaining_arguments)}"
-    first, second = [*words, ""][:2]
-    if first in ("create", "set", "edit", "delete") and second in KINDS["rollout"]:
+    first_word, second_word = [*words, ""][:2]
+    if first_word in ("create", "set", "edit", "delete") and second_word in KINDS["rollout"]:
         return _NO_ROLLOUT_WRITES
     # Keep the options, because dropping --dry-run or --domain would change the command's effect.
     trailing_arguments = arguments[len(words[:2]) :]
-    kind, _, name = second.partition("/")
-    if name and first in _verbs_for(context, kind):
-        return _format_suggestion(first, KINDS[kind][0], name, *trailing_arguments)
+    kind, _, name = second_word.partition("/")
+    if name and first_word in _verbs_for(context, kind):
+        return _format_suggestion(first_word, KINDS[kind][0], name, *trailing_arguments)
     # Handles the forms "list nodes", "rollout list" and "nodes", in that order.
-    for verb, kind in ((first, second), (second or "get", first)):
+    for verb, kind in ((first_word, second_word), (second_word or "get", first_word)):
         if (equivalent := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
             kind = KINDS[kind][-1] if equivalent == "get" and not words[2:] else kind
             return _format_suggestion(
@@ -128,7 +128,7 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
             return _format_suggestion(*action.split(), *trailing_arguments)
         if _find_command(context, singular, verb):  # For example, "pause rollout".
             return _format_suggestion(singular, verb, *trailing_arguments)
-    for kind in (first, second):
+    for kind in (first_word, second_word):
         if commands := _commands_for(context, kind):
             return f"Commands for this kind: {', '.join(commands)}."
     return ""

@@ -74,9 +74,9 @@ def add_wait(
             )
         command_line = get_global_settings(click.get_current_context()).maps[0]
         if "timeout" in command_line and not options.is_given("wait_timeout"):
-            limit = format_duration(duration_seconds(wait_timeout))
+            timeout_text = format_duration(duration_seconds(wait_timeout))
             session.output.warn(
-                f"--timeout applies to each request; use --wait-timeout to limit the wait (currently {limit})"
+                f"--timeout applies to each request; use --wait-timeout to limit the wait (currently {timeout_text})"
             )
         subject = f"{kind.noun} {options.short_name(name)}"
         _wait(
@@ -160,15 +160,18 @@ class _Comparison:
     """A FIELD=VALUE or FIELD!=VALUE condition. Raises `BadInput` for an unknown field or enum value."""
 
     def __init__(self, descriptor: Any, text: str) -> None:
-        left, equals, self._value = (part.strip() for part in text.partition("="))
-        self._negated, self._path = left.endswith("!"), left.removesuffix("!").strip()
+        left_operand, equals, self._value = (part.strip() for part in text.partition("="))
+        self._negated, self._path = (
+            left_operand.endswith("!"),
+            left_operand.removesuffix("!").strip(),
+        )
         if not equals:
             raise BadInput(f"invalid condition {text!r}", "use FIELD=VALUE, FIELD!=VALUE or delete")
         self._fields: list[Any] = []
         self._map_key: str | None = None
-        rest = self._path
+        remaining_path = self._path
         while descriptor is not None:
-            name, _, rest = rest.partition(".")
+            name, _, remaining_path = remaining_path.partition(".")
             field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(
                 name
             )
@@ -179,10 +182,10 @@ class _Comparison:
                 )
             self._fields.append(field)
             descriptor = field.message_type
-            if descriptor is not None and descriptor.GetOptions().map_entry and rest:
-                self._map_key = rest
+            if descriptor is not None and descriptor.GetOptions().map_entry and remaining_path:
+                self._map_key = remaining_path
                 return
-            if field.is_repeated or (descriptor is None and rest):
+            if field.is_repeated or (descriptor is None and remaining_path):
                 raise BadInput(
                     f"{self._path} is not a scalar field",
                     "use a string, number, boolean or enum field",

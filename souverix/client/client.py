@@ -160,7 +160,7 @@ class AsyncClient:
         """
         watch_request = _copy(request)
         deadline_s = time.monotonic() + (float("inf") if limit_s is None else limit_s)
-        failures, items = 0, _WatchedItems()
+        failure_count, items = 0, _WatchedItems()
         while True:
             if not _resume_token(watch_request):
                 items.start_listing()
@@ -169,7 +169,7 @@ class AsyncClient:
             try:
                 async with aclosing(self._call_with_retries(watch_request, remaining_s)) as replies:
                     async for reply in replies:
-                        failures = 0
+                        failure_count = 0
                         for deletion in items.update(reply):
                             yield deletion
                         if token := _resume_token(reply):
@@ -184,11 +184,11 @@ class AsyncClient:
             except ApiError as error:
                 if time.monotonic() >= deadline_s:
                     return
-                failures += 1
+                failure_count += 1
                 resume_token = _resume_token(watch_request)
                 if error.code is StatusCode.OUT_OF_RANGE and resume_token:
                     watch_request.resume_token = resume_token = ""  # The resume token has expired.
-                elif error.code not in _RESUMABLE_CODES or failures >= MAX_EMPTY_STREAMS:
+                elif error.code not in _RESUMABLE_CODES or failure_count >= MAX_EMPTY_STREAMS:
                     raise
                 action = "resuming" if resume_token else "restarting and may have missed changes"
                 self._note(f"{error.address}: {error.message}; the watch is {action}")
@@ -204,15 +204,17 @@ class AsyncClient:
             ClientError: If the controller repeats a page token.
         """
         page_request = _copy(request)
-        merged: Any = None
-        count = size = 0
+        merged_response: Any = None
+        item_count = size = 0
 
         def adapt_request(request: Any, handshake_s: float) -> None:
             nonlocal size
             size = min(size or int(FIRST_PAGE_SIZE_S / max(handshake_s, 0.001)) + 1, MAX_PAGE_SIZE)
-            request.page_size = min(size, limit - count) if limit else size
+            request.page_size = min(size, limit - item_count) if limit else size
 
-        while merged is None or (merged.next_page_token and (not limit or count < limit)):
+        while merged_response is None or (
+            merged_response.next_page_token and (not limit or item_count < limit)
+        ):
             start_s = time.monotonic()
             (page,) = [
                 reply
@@ -232,15 +234,15 @@ class AsyncClient:
                     "failed to fetch the complete list: the controller returned the same page token twice"
                 )
             page_request.page_token = page.next_page_token
-            if merged is None:
-                merged = page
+            if merged_response is None:
+                merged_response = page
             else:
-                _merge_page(merged, page)
+                _merge_page(merged_response, page)
             items_field = next(field.name for field in page.DESCRIPTOR.fields if field.is_repeated)
-            count = len(getattr(merged, items_field))
-        if merged.next_page_token:
-            self._note(f"showing only the first {count} results; set `limit` to 0 to show all")
-        result: T = merged
+            item_count = len(getattr(merged_response, items_field))
+        if merged_response.next_page_token:
+            self._note(f"showing only the first {item_count} results; set `limit` to 0 to show all")
+        result: T = merged_response
         return result
 
     async def command(self, request: command_pb2.IssueCommandRequest) -> AsyncCommand:
@@ -275,7 +277,7 @@ class AsyncClient:
         failed_route: tuple[Route, str] | None = None
         while True:
             start_s, has_replied, has_other_route = time.monotonic(), False, False
-            unreachable: Unreachable | None = None
+            unreachable_error: Unreachable | None = None
             metadata = self.context.metadata()
             try:
                 async with self._connections.use(deadline_s - start_s) as connection:
@@ -293,7 +295,7 @@ class AsyncClient:
                             yield reply
                 return
             except Unreachable as error:
-                unreachable, last_error = error, ApiError.of(error, method, self.address)
+                unreachable_error, last_error = error, ApiError.of(error, method, self.address)
             except ApiError as error:
                 last_error, is_timeout = error, error.code is StatusCode.DEADLINE_EXCEEDED
                 if last_error.outcome_unknown and _is_write(first_request):
@@ -310,7 +312,7 @@ class AsyncClient:
                     break
                 timed_out |= is_timeout
             # The retry period starts at the first failure. Time spent in a connection timeout counts towards it.
-            is_connect_timeout = unreachable is not None and unreachable.timed_out
+            is_connect_timeout = unreachable_error is not None and unreachable_error.timed_out
             first_failure_s = min(
                 first_failure_s, start_s if is_connect_timeout else time.monotonic()
             )
@@ -318,9 +320,9 @@ class AsyncClient:
                 failed_rounds += 1
                 if not await self._back_off(last_error, failed_rounds, first_failure_s, deadline_s):
                     break
-        if unreachable is not None and not unreachable.timed_out:
+        if unreachable_error is not None and not unreachable_error.timed_out:
             advice = await self._connections.diagnose_failure(
-                unreachable, time.monotonic() - start_s
+                unreachable_error, time.monotonic() - start_s
             )
             last_error.next_step = advice or last_error.next_step
         # An earlier attempt may have been applied even if the retry was rejected. The controller checks permissions and
@@ -441,8 +443,8 @@ class _WatchedItems:
         if not hasattr(reply, "deleted"):
             return []
         if reply.bookmark:
-            missing, self._unconfirmed = sorted(self._unconfirmed), set()
-            return [type(reply)(deleted=name) for name in missing]
+            missing_names, self._unconfirmed = sorted(self._unconfirmed), set()
+            return [type(reply)(deleted=name) for name in missing_names]
         if reply.HasField("changed"):
             self._names.add(reply.changed.name)
         self._names.discard(reply.deleted)
@@ -506,15 +508,15 @@ def _resume_token(reply: Any) -> str:
     return getattr(reply, "resume_token", "") or getattr(bookmark, "resume_token", "")
 
 
-def _merge_page(merged: Any, page: Any) -> None:
-    """Appends a page's items to `merged`. Other fields are overwritten, because merging would duplicate
+def _merge_page(merged_response: Any, page: Any) -> None:
+    """Appends a page's items to `merged_response`. Other fields are overwritten, because merging would duplicate
     nested lists.
     """
     for field, _ in page.ListFields():
         if not field.is_repeated or field.full_name in _FIELDS_REPEATED_ON_EVERY_PAGE:
-            merged.ClearField(field.name)
-    merged.MergeFrom(page)
-    merged.next_page_token = page.next_page_token
+            merged_response.ClearField(field.name)
+    merged_response.MergeFrom(page)
+    merged_response.next_page_token = page.next_page_token
 
 
 def _copy(request: Any) -> Any:

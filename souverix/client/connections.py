@@ -24,7 +24,7 @@ CONNECT_TIMEOUT_S = 60.0
 # Enough for a nearby server to respond. A troubleshooting hint does not justify a longer wait.
 PROBE_TIMEOUT_S = 2.0
 
-_OPTIONS = (
+_CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MAX_REPLY_BYTES),
     # Detects a dead peer during an idle watch or in the middle of a reply.
     ("grpc.keepalive_time_ms", 30_000),
@@ -64,7 +64,7 @@ class Connections:
             context.timeout_s if has_short_timeout else max(context.timeout_s, CONNECT_TIMEOUT_S)
         )
         self._is_blocking = is_blocking
-        self._dialer = Dialer(_OPTIONS, is_blocking=is_blocking)
+        self._dialer = Dialer(_CHANNEL_OPTIONS, is_blocking=is_blocking)
         self._lock: AbstractAsyncContextManager[None] = (
             _ThreadLock() if is_blocking else asyncio.Lock()
         )
@@ -77,11 +77,13 @@ class Connections:
         async with self._lock:
             if self._current is None or not self._current.is_ready():
                 self._current = None
-                for unused in [
-                    candidate for candidate, calls in self._active_calls.items() if not calls
+                for idle_connection in [
+                    candidate
+                    for candidate, call_count in self._active_calls.items()
+                    if not call_count
                 ]:
-                    del self._active_calls[unused]
-                    await unused.close()
+                    del self._active_calls[idle_connection]
+                    await idle_connection.close()
                 timeout_s = min(limit_s, self._timeout_s)
                 self._current = await self._dialer.open(self._addresses, self._tls, timeout_s)
             connection = self._current

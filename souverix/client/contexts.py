@@ -98,13 +98,13 @@ class Context:
                 f"specify between 1 and {MAX_ADDRESSES} addresses",
             )
         for address in addresses:
-            parts = _ADDRESS.fullmatch(address)
-            if not parts or int(parts[2]) > 65535:
+            match = _ADDRESS.fullmatch(address)
+            if not match or int(match[2]) > 65535:
                 raise BadInput(
                     f"invalid server address {address!r}: expected HOST:PORT",
                     "use a value such as 127.0.0.1:7400, or [::1]:7400 for IPv6",
                 )
-            if not (self.tls or self.ca or _LOOPBACK.fullmatch(parts[1])):
+            if not (self.tls or self.ca or _LOOPBACK.fullmatch(match[1])):
                 raise BadInput(
                     f"TLS is required to connect to the non-loopback address {address}",
                     "provide a certificate with `tls`, or run the command on the controller's host",

@@ -25,13 +25,15 @@ def audit_reason(
 
     `client` identifies the CLI or the console. Raises `BadInput` if the reason exceeds 1024 bytes.
     """
-    encoded = reason.encode(errors="replace")
-    if len(encoded) > MAX_REASON_BYTES:
+    reason_bytes = reason.encode(errors="replace")
+    if len(reason_bytes) > MAX_REASON_BYTES:
         raise BadInput(
-            f"the reason is too long ({len(encoded)} bytes)",
+            f"the reason is too long ({len(reason_bytes)} bytes)",
             f"shorten it to {MAX_REASON_BYTES} bytes",
         )
-    token = AUDIT_METADATA.set((("souverix-reason", quote(encoded)), ("souverix-client", client)))
+    token = AUDIT_METADATA.set(
+        (("souverix-reason", quote(reason_bytes)), ("souverix-client", client))
+    )
     try:
         yield
     finally:

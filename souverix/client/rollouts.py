@@ -7,15 +7,8 @@ from collections.abc import Iterable, Sequence, Set
 from souverix.formatting import enum_name, format_count
 from souverix.v1 import plan_pb2, rollout_pb2, supply_chain_pb2
 
-#: Labels for the `RolloutWaveCounts` fields that count nodes which are neither up to date nor making progress.
-_NOT_UPDATED = {
-    "failed": "failed",
-    "stuck": "stuck",
-    "silent": "silent",
-    "deferred": "offline",
-    "overridden": "overridden",
-    "blocked": "blocked",
-}
+#: The `RolloutWaveCounts` fields that count nodes which are neither up to date nor making progress.
+_NOT_UPDATED = ("failed", "stuck", "silent", "deferred", "overridden", "blocked")
 
 
 def is_job(rollout: rollout_pb2.Rollout) -> bool:
@@ -48,8 +41,8 @@ def prune_blockers(
     """
     return sorted(
         name
-        for name, declared, is_complete in other_policies
-        if declared & components and not is_complete
+        for name, declared_components, is_complete in other_policies
+        if declared_components & components and not is_complete
     )
 
 
@@ -61,18 +54,16 @@ def count_updated_nodes(*waves: rollout_pb2.RolloutWaveCounts) -> int:
 def count_wave_nodes(*waves: rollout_pb2.RolloutWaveCounts) -> int:
     """Counts all nodes in the given waves."""
     return sum(
-        number
+        node_count
         for counts in waves
-        for field, number in counts.ListFields()
+        for field, node_count in counts.ListFields()
         if field.name != "succeeded_domains"
     )
 
 
 def describe_not_updated(waves: Sequence[rollout_pb2.RolloutWaveCounts]) -> str:
     """Summarizes the nodes that are neither updated nor in progress, such as "1 failed, 2 stuck". May be empty."""
-    counts = {
-        label: sum(getattr(wave, field) for wave in waves) for field, label in _NOT_UPDATED.items()
-    }
+    counts = {field: sum(getattr(wave, field) for wave in waves) for field in _NOT_UPDATED}
     return ", ".join(f"{number} {label}" for label, number in counts.items() if number)
 
 
@@ -102,9 +93,9 @@ def vulnerability_lines(change: plan_pb2.VulnerabilityChange) -> list[str]:
 
 def describe_vulnerabilities(sample: plan_pb2.VulnerabilitySample) -> str:
     """Summarizes a list of vulnerabilities, such as "CVE-2021-44228 (critical) and 3 more"."""
-    severities = supply_chain_pb2.VulnerabilitySeverity.DESCRIPTOR
+    severity_enum = supply_chain_pb2.VulnerabilitySeverity.DESCRIPTOR
     listing = ", ".join(
-        f"{entry.id} ({enum_name(severities, entry.severity).lower()})" for entry in sample.worst
+        f"{entry.id} ({enum_name(severity_enum, entry.severity).lower()})" for entry in sample.worst
     )
     omitted_count = sample.count - len(sample.worst)
     return f"{listing} and {omitted_count} more" if omitted_count else listing
@@ -112,12 +103,12 @@ def describe_vulnerabilities(sample: plan_pb2.VulnerabilitySample) -> str:
 
 def disconnected_domain_warnings(domains: Iterable[rollout_pb2.RolloutDomain]) -> list[str]:
     """Returns a warning for each disconnected domain, with the number of nodes that it may still update."""
-    disconnected = {domain.domain: domain for domain in domains if domain.unreachable}
+    disconnected_domains = {domain.domain: domain for domain in domains if domain.unreachable}
     return [
         f"domain {name} is disconnected, and its counts may be stale: {_describe_disconnected_domain(domain)}"
-        for name, domain in disconnected.items()
+        for name, domain in disconnected_domains.items()
         # A domain's counts include its subdomains.
-        if domain.parent not in disconnected
+        if domain.parent not in disconnected_domains
     ]
 
 

@@ -37,7 +37,7 @@ class SoftwareRow(NamedTuple):
 
 def build_software_rows(node: node_pb2.Node) -> list[SoftwareRow]:
     """Returns the rows for all of a node's components and its firmware."""
-    reported = {component.name: component for component in node.actual_state.components}
+    reported_components = {component.name: component for component in node.actual_state.components}
     rows = [
         SoftwareRow(
             component.name,
@@ -47,7 +47,9 @@ def build_software_rows(node: node_pb2.Node) -> list[SoftwareRow]:
             enum_field_name(component, "verdict"),
             component.reason or component.caveat,
             _describe_origin(component),
-            format_node_verification(reported.get(component.name, node_pb2.ComponentState())),
+            format_node_verification(
+                reported_components.get(component.name, node_pb2.ComponentState())
+            ),
         )
         for component in node.supply_chain.components
     ]

@@ -20,7 +20,7 @@ COUNTS = {
     "suppressed": "suppressed",
 }
 
-_ID = re.compile(
+_ID_PATTERN = re.compile(
     r"(?i:cve|ghsa|x_[a-z]+)-[\w.:-]+"
     r"|[A-Z]{2,}-(?=.*\d)[\w.:-]+"  # other advisory databases
     r"|[A-Za-z-]+-\d{3,}[-:]\d[\d-]*"  # lowercase IDs, such as dsa-5417-1
@@ -29,7 +29,7 @@ _ID = re.compile(
 
 def is_vulnerability_id(text: str) -> bool:
     """Returns whether a string looks like an advisory ID rather than a package name."""
-    return bool(_ID.fullmatch(text))
+    return bool(_ID_PATTERN.fullmatch(text))
 
 
 def count_unknown_nodes(counts: artifact_pb2.ExposureCounts) -> int:
@@ -82,6 +82,6 @@ def explain_finding(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
 
 def _abbreviate(vulnerability: vulnerability_pb2.Vulnerability, texts: Iterable[str]) -> str:
     """Joins the first two distinct values to fit a table cell, adding an ellipsis if there may be more."""
-    distinct = list(dict.fromkeys(texts))
-    has_more = distinct[2:] or vulnerability.finding_count > len(vulnerability.findings)
-    return ", ".join(distinct[:2]) + (", …" if has_more else "")
+    unique_texts = list(dict.fromkeys(texts))
+    has_more = unique_texts[2:] or vulnerability.finding_count > len(vulnerability.findings)
+    return ", ".join(unique_texts[:2]) + (", …" if has_more else "")

@@ -335,11 +335,13 @@ class Console:
             del self._last_content[next(iter(self._last_content))]
         return content
 
-    async def _respond(self, request: Request, loading: Awaitable[_Page | Response]) -> Response:
+    async def _respond(
+        self, request: Request, pending_page: Awaitable[_Page | Response]
+    ) -> Response:
         """Loads a page and its navigation concurrently, and renders them. Redirects and downloads are returned
         unchanged.
         """
-        page, navigation = await asyncio.gather(loading, self._load_navigation(request))
+        page, navigation = await asyncio.gather(pending_page, self._load_navigation(request))
         if isinstance(page, Response):
             return page
         content = self._renderer.render(page.view)

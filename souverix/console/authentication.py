@@ -46,12 +46,12 @@ class KeyAuthenticator:
     async def authenticate(self, request: Request) -> Console | Response:
         """See `Authenticator`."""
         # Cookies are shared across ports, so include the port in the name to allow several consoles on one host.
-        cookie = f"key-{request.url.port}"
+        cookie_name = f"key-{request.url.port}"
         if self._is_key(request.query_params.get("key", "")):
             response = RedirectResponse(request.url.path, 303)
-            response.set_cookie(cookie, self._key, httponly=True, samesite="strict")
+            response.set_cookie(cookie_name, self._key, httponly=True, samesite="strict")
             return response
-        if self._is_key(request.cookies.get(cookie, "")):
+        if self._is_key(request.cookies.get(cookie_name, "")):
             return self._console
         return self._renderer.render_page(
             request, PageView("locked", "Access key required", {}), 403

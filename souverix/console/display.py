@@ -81,8 +81,8 @@ def enum_label(message: Message, field: str, number: int | None = None) -> str:
 
 def humanize_name(name: str) -> str:
     """Converts an enum value or field name to words, such as "in spec" for IN_SPEC or DRIFT_STATE_IN_SPEC."""
-    short = _enum_names().get(name, name)
-    return " ".join(word if word in _ACRONYMS else word.lower() for word in short.split("_"))
+    short_name = _enum_names().get(name, name)
+    return " ".join(word if word in _ACRONYMS else word.lower() for word in short_name.split("_"))
 
 
 def humanize_message(text: str) -> str:
@@ -128,8 +128,8 @@ def _enum_names() -> dict[str, str]:
         if module.name.endswith("_pb2"):
             for enum in importlib.import_module(module.name).DESCRIPTOR.enum_types_by_name.values():
                 for value in enum.values:
-                    short = enum_name(enum, value.number) or "UNKNOWN"
-                    names[value.name] = names[short] = short
+                    short_name = enum_name(enum, value.number) or "UNKNOWN"
+                    names[value.name] = names[short_name] = short_name
     return names
 
 
@@ -189,8 +189,8 @@ def format_date(time: Timestamp | datetime, *, seconds: bool = False) -> str:
     if isinstance(time, Timestamp):
         return format_date(time.ToDatetime(), seconds=seconds) if time.seconds else ""
     utc_time = time.astimezone(UTC) if time.tzinfo else time
-    clock = f"{utc_time:%H:%M:%S}" if seconds else f"{utc_time:%H:%M}"
-    return f"{utc_time.day} {utc_time:%b %Y}, {clock} UTC"
+    time_of_day = f"{utc_time:%H:%M:%S}" if seconds else f"{utc_time:%H:%M}"
+    return f"{utc_time.day} {utc_time:%b %Y}, {time_of_day} UTC"
 
 
 def format_number(value: float) -> str:

@@ -55,10 +55,10 @@ class LivePages:
             self.evict(idle_url)
         page = self._pages.get(url)
         if page is None or page.is_due(now_s):
-            previous = _result_if_ready(self._pages.pop(url).rendering) if page else ""
-            rendering = asyncio.ensure_future(self._render(url))
-            page = self._pages[url] = _LivePage(rendering, now_s, now_s, previous)
-            rendering.add_done_callback(page.record_duration)
+            previous_html = _result_if_ready(self._pages.pop(url).rendering) if page else ""
+            render_task = asyncio.ensure_future(self._render(url))
+            page = self._pages[url] = _LivePage(render_task, now_s, now_s, previous_html)
+            render_task.add_done_callback(page.record_duration)
         page.last_poll_s = now_s
         await asyncio.wait([page.rendering], timeout=max(0, page.started_s + WAIT_S - now_s))
         return _result_if_ready(page.rendering) or page.previous
@@ -69,6 +69,6 @@ class LivePages:
             page.rendering.cancel()
 
 
-def _result_if_ready(rendering: asyncio.Future[str]) -> str:
+def _result_if_ready(render_task: asyncio.Future[str]) -> str:
     # A render is also cancelled when the user signs out, which closes the client.
-    return rendering.result() if rendering.done() and not rendering.cancelled() else ""
+    return render_task.result() if render_task.done() and not render_task.cancelled() else ""

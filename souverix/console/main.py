@@ -61,9 +61,9 @@ def check(path: Path) -> None:
     """
 
     def report(console: Any) -> None:
-        listen, url = console.settings.listen, console.settings.public_url
-        if problem := explain_unbindable(listen):
-            click.echo(f"souverix-console: cannot listen on {listen}: {problem}", err=True)
+        listen_address, url = console.settings.listen, console.settings.public_url
+        if problem := explain_unbindable(listen_address):
+            click.echo(f"souverix-console: cannot listen on {listen_address}: {problem}", err=True)
             sys.exit(EXIT_CONFIG)
         click.echo(f"{path}: valid configuration for {url} (loaded as user {user})")
 

@@ -60,12 +60,12 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
         return Navigation()
     reply = await client.fetch_all(domain_pb2.ListDomainsRequest(include_subtree=True))
     domains = {domain.id: domain for domain in reply.domains if domain.path}
-    selected = request.cookies.get(_cookie_name(request), "")
-    if selected not in domains:
-        selected = site.home_domain
+    selected_domain = request.cookies.get(_cookie_name(request), "")
+    if selected_domain not in domains:
+        selected_domain = site.home_domain
     is_historical = bool(request.query_params.get("at"))
-    counts = {} if is_historical else await load_menu_counts(client, selected)
-    return Navigation(selected, domains, counts)
+    counts = {} if is_historical else await load_menu_counts(client, selected_domain)
+    return Navigation(selected_domain, domains, counts)
 
 
 async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:

@@ -10,9 +10,9 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from markupsafe import escape
 
-_ACTION = re.compile(r'<a [^>]*?href="/do/[^>]*>([^<]*)</a>')
+_ACTION_LINK_PATTERN = re.compile(r'<a [^>]*?href="/do/[^>]*>([^<]*)</a>')
 #: Matches internal links, except the link back to the live view.
-_LINK = re.compile(r'(<a (?!class="now")[^>]*?href=")([/?][^"]*)')
+_LINK_PATTERN = re.compile(r'(<a (?!class="now")[^>]*?href=")([/?][^"]*)')
 #: Matches GET forms, except the time picker.
 _SEARCH_FORM = re.compile(r'<form(?! class="look-back")(?![^>]*method="post")[^>]*>')
 
@@ -24,8 +24,8 @@ def apply_point_in_time(html: str, as_of: str) -> str:
     def add_time(match: re.Match[str]) -> str:
         return f"{match[0]}{'&amp;' if '?' in match[2] else '?'}{query}"
 
-    html = _ACTION.sub(r"<button disabled>\1</button>", html)
-    html = _LINK.sub(add_time, html)
+    html = _ACTION_LINK_PATTERN.sub(r"<button disabled>\1</button>", html)
+    html = _LINK_PATTERN.sub(add_time, html)
     return _SEARCH_FORM.sub(
         lambda match: f'{match[0]}<input type="hidden" name="at" value="{escape(as_of)}">', html
     )

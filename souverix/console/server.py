@@ -62,11 +62,11 @@ class SharedConsole:
         url, session_s = self.settings.public_url, self.settings.session_s
         renderer = Renderer()
         sign_in = self.settings.sign_in
-        proxy = httpx_options(sign_in.issuer if sign_in else "", os.environ)
+        proxy_options = httpx_options(sign_in.issuer if sign_in else "", os.environ)
         async with httpx.AsyncClient(
-            verify=self._provider_tls, timeout=PROVIDER_TIMEOUT_S, **proxy
-        ) as http:
-            provider = self._create_oidc_client(http)
+            verify=self._provider_tls, timeout=PROVIDER_TIMEOUT_S, **proxy_options
+        ) as http_client:
+            provider = self._create_oidc_client(http_client)
             sessions = SessionStore(provider, self._context, renderer, session_s)
             authenticator = SignInAuthenticator(
                 url, provider, LoginCodes(self._context), sessions, renderer

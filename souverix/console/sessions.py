@@ -127,8 +127,8 @@ class SessionStore:
         user_tokens = [
             session.tokens for session in self._sessions.values() if session.console is console
         ]
-        newest = max(user_tokens, key=lambda tokens: tokens.expires_s, default=None)
-        token = newest.token if newest else ""
+        newest_tokens = max(user_tokens, key=lambda tokens: tokens.expires_s, default=None)
+        token = newest_tokens.token if newest_tokens else ""
         console.client.context = replace(console.client.context, token=token)
         return bool(user_tokens)
 

@@ -116,8 +116,10 @@ def _request_login_code(url: str, token: str) -> str:
     ssl_context = ssl.create_default_context()
     headers = {"Authorization": f"Bearer {token}"}
     try:
-        proxy = httpx_options(url, os.environ)
-        response = httpx.post(f"{url}/hand-over", headers=headers, verify=ssl_context, **proxy)
+        proxy_options = httpx_options(url, os.environ)
+        response = httpx.post(
+            f"{url}/hand-over", headers=headers, verify=ssl_context, **proxy_options
+        )
     except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
         raise BadInput(f"failed to connect to {url}: {error}", _CONNECTION_HINT) from error
     if not response.is_success:

@@ -95,4 +95,6 @@ def as_text(findings: Sequence[Finding]) -> str:
             + ("; some checks were skipped" if CheckOutcome.UNTESTED in outcomes else "")
         )
     # Messages include text from servers, so replace control characters to prevent terminal injection.
-    return "\n".join("".join(c if c.isprintable() else "?" for c in line) for line in lines)
+    return "\n".join(
+        "".join(char if char.isprintable() else "?" for char in line) for line in lines
+    )

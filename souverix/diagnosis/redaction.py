@@ -30,7 +30,7 @@ MAX_SECRET_FILE_BYTES = 64 * 1024
 _ADDRESS = r"(?:[\w.-]+|\[[0-9A-Fa-f:.]+\])(?::\d{1,5})?"
 
 #: Captures scheme, userinfo, host and the rest. The userinfo ends at the last "@", in case a password is not encoded.
-_URL = re.compile(
+_URL_PATTERN = re.compile(
     rf'\b(?!spiffe:)([a-z][a-z0-9+]{{0,15}}://)([^\s"]{{1,1024}}@)?({_ADDRESS})?([^\s"]*)'
 )
 
@@ -74,9 +74,9 @@ class Redaction:
             for name, value in table.items()
         }
 
-    def _redact_setting(self, hint: Any, value: Any, is_map_entry: bool = False) -> Any:
+    def _redact_setting(self, type_hint: Any, value: Any, is_map_entry: bool = False) -> Any:
         """Redacts one value. `is_map_entry` is true in tables with user-defined keys, such as environment variables."""
-        kind, item_types, rules = split_annotation(hint)
+        kind, item_types, rules = split_annotation(type_hint)
         if isinstance(value, dict) and is_dataclass(kind):
             return self.redact_settings(kind, value)  # type: ignore[arg-type]
         if isinstance(value, dict) and kind is dict:
@@ -101,8 +101,8 @@ class Redaction:
             self._public.add(value)
             return value
         self._withhold(value)
-        if not is_map_entry and (url := _URL.match(value)):
-            return _redact_url(url)
+        if not is_map_entry and (url_match := _URL_PATTERN.match(value)):
+            return _redact_url(url_match)
         return WITHHELD
 
     def _withhold(self, value: Any) -> str:
@@ -117,9 +117,14 @@ class Redaction:
     def add(self, secret: str) -> None:
         """Registers each line of a secret separately. For a URL, registers its password and path."""
         for line in map(str.strip, secret.splitlines()):
-            if url := _URL.match(line):
-                password = (url[2] or "").removesuffix("@").rpartition(":")[2]
-                self._secrets |= {password, unquote(password), url[4], *_URL_KEY.findall(url[4])}
+            if url_match := _URL_PATTERN.match(line):
+                password = (url_match[2] or "").removesuffix("@").rpartition(":")[2]
+                self._secrets |= {
+                    password,
+                    unquote(password),
+                    url_match[4],
+                    *_URL_KEY.findall(url_match[4]),
+                }
             elif not line.startswith("-----"):
                 self._secrets |= {line, line.partition("=")[2], line.removeprefix("whsec_")}
 
@@ -142,7 +147,7 @@ class Redaction:
         """Removes all registered secrets, and anything that looks like a secret, from `text`."""
         if self._quotations is not None:
             text = self._quotations.sub(rf"\1{WITHHELD}", text)
-        text = _URL.sub(_redact_url, _SECRET_PATTERNS.sub(WITHHELD, text))
+        text = _URL_PATTERN.sub(_redact_url, _SECRET_PATTERNS.sub(WITHHELD, text))
         for secret in sorted(self._secrets - self._public, key=len, reverse=True):
             if len(secret) >= MIN_SECRET_LENGTH:
                 text = text.replace(secret, WITHHELD)
@@ -157,10 +162,10 @@ def _is_address_or_path(value: str) -> bool:
     return os.path.exists(value) or (directory != "/" and os.path.isdir(directory))
 
 
-def _redact_url(url: re.Match[str]) -> str:
+def _redact_url(url_match: re.Match[str]) -> str:
     """Strips the userinfo, path and query from a URL, because any of them can contain a credential."""
-    scheme, login, host, rest = url.groups("")
-    if not (login or rest.strip("/.,;:)'")):
-        return url[0]
+    scheme, userinfo, host, rest = url_match.groups("")
+    if not (userinfo or rest.strip("/.,;:)'")):
+        return url_match[0]
     # An "@" after a "/" may be part of the path or query, so the apparent host could be secret.
-    return f"{scheme}{'' if '/' in login else host}/{WITHHELD}"
+    return f"{scheme}{'' if '/' in userinfo else host}/{WITHHELD}"

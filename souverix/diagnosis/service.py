@@ -51,10 +51,10 @@ class Service:
         properties = _read_unit_properties(unit) if is_packaged else {}
         if properties.get("LoadState") != "loaded":
             return cls("", _find_path_owner(data_dir) if data_dir else None, os.environ)
-        lines = shlex.split(properties.get("Environment", ""))
+        assignments = shlex.split(properties.get("Environment", ""))
         with contextlib.suppress(OSError):
-            lines += PROXY_FILE.read_text(errors="replace").splitlines()
-        pairs = (line.partition("=") for line in lines)
+            assignments += PROXY_FILE.read_text(errors="replace").splitlines()
+        pairs = (line.partition("=") for line in assignments)
         environment = {name.strip(): value.strip().strip("\"'") for name, _, value in pairs}
         return cls(unit, _lookup_uid(properties.get("User") or "0"), environment)
 
@@ -89,12 +89,14 @@ class Service:
 
 def explain_unwritable(directory: Path) -> str:
     """Explains why the current user cannot write to or create a directory, or returns an empty string if they can."""
-    absolute = directory.absolute()
-    nearest = next(path for path in (absolute, *absolute.parents) if os.path.exists(path))
-    if not nearest.is_dir():
-        return f"{nearest} is not a directory"
-    if not os.access(nearest, os.W_OK | os.X_OK, effective_ids=True):
-        return f"{nearest} is not writable by user {_lookup_user_name(os.geteuid())}"
+    absolute_path = directory.absolute()
+    nearest_existing_path = next(
+        path for path in (absolute_path, *absolute_path.parents) if os.path.exists(path)
+    )
+    if not nearest_existing_path.is_dir():
+        return f"{nearest_existing_path} is not a directory"
+    if not os.access(nearest_existing_path, os.W_OK | os.X_OK, effective_ids=True):
+        return f"{nearest_existing_path} is not writable by user {_lookup_user_name(os.geteuid())}"
     return ""
 
 
@@ -124,19 +126,19 @@ def _find_path_owner(directory: Path) -> int:
     Symlinks are followed only while every component so far is owned by root. The owner of a component controls where
     the path leads, and must not be able to gain another user's privileges that way.
     """
-    owner, current_path, remaining_parts = 0, Path("/"), list(directory.absolute().parts)
+    owner_uid, current_path, remaining_parts = 0, Path("/"), list(directory.absolute().parts)
     with contextlib.suppress(OSError):  # The remaining components do not exist yet.
         for _ in range(MAX_PATH_PARTS):
             if not remaining_parts:
                 break
             current_path /= remaining_parts.pop(0)
-            status = current_path.lstat()
-            owner = status.st_uid or owner
-            if stat.S_ISLNK(status.st_mode):
-                if owner:
+            file_stat = current_path.lstat()
+            owner_uid = file_stat.st_uid or owner_uid
+            if stat.S_ISLNK(file_stat.st_mode):
+                if owner_uid:
                     break
                 remaining_parts[:0] = (current_path.parent / current_path.readlink()).parts
-    return owner
+    return owner_uid
 
 
 def _read_unit_properties(unit: str) -> dict[str, str]:

@@ -69,7 +69,7 @@ class Destination:
 
 
 @dataclass(slots=True)
-class RouteTest:
+class RouteProbe:
     """Tests one route. `timeout_s` applies to each check, and is extended for RPCs on slow links."""
 
     destination: Destination
@@ -84,7 +84,7 @@ class RouteTest:
         """Whether no check has failed."""
         return self.findings[-1].outcome is not CheckOutcome.FAILED
 
-    def run(self) -> RouteTest:
+    def run(self) -> RouteProbe:
         """Runs the checks until one fails. A failure is always the last finding."""
         try:
             for finding in self._run_checks():

@@ -60,11 +60,13 @@ def write_bundle(
         "settings.json": _format_json(settings),
         "versions.json": _format_json(_collect_versions()),
     }
-    for number, source in enumerate(logs[:MAX_LOGS], 1):
+    for log_number, source in enumerate(logs[:MAX_LOGS], 1):
         log = read_log_tail(source)
         # Drop the first line of a truncated log, because a partial secret would not be recognised.
         log = log.partition(b"\n")[2] if len(log) >= MAX_LOG_BYTES else log
-        texts[f"logs/{number}-{Path(source).name}"] = redaction.scrub(log.decode(errors="replace"))
+        texts[f"logs/{log_number}-{Path(source).name}"] = redaction.scrub(
+            log.decode(errors="replace")
+        )
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
         for name, text in texts.items():
@@ -94,12 +96,12 @@ def _format_json(value: object) -> str:
 
 def _collect_versions() -> dict[str, object]:
     try:
-        system = platform.freedesktop_os_release()["PRETTY_NAME"]
+        os_name = platform.freedesktop_os_release()["PRETTY_NAME"]
     except OSError:
-        system = "unknown"
+        os_name = "unknown"
     return {
         "time": f"{datetime.now(UTC):%FT%TZ}",
-        "system": system,
+        "system": os_name,
         "kernel": f"{platform.system()} {platform.release()} {platform.machine()}",
         "python": platform.python_version(),
         "packages": dict(

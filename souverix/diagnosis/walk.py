@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
-from souverix.diagnosis.steps import Answer, Destination, RouteTest
+from souverix.diagnosis.steps import Answer, Destination, RouteProbe
 from souverix.dial.attempts import resolve
 from souverix.dial.proxies import ProxyInvalid, proxy_for, split_host_port
 from souverix.dial.routes import MAX_TARGETS, Route, is_usable_hint, routes_to
@@ -15,10 +15,10 @@ from souverix.dial.routes import MAX_TARGETS, Route, is_usable_hint, routes_to
 #: Timeout for each check. Enough for a TLS handshake at 2.4 kbit/s.
 DEFAULT_TIMEOUT_S = 20.0
 
-_ORDER = list(CheckStep)
+_STEP_ORDER = list(CheckStep)
 
 
-class AddressTest:
+class AddressProbe:
     """Tests all routes to one address concurrently."""
 
     def __init__(
@@ -42,11 +42,11 @@ class AddressTest:
         ]
         # After a redirect, the leader's certificate must be valid for the standby's address.
         tests = [
-            RouteTest(destination, replace(route, address=hinted_by or address), timeout_s)
+            RouteProbe(destination, replace(route, address=hinted_by or address), timeout_s)
             for route in routes
         ]
         with ThreadPoolExecutor(MAX_TARGETS + 1) as pool:
-            self.tests = sorted(pool.map(RouteTest.run, tests), key=_route_rank, reverse=True)
+            self.tests = sorted(pool.map(RouteProbe.run, tests), key=_route_rank, reverse=True)
 
     def _direct_routes(self, address: str, timeout_s: float) -> list[Route]:
         host = split_host_port(address)[0]
@@ -81,13 +81,15 @@ class AddressTest:
         """Returns the findings for the most successful route, plus any problems with the other routes."""
         results = [self._dns_finding, *self._unusable_proxy]
         if self.tests:
-            best, *others = self.tests
-            if best.route.proxy is not None:
-                results = [self._summarize_direct_routes(others), *best.findings]
+            best_probe, *other_probes = self.tests
+            if best_probe.route.proxy is not None:
+                results = [self._summarize_direct_routes(other_probes), *best_probe.findings]
             else:
-                results += best.findings
+                results += best_probe.findings
                 results += (
-                    _as_warning(test) for test in others if best.has_passed > test.has_passed
+                    _as_warning(test)
+                    for test in other_probes
+                    if best_probe.has_passed > test.has_passed
                 )
         if self._unusable_proxy and all(finding.step is not CheckStep.TLS for finding in results):
             # No direct route works, so the proxy is needed.
@@ -100,7 +102,7 @@ class AddressTest:
             for finding in (*results, *self._skipped_checks(results))
         ]
 
-    def _summarize_direct_routes(self, direct_tests: Sequence[RouteTest]) -> Finding:
+    def _summarize_direct_routes(self, direct_tests: Sequence[RouteProbe]) -> Finding:
         if any(test.has_passed for test in direct_tests):
             return Finding(CheckStep.ROUTE, CheckOutcome.OK, "a direct connection also works")
         return _report_no_direct_route(
@@ -126,8 +128,8 @@ def diagnose_destination(
     `environment` provides the proxy variables. `timeout_s` applies to each check.
     """
 
-    def test(address: str, hinted_by: str = "") -> AddressTest:
-        return AddressTest(destination, address, environment, timeout_s, hinted_by)
+    def test(address: str, hinted_by: str = "") -> AddressProbe:
+        return AddressProbe(destination, address, environment, timeout_s, hinted_by)
 
     with ThreadPoolExecutor(MAX_TARGETS) as pool:
         addresses = list(pool.map(test, destination.addresses))
@@ -181,34 +183,38 @@ def check_link_role(response: Answer, fix: str) -> Finding:
     )
 
 
-def _route_rank(test: RouteTest) -> tuple[int, ...]:
+def _route_rank(test: RouteProbe) -> tuple[int, ...]:
     """Returns a sort key that is highest for routes that reach the leader.
 
     A route that rejects the caller ranks higher than one that reaches a standby, because it is more informative.
     """
     if test.has_passed:
         is_standby = test.answer is not None and test.answer.HasField("standby")
-        return (not is_standby, _ORDER.index(CheckStep.TLS), not test.route.proxy)
-    return (False, _ORDER.index(test.findings[-1].step), not test.route.proxy)
+        return (not is_standby, _STEP_ORDER.index(CheckStep.TLS), not test.route.proxy)
+    return (False, _STEP_ORDER.index(test.findings[-1].step), not test.route.proxy)
 
 
-def _reaches_leader(addresses: Sequence[AddressTest]) -> bool:
-    return any(_route_rank(test)[0] for address in addresses for test in address.tests)
+def _reaches_leader(address_probes: Sequence[AddressProbe]) -> bool:
+    return any(
+        _route_rank(route_probe)[0]
+        for address_probe in address_probes
+        for route_probe in address_probe.tests
+    )
 
 
-def _leader_hints(address: AddressTest, destination: Destination) -> list[tuple[str, str]]:
+def _leader_hints(address: AddressProbe, destination: Destination) -> list[tuple[str, str]]:
     """Returns a (leader address, standby address) pair for each usable redirect from a standby."""
     return [
-        (hint, test.route.address)
-        for test in address.tests
-        if test.answer is not None
-        and (hint := test.answer.standby.leader_address)
-        and is_usable_hint(hint, test.route, destination.tls is not None)
+        (leader_address, route_probe.route.address)
+        for route_probe in address.tests
+        if route_probe.answer is not None
+        and (leader_address := route_probe.answer.standby.leader_address)
+        and is_usable_hint(leader_address, route_probe.route, destination.tls is not None)
     ]
 
 
-def _as_warning(test: RouteTest) -> Finding:
-    failure = test.findings[-1]
+def _as_warning(route_probe: RouteProbe) -> Finding:
+    failure = route_probe.findings[-1]
     return replace(
         failure,
         outcome=CheckOutcome.WARNING,

@@ -88,9 +88,9 @@ def resolve(address: str) -> Future[list[str]]:
     """Starts resolving HOST:PORT. The returned future yields a list of IP:PORT strings, or raises `OSError`."""
     host, port = split_host_port(address)
     if parse_ip(host) is not None:
-        resolved: Future[list[str]] = Future()
-        resolved.set_result([address])
-        return resolved
+        completed_lookup: Future[list[str]] = Future()
+        completed_lookup.set_result([address])
+        return completed_lookup
 
     def look_up() -> list[str]:
         address_infos = socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM)
@@ -194,18 +194,18 @@ async def maybe_await(value: Any) -> Any:
 
 async def open_socket(route: Route) -> socket.socket:
     """Opens a raw TCP connection over a route, to forward traffic that is already encrypted. Raises `OSError`."""
-    connecting = _run_in_thread(lambda: connect(route, CONNECT_TIMEOUT_S))
+    socket_future = _run_in_thread(lambda: connect(route, CONNECT_TIMEOUT_S))
     try:
-        return await asyncio.wrap_future(connecting)
+        return await asyncio.wrap_future(socket_future)
     except asyncio.CancelledError:
-        connecting.add_done_callback(_close_unclaimed)
+        socket_future.add_done_callback(_close_unclaimed)
         raise
 
 
-def _close_unclaimed(connecting: Future[socket.socket]) -> None:
+def _close_unclaimed(socket_future: Future[socket.socket]) -> None:
     """Closes a socket that connected after the caller was cancelled."""
-    if connecting.exception() is None:
-        connecting.result().close()
+    if socket_future.exception() is None:
+        socket_future.result().close()
 
 
 def connect(route: Route, timeout_s: float) -> socket.socket:

@@ -174,18 +174,23 @@ class Dialer:
         route, attempt = await self._race(addresses, True, start, CertificateAttempt, timeout_s)
         return route, attempt.certificate.result()
 
-    def record_rejection(self, route: Route, hint: str = "") -> bool:
-        """Records that a server rejected the caller. `hint` is the leader address that the server suggested, if any.
+    def record_rejection(self, route: Route, leader_hint: str = "") -> bool:
+        """Records that a server rejected the caller. `leader_hint` is the leader address that the server suggested, if any.
 
         Returns True if this round has an untried route, in which case the caller should reconnect without backoff.
         """
-        is_usable = is_usable_hint(hint, route, self._uses_tls)
-        configured = [known for known in self._routes if not known.is_hinted]
+        is_usable = is_usable_hint(leader_hint, route, self._uses_tls)
+        configured_routes = [
+            known_route for known_route in self._routes if not known_route.is_hinted
+        ]
         # An operator who lists several addresses has chosen how to reach each replica, for example through tunnels. In
         # that case, ignore hints that point elsewhere.
-        if len({known.address for known in configured}) > 1:
-            is_usable &= any(hint in (known.address, known.target) for known in configured)
-        usable_hint = hint if is_usable else ""
+        if len({known_route.address for known_route in configured_routes}) > 1:
+            is_usable &= any(
+                leader_hint in (known_route.address, known_route.target)
+                for known_route in configured_routes
+            )
+        usable_hint = leader_hint if is_usable else ""
         return self._history.record_rejection(route, usable_hint, self._routes)
 
     def record_disconnect(self, route: Route) -> None:
@@ -218,7 +223,7 @@ class Dialer:
         self,
         addresses: Sequence[str],
         uses_tls: bool,
-        start: Callable[[Route], ConnectionAttempt],
+        start_attempt: Callable[[Route], ConnectionAttempt],
         purpose: object,
         timeout_s: float,
     ) -> tuple[Route, Any]:
@@ -227,36 +232,45 @@ class Dialer:
         race = ConnectionRace(self._history, timeout_s / 4)
         causes: dict[str, str] = {}
         lookups = self._start_lookups(addresses)
-        running = await self._reuse_overtaken(addresses, purpose)
+        running_attempts = await self._reuse_overtaken(addresses, purpose)
         try:
             while (now_s := time.monotonic()) < start_s + timeout_s:
                 is_resolved = all(lookup.done() for lookup in lookups.values())
                 routes = self._routes = self._collect_routes(lookups, uses_tls, causes)
-                for route, (attempt, since_s, _) in list(running.items()):
+                for route, (attempt, since_s, _) in list(running_attempts.items()):
                     outcome = attempt.outcome()
                     if outcome:
-                        self._record_winner(route, running, now_s - since_s, since_s >= start_s)
+                        self._record_winner(
+                            route, running_attempts, now_s - since_s, since_s >= start_s
+                        )
                         return route, attempt
                     if outcome is not None:
                         causes[str(route)] = await attempt.failure()
-                        await running.pop(route).attempt.close()
+                        await running_attempts.pop(route).attempt.close()
                         race.record_failure(route)
                 # A slow DNS lookup delays the other addresses no longer than a hanging connection would.
                 if is_resolved or now_s > start_s + min(self._history.stagger_s, timeout_s / 4):
-                    start_times = {route: pending.since_s for route, pending in running.items()}
+                    start_times = {
+                        route: pending_attempt.since_s
+                        for route, pending_attempt in running_attempts.items()
+                    }
                     if (next_route := race.next_route(routes, start_times, now_s)) is not None:
-                        running[next_route] = _RunningAttempt(start(next_route), now_s, purpose)
+                        running_attempts[next_route] = _RunningAttempt(
+                            start_attempt(next_route), now_s, purpose
+                        )
                         continue
-                    if is_resolved and not running:
+                    if is_resolved and not running_attempts:
                         raise Unreachable(causes, timed_out=False)
                 await self._pause(start_s)
-            unresolved = [name for (name, _, _), lookup in lookups.items() if not lookup.done()]
-            for unresponsive in (*unresolved, *running):
-                causes[str(unresponsive)] = f"timed out after {timeout_s:g} s"
+            unresolved_names = [
+                name for (name, _, _), lookup in lookups.items() if not lookup.done()
+            ]
+            for unresponsive_target in (*unresolved_names, *running_attempts):
+                causes[str(unresponsive_target)] = f"timed out after {timeout_s:g} s"
             raise Unreachable(causes, timed_out=True)
         finally:
-            for pending in running.values():
-                await pending.attempt.close()
+            for pending_attempt in running_attempts.values():
+                await pending_attempt.attempt.close()
 
     def _record_winner(
         self,
@@ -283,16 +297,16 @@ class Dialer:
         the rest.
         """
         oldest_s = time.monotonic() - CONNECT_TIMEOUT_S
-        reusable = {
+        reusable_attempts = {
             route: self._overtaken.pop(route)
-            for route, pending in list(self._overtaken.items())
+            for route, pending_attempt in list(self._overtaken.items())
             if route.address in addresses
-            and pending.purpose == purpose
-            and pending.since_s > oldest_s
-            and pending.attempt.outcome() is not False
+            and pending_attempt.purpose == purpose
+            and pending_attempt.since_s > oldest_s
+            and pending_attempt.attempt.outcome() is not False
         }
         await self.close()
-        return reusable
+        return reusable_attempts
 
     def _start_lookups(
         self, addresses: Sequence[str]

@@ -15,17 +15,22 @@ from souverix.dial.routes import Route, is_usable_hint
 MAX_REPLICAS = 16
 
 
-def is_direct(route: Route, known: Sequence[str], advertised: Sequence[str]) -> bool:
-    """Returns whether a route leads directly to a replica, at an `advertised` or previously learned (`known`)
+def is_direct(
+    route: Route, known_addresses: Sequence[str], advertised_addresses: Sequence[str]
+) -> bool:
+    """Returns whether a route leads directly to a replica, at an `advertised_addresses` or previously learned (`known_addresses`)
     address.
     """
-    return route.address in (*advertised, *known) or route.target in advertised
+    return (
+        route.address in (*advertised_addresses, *known_addresses)
+        or route.target in advertised_addresses
+    )
 
 
 def learn_addresses(
-    configured: Sequence[str],
-    known: Sequence[str],
-    advertised: Sequence[str],
+    configured_addresses: Sequence[str],
+    known_addresses: Sequence[str],
+    advertised_addresses: Sequence[str],
     route: Route,
     *,
     direct: bool,
@@ -41,15 +46,20 @@ def learn_addresses(
         direct: The result of `is_direct`. If false, no new addresses are learned.
         uses_tls: Whether connections use TLS. Without TLS, only loopback addresses are learned.
     """
-    usable = [
+    usable_addresses = [
         address
-        for address in advertised[:MAX_REPLICAS]
-        if (direct or address in known)
-        and address not in configured
+        for address in advertised_addresses[:MAX_REPLICAS]
+        if (direct or address in known_addresses)
+        and address not in configured_addresses
         and is_usable_hint(address, route, uses_tls)
         # Skip an IP address that the route's host name already resolves to.
         and not (address == route.target != route.address)
     ]
     return list(
-        dict.fromkeys([*usable, *(address for address in known if address == route.address)])
+        dict.fromkeys(
+            [
+                *usable_addresses,
+                *(address for address in known_addresses if address == route.address),
+            ]
+        )
     )

@@ -36,7 +36,9 @@ MAX_TARGETS = 16
 #: Maximum number of routes and addresses in the history. Without a limit, DNS changes would grow it forever.
 MAX_HISTORY_ENTRIES = 256
 
-_HINT = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,252}|\[[0-9A-Fa-f:.]{2,45}\]):([1-9][0-9]{0,4})")
+_LEADER_HINT_PATTERN = re.compile(
+    r"([A-Za-z0-9][A-Za-z0-9._-]{0,252}|\[[0-9A-Fa-f:.]{2,45}\]):([1-9][0-9]{0,4})"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +70,10 @@ def routes_to(address: str, targets: Sequence[str], is_hinted: bool = False) -> 
     for target in dict.fromkeys(targets):
         route = Route(address, target, None, is_hinted)
         by_transport.setdefault(route.transport, []).append(route)
-    interleaved = itertools.chain.from_iterable(itertools.zip_longest(*by_transport.values()))
-    return list(filter(None, interleaved))[:MAX_TARGETS]
+    interleaved_routes = itertools.chain.from_iterable(
+        itertools.zip_longest(*by_transport.values())
+    )
+    return list(filter(None, interleaved_routes))[:MAX_TARGETS]
 
 
 def is_usable_hint(hint: str, standby_route: Route, uses_tls: bool) -> bool:
@@ -78,8 +82,8 @@ def is_usable_hint(hint: str, standby_route: Route, uses_tls: bool) -> bool:
     The hint is untrusted, so a remote address requires TLS. A loopback address is usable only if the standby was also
     reached over loopback. A wildcard address does not identify a host and is never usable.
     """
-    parts = _HINT.fullmatch(hint)
-    if not parts or int(parts[2]) > 65535:
+    match = _LEADER_HINT_PATTERN.fullmatch(hint)
+    if not match or int(match[2]) > 65535:
         return False
     ip = parse_ip(split_host_port(hint)[0])
     if ip is not None and ip.is_unspecified:
@@ -158,13 +162,15 @@ class RouteHistory:
             key=rank,
         )
 
-    def is_other_transport(self, route: Route, running: Route) -> bool:
-        """Returns whether `route` duplicates the `running` attempt over a different transport (IPv4, IPv6 or proxy).
+    def is_other_transport(self, route: Route, running_route: Route) -> bool:
+        """Returns whether `route` duplicates the `running_route` attempt over a different transport (IPv4, IPv6 or proxy).
 
-        Always false unless `running` uses the transport that last worked for the address.
+        Always false unless `running_route` uses the transport that last worked for the address.
         """
-        return route.address == running.address and (
-            route.transport != running.transport == self._working_transports.get(running.address)
+        return route.address == running_route.address and (
+            route.transport
+            != running_route.transport
+            == self._working_transports.get(running_route.address)
         )
 
     def record_success(self, route: Route, handshake_s: float) -> None:
@@ -202,7 +208,9 @@ class RouteHistory:
         self.hint = (hint, route.address) if hint else None
         self._record(self._rejections, route)
         self._round.add(route)
-        is_new_hint &= not any(hint in (tried.address, tried.target) for tried in self._round)
+        is_new_hint &= not any(
+            hint in (tried_route.address, tried_route.target) for tried_route in self._round
+        )
         has_untried_route = any(
             candidate not in self._round and not self._is_detour(candidate)
             for candidate in self.sort_routes(routes)
@@ -242,9 +250,9 @@ class ConnectionRace:
         self._has_failure = True
 
     def next_route(
-        self, routes: Sequence[Route], running: Mapping[Route, float], now_s: float
+        self, routes: Sequence[Route], attempt_start_times: Mapping[Route, float], now_s: float
     ) -> Route | None:
-        """Returns the route to dial now, or None. `running` maps each running attempt to its start time.
+        """Returns the route to dial now, or None. `attempt_start_times` maps each running attempt to its start time.
 
         Routes that were already tried are retried while another attempt hangs, because a standby may have become the
         leader. The connection has failed if this returns None and no attempt is running.
@@ -252,32 +260,33 @@ class ConnectionRace:
         sorted_routes = self._history.sort_routes(routes)
         if self._next_s is None:
             # If the best route has an attempt left over from the previous race, give that attempt its head start.
-            is_best_running = bool(sorted_routes) and sorted_routes[0] in running
+            is_best_running = bool(sorted_routes) and sorted_routes[0] in attempt_start_times
             self._next_s = now_s + self._stagger_s if is_best_running else now_s
         is_due = now_s >= self._next_s
         candidates = []
-        if is_due or self._has_failure or not running:
+        if is_due or self._has_failure or not attempt_start_times:
             candidates += [
                 candidate
                 for candidate in sorted_routes
-                if candidate not in self._tried and candidate not in running
+                if candidate not in self._tried and candidate not in attempt_start_times
             ]
-        if is_due and running:
+        if is_due and attempt_start_times:
             candidates += [
                 candidate
                 for candidate in self._tried
-                if candidate in sorted_routes and candidate not in running
+                if candidate in sorted_routes and candidate not in attempt_start_times
             ]
         routes_with_head_start = [
-            active
-            for active, start_s in running.items()
+            active_route
+            for active_route, start_s in attempt_start_times.items()
             if now_s < start_s + OTHER_TRANSPORT_DELAY_S
         ]
         for route in candidates:
             if not any(
-                self._history.is_other_transport(route, active) for active in routes_with_head_start
+                self._history.is_other_transport(route, active_route)
+                for active_route in routes_with_head_start
             ):
-                if running and is_due:
+                if attempt_start_times and is_due:
                     self._stagger_s = min(2 * self._stagger_s, self._max_stagger_s)
                 self._next_s, self._has_failure = now_s + self._stagger_s, False
                 self._tried.pop(route, None)

@@ -21,10 +21,10 @@ CLIENT_CERTIFICATE_PREFIX = "the client certificate"
 
 def find_validity_problem(chain_pem: bytes, now: datetime) -> str:
     """Explains why the client certificate or one of its CAs is invalid at `now`. Returns "" if all are valid."""
-    for depth, encoded in enumerate(_CERTIFICATE.findall(chain_pem)):
-        if (times := _VALIDITY.search(base64.b64decode(encoded))) is None:
+    for depth, certificate_base64 in enumerate(_CERTIFICATE.findall(chain_pem)):
+        if (validity_match := _VALIDITY.search(base64.b64decode(certificate_base64))) is None:
             continue
-        not_before, not_after = map(_parse_der_time, times.groups())
+        not_before, not_after = map(_parse_der_time, validity_match.groups())
         subject = f"{CLIENT_CERTIFICATE_PREFIX}'s CA" if depth else CLIENT_CERTIFICATE_PREFIX
         if now > not_after:
             return f"{subject} expired at {not_after:%Y-%m-%dT%H:%M:%SZ}"

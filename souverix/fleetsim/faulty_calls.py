@@ -120,15 +120,15 @@ class FaultyCall:
     async def _write_out_of_order(
         self, request: nodelink_pb2.ConnectRequest, kind: str | None
     ) -> None:
-        delayed, self._delayed = self._delayed, None
-        if kind == "report" and delayed is None:
+        delayed_request, self._delayed = self._delayed, None
+        if kind == "report" and delayed_request is None:
             self._delayed = nodelink_pb2.ConnectRequest()
             self._delayed.CopyFrom(request)
             return
         await self._inner.write(request)
-        if delayed is not None:
+        if delayed_request is not None:
             self._counters.violations += kind == "report"
-            await self._inner.write(delayed)
+            await self._inner.write(delayed_request)
 
     async def done_writing(self) -> None:
         """Closes the sending side of the stream."""
@@ -152,8 +152,8 @@ def with_faults(
         if faults.outage_end_s(age_s()) is not None:
             yield ClosedCall()
             return
-        async with dialler(plan) as inner:
-            call = FaultyCall(inner, faults, counters, age_s)
+        async with dialler(plan) as inner_call:
+            call = FaultyCall(inner_call, faults, counters, age_s)
             try:
                 yield call
             finally:

@@ -100,9 +100,9 @@ class SimulatedNode:
             credentials=credentials,
         )
 
-    def build_spec(self, shared: node_pb2.NodeSpec) -> node_pb2.NodeSpec:
+    def build_spec(self, base_spec: node_pb2.NodeSpec) -> node_pb2.NodeSpec:
         """Returns a copy of the shared spec, labelled with this node's misbehaviour, if any."""
-        spec = deepcopy(shared)
+        spec = deepcopy(base_spec)
         if self.faults.misbehaviour is not Misbehaviour.NONE:
             spec.labels[LABEL] = self.faults.misbehaviour.value
         return spec
@@ -132,8 +132,8 @@ class SimulatedNode:
 async def run_fleet(settings: FleetSettings) -> None:
     """Runs a simulated fleet until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable."""
     _raise_open_file_limit()
-    with tempfile.TemporaryDirectory(prefix="souverix-fleet-") as scratch:
-        directory = settings.state_dir or Path(scratch)
+    with tempfile.TemporaryDirectory(prefix="souverix-fleet-") as temp_dir:
+        directory = settings.state_dir or Path(temp_dir)
         state = StateDir.open(directory) if settings.state_dir else None
         database = state.database if state is not None else open_in_memory()
         try:
@@ -166,7 +166,7 @@ class Fleet:
         """Runs the fleet until `stop` is set."""
         async with self._open_diallers(stop) as get_dialler:
             scenario = SCENARIOS[self._settings.scenario]
-            for number, node in enumerate(self._settings.nodes):
+            for node_index, node in enumerate(self._settings.nodes):
                 faults = generate_faults(scenario, self._settings.seed, node)
                 self._nodes[node] = SimulatedNode(
                     replace(self._settings.shared, node=node),
@@ -174,14 +174,15 @@ class Fleet:
                     faults,
                     self._database,
                     self._directory / "nodes" / node / "config",
-                    with_faults(get_dialler(number), faults, self._counters, self._age_s),
+                    with_faults(get_dialler(node_index), faults, self._counters, self._age_s),
                     partial(self._certificates.get_or_issue, node) if self._certificates else None,
                 )
-                if number % STARTS_PER_S == 0:
+                if node_index % STARTS_PER_S == 0:
                     await asyncio.sleep(0)
             if (spec := self._settings.registered_spec) is not None:
                 specs = {
-                    node: simulated.build_spec(spec) for node, simulated in self._nodes.items()
+                    node: simulated_node.build_spec(spec)
+                    for node, simulated_node in self._nodes.items()
                 }
                 await register(self._settings.shared.controllers, specs, self._log, self._tls())
             self._start_s = self._now_s()
@@ -190,16 +191,16 @@ class Fleet:
     async def _run_agents(self, stop: asyncio.Event) -> None:
         spread_s = max(START_SPREAD_S, len(self._nodes) / STARTS_PER_S)
         random = SystemRandom().random
-        printer = spawn(self._print_progress(stop), on_failure=None)
-        upgrader = spawn(self._run_upgrades(stop), on_failure=None)
+        progress_task = spawn(self._print_progress(stop), on_failure=None)
+        upgrade_task = spawn(self._run_upgrades(stop), on_failure=None)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for node in self._nodes.values():
                     tasks.create_task(_start_later(node.agent, stop, spread_s * random()))
         finally:
-            for task in (printer, upgrader):
+            for task in (progress_task, upgrade_task):
                 task.cancel()
-            await asyncio.gather(printer, upgrader, return_exceptions=True)
+            await asyncio.gather(progress_task, upgrade_task, return_exceptions=True)
 
     def _age_s(self) -> float:
         return self._now_s() - self._start_s
@@ -230,7 +231,7 @@ class Fleet:
         if not self._settings.relays:
             connections = SharedConnections(len(self._settings.nodes), self._certificate)
             try:
-                yield lambda number: connections.dial
+                yield lambda node_index: connections.dial
             finally:
                 await connections.close()
             return
@@ -247,7 +248,7 @@ class Fleet:
         stop_relays = asyncio.Event()
         relay_tasks = [asyncio.create_task(relay.run(stop_relays)) for relay in relays]
         try:
-            yield lambda number: relays[number % len(relays)].dial
+            yield lambda node_index: relays[node_index % len(relays)].dial
         finally:
             stop_relays.set()
             await asyncio.gather(*relay_tasks)
@@ -314,10 +315,10 @@ def node_names(prefix: str, count: int) -> list[str]:
     return [f"{prefix}{number:0{len(str(count))}}" for number in range(1, count + 1)]
 
 
-def relay_names(nodes: Sequence[str], relays: int) -> list[str]:
+def relay_names(nodes: Sequence[str], relay_count: int) -> list[str]:
     """Generates relay IDs from the first node's ID."""
     stem = nodes[0].rstrip("0123456789").rstrip("-") or "simulated"
-    return [f"{stem[:48]}-relay-{number}" for number in range(1, relays + 1)]
+    return [f"{stem[:48]}-relay-{number}" for number in range(1, relay_count + 1)]
 
 
 async def _start_later(agent: Agent, stop: asyncio.Event, delay_s: float) -> None:
@@ -328,6 +329,6 @@ async def _start_later(agent: Agent, stop: asyncio.Event, delay_s: float) -> Non
 
 def _raise_open_file_limit() -> None:
     """Raises the open file limit to the hard limit, for the nodes' connections and configuration files."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft_limit != hard_limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

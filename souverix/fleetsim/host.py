@@ -27,8 +27,17 @@ _MODELS = (
     ("Sample Networks", "Gateway G2", "Sample Arm N2", 16, 32, 512),
     ("Sample Networks", "Rack R1", "Sample Xeon S1", 32, 128, 1024),
 )
-_DEBIAN = ("base-files", "bash", "chrony", "coreutils", "libc6", "nftables", "openssl", "systemd")
-_PYTHON = ("cryptography", "grpcio", "protobuf", "souverix-control-plane")
+_DEBIAN_PACKAGES = (
+    "base-files",
+    "bash",
+    "chrony",
+    "coreutils",
+    "libc6",
+    "nftables",
+    "openssl",
+    "systemd",
+)
+_PYTHON_PACKAGES = ("cryptography", "grpcio", "protobuf", "souverix-control-plane")
 
 
 class SyntheticHost:
@@ -79,8 +88,8 @@ class SyntheticHost:
         patch = self._package_set
         architecture = "arm64" if "Arm" in self._model[2] else "amd64"
         return Packages(
-            tuple(DebianPackage(name, architecture, f"1.{patch}-1") for name in _DEBIAN),
-            tuple(PythonPackage(name, f"2.{patch}.0") for name in _PYTHON),
+            tuple(DebianPackage(name, architecture, f"1.{patch}-1") for name in _DEBIAN_PACKAGES),
+            tuple(PythonPackage(name, f"2.{patch}.0") for name in _PYTHON_PACKAGES),
         )
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:

@@ -33,9 +33,9 @@ _ALGORITHM = ec.ECDSA(hashes.SHA256())
 
 def sign_grant(grant: join_pb2.ChildGrant, key: TlsKey) -> join_pb2.JoinControllerResponse:
     """Returns the join response for a child controller, signed with the parent's CA key."""
-    encoded = grant.SerializeToString()
+    grant_bytes = grant.SerializeToString()
     return join_pb2.JoinControllerResponse(
-        grant=encoded, signature=key.sign(SIGNATURE_CONTEXT + encoded, _ALGORITHM)
+        grant=grant_bytes, signature=key.sign(SIGNATURE_CONTEXT + grant_bytes, _ALGORITHM)
     )
 
 
@@ -64,8 +64,8 @@ async def request_child_grant(
     `JoinUnavailable`.
     """
 
-    async def send_request(verified: VerifiedController, stub: Any) -> bytes:
-        reply = await call_join_method(verified.route, stub.JoinController, request)
+    async def send_request(verified_controller: VerifiedController, stub: Any) -> bytes:
+        reply = await call_join_method(verified_controller.route, stub.JoinController, request)
         return bytes(reply.SerializeToString())
 
     return await call_token_issuer(token, send_request, wait_s)

@@ -143,7 +143,7 @@ class IssuedChain:
 async def call_controller(
     addresses: Sequence[str],
     domain: str | None,
-    pinned: PinnedRoots,
+    pinned_roots: PinnedRoots,
     call: Callable[[VerifiedController, Any], Awaitable[T]],
     now: Callable[[], datetime] = lambda: datetime.now(UTC),
 ) -> T:
@@ -170,7 +170,7 @@ async def call_controller(
             controller = None
             try:
                 controller = await _verify_controller(
-                    route, server_certificate, domain, pinned, now()
+                    route, server_certificate, domain, pinned_roots, now()
                 )
                 async with _open_stub(route, controller.tls) as stub:
                     return await call(controller, stub)
@@ -187,9 +187,10 @@ async def call_token_issuer(
     token: Token, call: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float
 ) -> T:
     """Like `call_controller`, but calls the controller that issued `token` and retries for `wait_s` seconds."""
-    addresses, pinned = token.details.enrollment_addresses, PinnedRoots.from_token(token)
+    addresses, pinned_roots = token.details.enrollment_addresses, PinnedRoots.from_token(token)
     return await retry_until_available(
-        time.monotonic() + wait_s, lambda: call_controller(addresses, token.domain, pinned, call)
+        time.monotonic() + wait_s,
+        lambda: call_controller(addresses, token.domain, pinned_roots, call),
     )
 
 
@@ -244,7 +245,7 @@ async def _verify_controller(
 
 
 def verify_issued_certificate(
-    issued: join_pb2.IssuedCertificate,
+    issued_certificate: join_pb2.IssuedCertificate,
     roots: tuple[x509.Certificate, ...],
     key: TlsKey,
     kinds: Sequence[Kind],
@@ -262,7 +263,7 @@ def verify_issued_certificate(
         name: The expected identity name, or None if the controller chooses it.
     """
     try:
-        certificates = tuple(parse_der(der) for der in issued.certificates)
+        certificates = tuple(parse_der(der) for der in issued_certificate.certificates)
         chain = verify_chain(certificates, roots, datetime.now(UTC))
     except TrustError as error:
         raise JoinRejected(f"the issued certificate is invalid: {error}") from error

@@ -32,7 +32,7 @@ async def download_replica_backup(
     Raises `JoinRejected`, `JoinUnavailable`, `OSError`.
     """
 
-    async def download(verified: VerifiedController, stub: Any) -> None:
+    async def download(verified_controller: VerifiedController, stub: Any) -> None:
         output.seek(0)
         output.truncate()
         call = stub.JoinReplica(request)
@@ -41,9 +41,11 @@ async def download_replica_backup(
             while (reply := await asyncio.wait_for(call.read(), CALL_TIMEOUT_S)) != grpc.aio.EOF:
                 output.write(reply.data)
         except grpc.aio.AioRpcError as error:
-            raise to_join_error(verified.route, error) from error
+            raise to_join_error(verified_controller.route, error) from error
         except TimeoutError as error:
-            raise JoinUnavailable(f"{verified.route}: the backup download stalled") from error
+            raise JoinUnavailable(
+                f"{verified_controller.route}: the backup download stalled"
+            ) from error
         output.flush()
 
     await call_token_issuer(token, download, wait_s)

@@ -63,8 +63,8 @@ class Token:
     @property
     def text(self) -> str:
         """The token encoded as a single string."""
-        encoded = base64.urlsafe_b64encode(self.details.SerializeToString())
-        return f"{self.secret}.{encoded.decode().rstrip('=')}"
+        encoded_details = base64.urlsafe_b64encode(self.details.SerializeToString())
+        return f"{self.secret}.{encoded_details.decode().rstrip('=')}"
 
     def require_kind(self, *kinds: enrollment_pb2.EnrollmentKind) -> None:
         """Raises `JoinRejected` unless the token is of one of these kinds."""
@@ -78,17 +78,17 @@ class Token:
 
 def find_token(text: str) -> Token | None:
     """Returns the first full token in `text`, or None. Raises `JoinRejected` if the token is corrupt."""
-    parts = next(filter(None, map(_TOKEN.fullmatch, text.split())), None)
-    if parts is None:
+    match = next(filter(None, map(_TOKEN.fullmatch, text.split())), None)
+    if match is None:
         return None
     corrupt_error = JoinRejected(
         "the token is truncated or corrupt; check that it was copied completely"
     )
     try:
-        details = join_pb2.JoinTokenDetails.FromString(base64.urlsafe_b64decode(parts[2] + "=="))
+        details = join_pb2.JoinTokenDetails.FromString(base64.urlsafe_b64decode(match[2] + "=="))
     except (ValueError, DecodeError) as error:
         raise corrupt_error from error
-    token = Token(parts[1], details)
+    token = Token(match[1], details)
     addresses = (details.addresses, details.enrollment_addresses)
     if (
         details.path[-1:] != [token.domain]

@@ -41,8 +41,10 @@ def read_archive(file: IO[bytes]) -> ReleaseFiles | None:
         texts = _read_text_files(file, {*sources.values()}) if sources else {}
     except (tarfile.TarError, EOFError, zlib.error, lzma.LZMAError) as error:
         raise ValueError(f"the archive is corrupt: {error}") from error
-    if missing := sorted({*sources.values()} - {*texts}):
-        raise ValueError(f"{MANIFEST_FILE}: the template {missing[0]} is not in the archive")
+    if missing_templates := sorted({*sources.values()} - {*texts}):
+        raise ValueError(
+            f"{MANIFEST_FILE}: the template {missing_templates[0]} is not in the archive"
+        )
     templates = {path: texts[source] for path, source in sources.items()}
     return ReleaseFiles(manifest=manifest, templates=templates)
 

@@ -121,11 +121,13 @@ def merge_templates(
     for path in templates:
         if path.rpartition("/")[2] == MANIFEST_FILE:
             raise ValueError(f"{path}: this file name is reserved for the release manifest")
-        if any(other.startswith(f"{path}/") for other in templates):
+        if any(other_path.startswith(f"{path}/") for other_path in templates):
             raise ValueError(f"{path} is declared as both a file and a directory")
     return templates
 
 
 def _matches(path: str, pattern: str) -> bool:
-    names, patterns = path.split("/"), pattern.split("/")
-    return len(names) == len(patterns) and all(map(fnmatchcase, names, patterns))
+    path_segments, pattern_segments = path.split("/"), pattern.split("/")
+    return len(path_segments) == len(pattern_segments) and all(
+        map(fnmatchcase, path_segments, pattern_segments)
+    )

@@ -358,8 +358,10 @@ class Agent:
                 self._queue_results()
             case "isolated":
                 self._replay = None
-                isolated = frame.isolated
-                self._log.error("isolated", reason=isolated.reason, cause=isolated.message)
+                isolation_notice = frame.isolated
+                self._log.error(
+                    "isolated", reason=isolation_notice.reason, cause=isolation_notice.message
+                )
                 self._queue_results()
             case "report_ack":
                 self._try_write(lambda: self._backlog.acknowledge(frame.report_ack.sequence))
@@ -417,8 +419,8 @@ class Agent:
                     self._log.error("chunk_missing", digest=send.digest)
                     return None
                 chunk = nodelink_pb2.ValueChunk(digest=send.digest, data=data)
-                if len(compressed := zlib.compress(data)) < len(data):
-                    chunk.data, chunk.is_zlib = compressed, True
+                if len(compressed_data := zlib.compress(data)) < len(data):
+                    chunk.data, chunk.is_zlib = compressed_data, True
                 return _build_request(chunk=chunk)
             case effects.SendLeaveRequest():
                 request = nodelink_pb2.LeaveRequest(
@@ -437,13 +439,15 @@ class Agent:
         """Signs a state-changing frame if the link passes through a relay. Returns other frames unchanged."""
         if not self._welcome.signed or frame.WhichOneof("kind") not in SIGNED_KINDS:
             return frame
-        raw = frame.SerializeToString(deterministic=True)
-        number = self._frames_signed = self._frames_signed + 1
+        frame_bytes = frame.SerializeToString(deterministic=True)
+        frame_number = self._frames_signed = self._frames_signed + 1
         signature = self._identity.sign(
-            signed_frame_message(self._welcome.session_token, number, raw)
+            signed_frame_message(self._welcome.session_token, frame_number, frame_bytes)
         )
-        signed = nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
-        return nodelink_pb2.ConnectRequest(signed=signed)
+        signed_frame = nodelink_pb2.SignedFrame(
+            frame=frame_bytes, signature=signature, number=frame_number
+        )
+        return nodelink_pb2.ConnectRequest(signed=signed_frame)
 
     def _try_write(self, write: Callable[[], T]) -> T | None:
         """Returns the result of `write`, or None if a disk write fails. The controller or agent retries later."""
@@ -494,13 +498,15 @@ class Agent:
             self._certificate.is_connect_failing.clear()
         acknowledged_count = welcome.reports_acknowledged
         if not self._backlog.acknowledged <= acknowledged_count <= self._backlog.numbered:
-            expected = f"{self._backlog.acknowledged} to {self._backlog.numbered}"
+            expected_range = f"{self._backlog.acknowledged} to {self._backlog.numbered}"
             self._backlog.reset_sequence()
             self._reporter.report_soon()
-            self._log.error("sequence_reset", controller_has=acknowledged_count, expected=expected)
+            self._log.error(
+                "sequence_reset", controller_has=acknowledged_count, expected=expected_range
+            )
             raise SequenceReset(
                 f"report sequence mismatch: the controller has {acknowledged_count} reports, but the agent "
-                f"expected {expected}; one side was restored from a backup"
+                f"expected {expected_range}; one side was restored from a backup"
             )
         self._backlog.acknowledge(acknowledged_count)
         self._identity.store_domain(welcome.domain)
@@ -514,10 +520,10 @@ class Agent:
 
     def _queue_results(self) -> int:
         """Queues all command results that the controller has not acknowledged, and returns their count."""
-        unacknowledged = self._ledger.unacknowledged()
-        for command_id in unacknowledged:
+        unacknowledged_results = self._ledger.unacknowledged()
+        for command_id in unacknowledged_results:
             self._link.queue_result(command_id)
-        return len(unacknowledged)
+        return len(unacknowledged_results)
 
     def _on_attested(self, nonce: bytes) -> None:
         self._link.on_attested(nonce)

@@ -139,10 +139,15 @@ def enroll(
         secret, embedded_fingerprint = (
             _read_token(token, token_file) if token or token_file else ("", "")
         )
-        fingerprint, pinned = root_fingerprint or ("" if roots else embedded_fingerprint), None
+        fingerprint, pinned_roots = (
+            root_fingerprint or ("" if roots else embedded_fingerprint),
+            None,
+        )
         if fingerprint or roots:
-            pinned = load_pinned_roots(directory, fingerprint, roots)
-        ensure_tpm_certificate(tpm_device, settings, directory, pinned, secret, replace, wait_s)
+            pinned_roots = load_pinned_roots(directory, fingerprint, roots)
+        ensure_tpm_certificate(
+            tpm_device, settings, directory, pinned_roots, secret, replace, wait_s
+        )
         return
     if not settings.node:
         raise SettingsInvalid(
@@ -154,13 +159,13 @@ def enroll(
             "or run `souverix-node recover` to renew an expired certificate"
         )
     secret, token_fingerprint = _read_token(token, token_file)
-    pinned = load_pinned_roots(
+    pinned_roots = load_pinned_roots(
         directory, root_fingerprint or ("" if roots else token_fingerprint), roots
     )
     is_relay = bool(settings.listen)
     asyncio.run(
         enroll_into_directory(
-            directory, settings.enrollment, secret, settings.node, pinned, wait_s, is_relay
+            directory, settings.enrollment, secret, settings.node, pinned_roots, wait_s, is_relay
         )
     )
 
@@ -169,7 +174,7 @@ def ensure_tpm_certificate(
     device: Path | None,
     settings: Settings,
     directory: Path,
-    pinned: PinnedRoots | None,
+    pinned_roots: PinnedRoots | None,
     token: str,
     replace: bool,
     wait_s: float,
@@ -177,7 +182,7 @@ def ensure_tpm_certificate(
     """Obtains a certificate for TPM keys.
 
     Does nothing if the node already has working keys in that TPM, unless `replace` or `token` is given. An enrolled
-    node keeps its identity, unless both `replace` and `pinned` are given.
+    node keeps its identity, unless both `replace` and `pinned_roots` are given.
 
     Raises OperatorActionRequired, JoinRejected, JoinUnavailable, StateUnavailable, TrustError.
     """
@@ -186,7 +191,9 @@ def ensure_tpm_certificate(
     from souverix.tpm.device import DEFAULT_PATH
 
     paths = TrustFiles.in_directory(directory)
-    credentials = paths.read() if paths.certificate.exists() and not (replace and pinned) else None
+    credentials = (
+        paths.read() if paths.certificate.exists() and not (replace and pinned_roots) else None
+    )
     if credentials and settings.node not in ("", credentials.identity.name):
         raise SettingsInvalid(
             f"this host has already joined as {credentials.identity}, not as {settings.node}; pass --replace "
@@ -194,8 +201,8 @@ def ensure_tpm_certificate(
         )
     if (
         credentials
-        and pinned
-        and not {pinned.fingerprint, *map(fingerprint_of, pinned.roots)}
+        and pinned_roots
+        and not {pinned_roots.fingerprint, *map(fingerprint_of, pinned_roots.roots)}
         & {*map(fingerprint_of, credentials.roots)}
     ):
         raise SettingsInvalid(
@@ -219,7 +226,7 @@ def ensure_tpm_certificate(
         raise StateUnavailable(
             f"no TPM found at {device}; enable the TPM in the firmware or specify its path with --tpm-device"
         )
-    trust = credentials or pinned or load_pinned_roots(directory, "", None)
+    trust = credentials or pinned_roots or load_pinned_roots(directory, "", None)
     asyncio.run(enroll_by_tpm(device, settings, paths, trust, token, wait_s))
 
 

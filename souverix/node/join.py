@@ -142,8 +142,8 @@ def join(
     if uses_tpm and not (options["node"] or (join_token and join_token.details.name)):
         # Use the ID in the certificate, because hosts cloned from one image share a host name.
         new_settings.pop("node", None)
-    required = () if join_token else ("controllers", "enrollment")
-    settings = load_settings(config if config.exists() else None, new_settings, *required)
+    required_settings = () if join_token else ("controllers", "enrollment")
+    settings = load_settings(config if config.exists() else None, new_settings, *required_settings)
     files = settings.tls
     if files is None or files != TrustFiles.in_directory(files.certificate.parent):
         raise SettingsInvalid(f"{config}: `tls` must be a directory")
@@ -169,10 +169,15 @@ def join(
                 wait_s,
             )
         elif replace or not _has_joined(files, join_token, settings.node, settings.enrollment):
-            pinned = PinnedRoots.from_token(join_token)
+            pinned_roots = PinnedRoots.from_token(join_token)
             asyncio.run(
                 enroll_into_directory(
-                    directory, settings.enrollment, join_token.secret, settings.node, pinned, wait_s
+                    directory,
+                    settings.enrollment,
+                    join_token.secret,
+                    settings.node,
+                    pinned_roots,
+                    wait_s,
                 )
             )
         if pinned_signers is not None:
@@ -216,19 +221,19 @@ def _find_missing_settings(
     Raises SettingsInvalid if the file conflicts with an option or the token.
     """
     try:
-        existing = read_toml(config) if config.exists() else {}
+        existing_settings = read_toml(config) if config.exists() else {}
     except ValueError as error:
         raise SettingsInvalid(f"{config} {error}") from error
     details = token.details if token else JoinTokenDetails()
-    requested = {
+    requested_settings = {
         "node": options["node"] or details.name,
         "controllers": list(options["controllers"]),
         "enrollment": list(options["enrollment"]),
     }
-    for name, value in requested.items():
-        if value and existing.get(name, value) != value:
+    for name, value in requested_settings.items():
+        if value and existing_settings.get(name, value) != value:
             raise SettingsInvalid(
-                f"{config} sets {name} = {existing[name]}, which conflicts with {value}; remove the "
+                f"{config} sets {name} = {existing_settings[name]}, which conflicts with {value}; remove the "
                 "setting from the file"
             )
     defaults: dict[str, Any] = {
@@ -240,7 +245,7 @@ def _find_missing_settings(
     }
     if updaters := list(options["updaters"]):
         defaults["applications"] = {"updaters": updaters}
-        match existing.get("applications", defaults["applications"]):
+        match existing_settings.get("applications", defaults["applications"]):
             case {"updaters": allowed} if allowed == updaters:
                 pass
             case _:
@@ -252,29 +257,31 @@ def _find_missing_settings(
         if is_systemd_managed(config):
             defaults["use_updater_service"] = True
     return {
-        name: requested.get(name) or value
+        name: requested_settings.get(name) or value
         for name, value in defaults.items()
-        if name not in existing
+        if name not in existing_settings
     }
 
 
-def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence[str]) -> bool:
+def _has_joined(
+    files: TrustFiles, token: Token, node: str, enrollment_addresses: Sequence[str]
+) -> bool:
     """Returns whether the host already has a usable certificate. Raises SettingsInvalid if it is for another
     identity.
     """
     if not files.certificate.exists():
         return False
-    credentials, pinned = files.read(), PinnedRoots.from_token(token)
-    is_same_federation = pinned.fingerprint in map(fingerprint, credentials.roots)
+    credentials, pinned_roots = files.read(), PinnedRoots.from_token(token)
+    is_same_federation = pinned_roots.fingerprint in map(fingerprint, credentials.roots)
     if not is_same_federation or (credentials.path, credentials.identity.name) != (
-        pinned.path,
+        pinned_roots.path,
         node,
     ):
         raise SettingsInvalid(
             f"this host has already joined as {credentials.identity}, but the token is for another node, "
             "domain or federation; pass --replace to discard the existing certificate"
         )
-    if _is_ca_rotated_out(credentials, enrollment):
+    if _is_ca_rotated_out(credentials, enrollment_addresses):
         click.echo(
             f"the CA that issued {node}'s certificate has been rotated out; requesting a new "
             "certificate with the token"
@@ -284,13 +291,13 @@ def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence
     return True
 
 
-def _is_ca_rotated_out(credentials: Credentials, enrollment: Sequence[str]) -> bool:
+def _is_ca_rotated_out(credentials: Credentials, enrollment_addresses: Sequence[str]) -> bool:
     """Returns whether the certificate's issuing CA has been rotated out. Returns False if the controller is
     unreachable.
     """
     try:
         return must_renew(
-            credentials, asyncio.run(find_own_controller(enrollment, credentials)).bundle
+            credentials, asyncio.run(find_own_controller(enrollment_addresses, credentials)).bundle
         )
     except (JoinRejected, JoinUnavailable):
         return False  # The agent reports connection problems when it starts.

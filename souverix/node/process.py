@@ -64,7 +64,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
     If no node ID is configured, the ID comes from the state directory or certificate. `settings_file` declares the
     components. If a wipe has been ordered, only the wipe runs.
     """
-    rejected = asyncio.Event()
+    rejection_event = asyncio.Event()
 
     async def run(state: StateDir, stop: StopEvent) -> None:
         node = resolve_node_id(settings, state.nodes())
@@ -83,8 +83,8 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 telemetry,
                 stop.restart,
                 plan,
-                lambda advertised: address_book.learn(advertised, plan.route),
-                on_rejected=rejected.set,
+                lambda advertised_addresses: address_book.learn(advertised_addresses, plan.route),
+                on_rejected=rejection_event.set,
             )
             async with (
                 serve_status(
@@ -108,7 +108,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         addresses,
                         address_book.enrollment,
                         RANDOM_SOURCE,
-                        rejected.set,
+                        rejection_event.set,
                         sign,
                     )
                     tpm_watch = TpmWatch(
@@ -117,12 +117,12 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         address_book.enrollment,
                         sign,
                         agent.run_id,
-                        rejected.set,
+                        rejection_event.set,
                         stop.restart,
                     )
                     renew = renewer.prepare_pause
                     wipe_watch = watch_for_order(
-                        settings, address_book.enrollment, certificate, rejected, stop
+                        settings, address_book.enrollment, certificate, rejection_event, stop
                     )
                     # These can block on a TPM.
                     for coroutine in (renewer.run(stop), wipe_watch, tpm_watch.run()):
@@ -174,23 +174,23 @@ def create_host_agent(
     telemetry: Telemetry,
     restart: Callable[[], None],
     plan: DialPlan,
-    learn: Callable[[replica_pb2.ReplicaAddresses], None],
-    describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
+    learn_addresses: Callable[[replica_pb2.ReplicaAddresses], None],
+    describe_state: Callable[[node_pb2.ActualState], None] = lambda state: None,
     on_rejected: Callable[[], None] = lambda: None,
 ) -> Agent:
     """Creates the agent for this host.
 
-    `describe` adds extra fields to the reported state. See `Agent` for `restart`, `plan`, `learn` and `on_rejected`.
+    `describe_state` adds extra fields to the reported state. See `Agent` for `restart`, `plan`, `learn_addresses` and `on_rejected`.
     """
-    tls = certificate.agent_tls if certificate else lambda: None
-    uplink = Uplink(settings, state.path, tls, plan.addresses)
+    get_tls = certificate.agent_tls if certificate else lambda: None
+    uplink = Uplink(settings, state.path, get_tls, plan.addresses)
 
     follows_moves = bool(certificate and certificate.is_replaceable and settings.enrollment)
 
     def describe_all(actual: node_pb2.ActualState) -> None:
         uplink.describe(actual)
         actual.follows_moves = follows_moves
-        describe(actual)
+        describe_state(actual)
 
     return Agent(
         settings,
@@ -209,7 +209,7 @@ def create_host_agent(
         restart,
         uplink.prefer,
         plan,
-        learn,
+        learn_addresses,
         certificate,
         NodeTunnels(settings, state.path, uplink.attach),
     )

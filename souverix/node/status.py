@@ -34,7 +34,7 @@ def read_status(state_dir: Path) -> list[NodeStatus]:
     Raises StateDirUnusable, StateUnavailable, SecretUnreadable.
     """
     usage = read_usage(state_dir)
-    shared = {
+    common_fields = {
         "link": link_status(state_dir).message,
         "uplink": usage._asdict() if usage.day else None,
         "keys": _describe_keys(state_dir),
@@ -43,7 +43,7 @@ def read_status(state_dir: Path) -> list[NodeStatus]:
     database = open_read_only(state_dir)
     try:
         rows = database.rows("SELECT * FROM node ORDER BY node")
-        return [{**_read_node_status(database, row), **shared} for row in rows]
+        return [{**_read_node_status(database, row), **common_fields} for row in rows]
     finally:
         database.close()
 
@@ -120,8 +120,8 @@ def _read_node_status(database: Database, row: Row) -> NodeStatus:
         config = f"{documents}, applied {timestamp(row['config_time_us']).ToJsonString()}"
     states = database.rows("SELECT state FROM command WHERE node = ?", node)
     counts = Counter(command["state"] for command in states)
-    ledger = {state.lower(): counts[state] for state in EntryState}
-    ledger["unacknowledged"] = database.query_int(
+    command_counts = {state.lower(): counts[state] for state in EntryState}
+    command_counts["unacknowledged"] = database.query_int(
         "SELECT COUNT(*) FROM command WHERE node = ? AND result IS NOT NULL AND acknowledged = 0",
         node,
     )
@@ -137,7 +137,7 @@ def _read_node_status(database: Database, row: Row) -> NodeStatus:
             "numbered": row["numbered"],
             "superseded": row["superseded"],
         },
-        "ledger": ledger,
+        "ledger": command_counts,
         "config": config,
         "newest_commands": _newest_commands(database, node),
     }

@@ -152,9 +152,9 @@ class DeltaPayloads(Payloads):
         ] or [digest]:
             super().record_result(payload_digest, error)
 
-    def _is_worth_trying(self, base: str, digest: str) -> bool:
-        """Returns False if an earlier attempt found no useful delta from `base` to this payload."""
-        entry = self._index.get((base, digest))
+    def _is_worth_trying(self, base_digest: str, digest: str) -> bool:
+        """Returns False if an earlier attempt found no useful delta from `base_digest` to this payload."""
+        entry = self._index.get((base_digest, digest))
         return entry is None or bool(entry.digest)
 
     def _end_search(self, key: tuple[str, ...], search: asyncio.Task[Delta | None]) -> None:
@@ -163,9 +163,9 @@ class DeltaPayloads(Payloads):
             self.record_result(key[0], error)
 
     async def _request_upstream(
-        self, find_upstream: FindDelta, digest: str, bases: Sequence[str]
+        self, find_upstream: FindDelta, digest: str, base_digests: Sequence[str]
     ) -> Delta | None:
-        delta = await find_upstream(digest, bases)
+        delta = await find_upstream(digest, base_digests)
         if delta is not None:
             await self._add_to_index(delta)
             has_base = await self._file(delta.base_digest)
@@ -175,16 +175,18 @@ class DeltaPayloads(Payloads):
                 self._get_or_start_transfer(digest)
         return delta
 
-    async def _create_delta(self, base: Path, payload: Path) -> Delta | None:
+    async def _create_delta(self, base_path: Path, payload: Path) -> Delta | None:
         """Creates and stores a delta. The pair is not retried if the codec fails or the delta is too large."""
-        delta = Delta(base_digest=f"sha256:{base.name}", payload_digest=f"sha256:{payload.name}")
+        delta = Delta(
+            base_digest=f"sha256:{base_path.name}", payload_digest=f"sha256:{payload.name}"
+        )
         async with self._create_lock:
             try:
                 delta.payload_size_bytes = (await run_disk_io(payload.stat)).st_size
                 # Free twice the maximum delta size, because the temporary file is copied once its digest is known.
                 await self._evict(2 * delta.payload_size_bytes, _key(delta))
                 with tempfile.TemporaryFile(dir=self.store.directory) as file:
-                    async with aclosing(run_codec("make", base, payload)) as output:
+                    async with aclosing(run_codec("make", base_path, payload)) as output:
                         async for data in output:
                             await run_disk_io(file.write, data)
                     if file.tell() <= MAX_RATIO * delta.payload_size_bytes:

@@ -52,7 +52,7 @@ _ERRORS: dict[grpc.StatusCode, type[PayloadError]] = {
 
 async def download(
     addresses: Sequence[str],
-    tls: Callable[[], ClientTls | None],
+    get_tls: Callable[[], ClientTls | None],
     digest: str,
     offset: int,
     limits: LinkLimits = NO_LIMITS,
@@ -75,7 +75,7 @@ async def download(
         while True:
             start_offset = offset
             try:
-                connection = await dialer.open(addresses, tls())
+                connection = await dialer.open(addresses, get_tls())
             except Unreachable as error:
                 failures.append(PayloadUnavailable(str(error)))
                 break
@@ -111,20 +111,20 @@ async def download(
 
 async def find_delta(
     addresses: Sequence[str],
-    tls: Callable[[], ClientTls | None],
+    get_tls: Callable[[], ClientTls | None],
     digest: str,
-    bases: Sequence[str],
+    base_digests: Sequence[str],
 ) -> payload_pb2.Delta | None:
-    """Asks the first available replica for a delta from one of `bases` to the payload `digest`.
+    """Asks the first available replica for a delta from one of `base_digests` to the payload `digest`.
 
     Returns None if there is no valid delta or the request is rejected. The caller then downloads the full payload,
     which surfaces any error. Raises `PayloadUnavailable` if none of the `addresses` is available.
     """
-    request = payload_pb2.FindDeltaRequest(digest=digest, base_digests=bases)
+    request = payload_pb2.FindDeltaRequest(digest=digest, base_digests=base_digests)
     async with Dialer(OPTIONS) as dialer:
         while True:
             try:
-                connection = await dialer.open(addresses, tls())
+                connection = await dialer.open(addresses, get_tls())
             except Unreachable as error:
                 raise PayloadUnavailable(str(error)) from error
             try:

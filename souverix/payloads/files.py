@@ -58,11 +58,11 @@ PayloadChunks = AsyncGenerator[PayloadChunk]
 
 async def run_disk_io(call: Callable[..., T], *arguments: Any) -> T:
     """Runs a blocking function in a thread. Waits even if cancelled, because the caller may close the file next."""
-    work = asyncio.get_running_loop().run_in_executor(_THREADS, call, *arguments)
+    future = asyncio.get_running_loop().run_in_executor(_THREADS, call, *arguments)
     try:
-        return await asyncio.shield(work)
+        return await asyncio.shield(future)
     except asyncio.CancelledError:
-        await asyncio.wait({work})
+        await asyncio.wait({future})
         raise
 
 
@@ -84,10 +84,10 @@ def stat_files(directory: Path, pattern: str) -> Iterator[tuple[Path, os.stat_re
     """Yields the files that match a glob pattern, with their status. Skips files that another thread removes."""
     for path in directory.glob(pattern):
         try:
-            status = path.stat()
+            file_stat = path.stat()
         except FileNotFoundError:
             continue
-        yield path, status
+        yield path, file_stat
 
 
 class PartialFile:
@@ -112,17 +112,17 @@ class PartialFile:
             raise InsufficientSpace(
                 _format_space_error(remaining_bytes, free_bytes, self._path.parent)
             )
-        unwritten = memoryview(data)
+        remaining_data = memoryview(data)
         try:
-            while unwritten:
-                written = self._file.write(unwritten)
-                self._hasher.update(unwritten[:written])
+            while remaining_data:
+                written = self._file.write(remaining_data)
+                self._hasher.update(remaining_data[:written])
                 # Start writeback now, so that the fsync in `finish` has less to wait for.
                 os.posix_fadvise(
                     self._file.fileno(), self.stored_bytes, written, os.POSIX_FADV_DONTNEED
                 )
                 self.stored_bytes += written
-                unwritten = unwritten[written:]
+                remaining_data = remaining_data[written:]
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise InsufficientSpace(
@@ -260,8 +260,8 @@ class PayloadStore:
         """
         excess_bytes, free_bytes = self.excess_bytes(size_bytes), _free_bytes(self.directory)
         evictable_files = sorted(
-            (status.st_mtime_ns, path, status.st_size)
-            for path, status in stat_files(self.directory, "*/*")
+            (file_stat.st_mtime_ns, path, file_stat.st_size)
+            for path, file_stat in stat_files(self.directory, "*/*")
             if path.parent.name != RETAINED and f"sha256:{path.name}" not in in_use
         )
         if excess_bytes > sum(size for _, _, size in evictable_files):

@@ -68,20 +68,20 @@ class ReceiveWindow:
 
     def record_progress(self, position: int, size_bytes: int, now_s: float) -> bool:
         """Records that `position` of `size_bytes` bytes have arrived. Returns whether to send a new grant."""
-        start, end, since_s = self._round
+        round_start, round_end, since_s = self._round
         elapsed_s = max(now_s - since_s, 0.001)
-        if position == start:  # The first chunk is empty.
+        if position == round_start:  # The first chunk is empty.
             self._round_trip_s = min(self._round_trip_s, elapsed_s)
             # The first window follows immediately, so timing it from here measures throughput without latency.
-            self._round = (start, end, now_s)
-        elif position >= end or elapsed_s > 2 * self._window_duration_s:
-            rate = (position - start) / elapsed_s
+            self._round = (round_start, round_end, now_s)
+        elif position >= round_end or elapsed_s > 2 * self._window_duration_s:
+            bytes_per_s = (position - round_start) / elapsed_s
             limit_bytes = min(MAX_GROWTH * self._window_bytes, self._max_window_bytes)
             self._window_bytes = int(
-                min(max(rate * self._window_duration_s, MIN_WINDOW_BYTES), limit_bytes)
+                min(max(bytes_per_s * self._window_duration_s, MIN_WINDOW_BYTES), limit_bytes)
             )
             self._chunk_bytes = int(
-                max(min(rate * CHUNK_DURATION_S, limit_bytes / 2), MIN_CHUNK_BYTES)
+                max(min(bytes_per_s * CHUNK_DURATION_S, limit_bytes / 2), MIN_CHUNK_BYTES)
             )
             self._round = (position, position + self._window_bytes, now_s)
         new_end = position + self._window_bytes

@@ -34,11 +34,11 @@ def find_delta_bases(paths: Iterable[Path]) -> dict[str, Path]:
     archives = []
     for path in paths:
         with suppress(OSError):  # The file was removed concurrently.
-            status = path.stat()
-            if is_digest(f"sha256:{path.name}") and status.st_size <= delta_codec.MAX_BYTES:
+            file_stat = path.stat()
+            if is_digest(f"sha256:{path.name}") and file_stat.st_size <= delta_codec.MAX_BYTES:
                 with path.open("rb") as file:
                     if file.read(_MAGIC_OFFSET + len(_MAGIC))[_MAGIC_OFFSET:] == _MAGIC:
-                        archives.append((status.st_mtime_ns, path))
+                        archives.append((file_stat.st_mtime_ns, path))
     return {f"sha256:{path.name}": path for _, path in sorted(archives, reverse=True)[:MAX_BASES]}
 
 
@@ -112,8 +112,8 @@ class Rebuilder:
                 raise
             except (PayloadError, OSError) as error:
                 self._failed.append(digest)
-                fields = {"digest": digest, "base": delta.base_digest, "error": str(error)}
-                _log.warning("failed to use delta; downloading the full payload", extra=fields)
+                log_fields = {"digest": digest, "base": delta.base_digest, "error": str(error)}
+                _log.warning("failed to use delta; downloading the full payload", extra=log_fields)
             else:
                 return
         async with aclosing(full_source(digest, offset)) as chunks:

@@ -170,15 +170,15 @@ class Payloads:
 
     async def stat(self, digest: str) -> payload_pb2.Payload:
         """Returns a payload's local state and stored size. Raises `OSError`."""
-        stored = await run_disk_io(self.store.stat, digest)
+        stored_payload = await run_disk_io(self.store.stat, digest)
         transfer = self._transfers.get(digest)
         payload = payload_pb2.Payload(
-            digest=digest, stored_bytes=stored.size_bytes if stored else 0
+            digest=digest, stored_bytes=stored_payload.size_bytes if stored_payload else 0
         )
-        if stored is not None and stored.area != PARTIAL:
+        if stored_payload is not None and stored_payload.area != PARTIAL:
             payload.state = payload_pb2.PAYLOAD_STATE_PRESENT
-            payload.size_bytes = stored.size_bytes
-            payload.uploaded = stored.area == RETAINED
+            payload.size_bytes = stored_payload.size_bytes
+            payload.uploaded = stored_payload.area == RETAINED
         elif transfer is not None:
             payload.state = payload_pb2.PAYLOAD_STATE_PARTIAL
             payload.size_bytes = transfer.size_bytes
@@ -214,30 +214,36 @@ class Payloads:
         await self._run_transfer(digest, transfer, source, area)
         await transfer.wait_beyond(0)
 
-    async def ensure_space(self, incoming: Collection[payload_pb2.Payload] = ()) -> None:
-        """Evicts cached payloads until the remaining bytes of `incoming` and of all active transfers fit.
+    async def ensure_space(self, incoming_payloads: Collection[payload_pb2.Payload] = ()) -> None:
+        """Evicts cached payloads until the remaining bytes of `incoming_payloads` and of all active transfers fit.
 
         Raises `InsufficientSpace` or `OSError`.
         """
-        remaining_bytes = sum(payload.size_bytes - payload.stored_bytes for payload in incoming)
+        remaining_bytes = sum(
+            payload.size_bytes - payload.stored_bytes for payload in incoming_payloads
+        )
         remaining_bytes += sum(self._remaining_bytes.values())
         if remaining_bytes:
-            await self._evict(remaining_bytes, [payload.digest for payload in incoming])
+            await self._evict(remaining_bytes, [payload.digest for payload in incoming_payloads])
 
     async def _evict(self, size_bytes: int, needed_digests: Collection[str]) -> None:
-        retained: Mapping[str, str] = {}
+        owners_by_digest: Mapping[str, str] = {}
         # Finding the rollback payloads scans every node, so do it only if eviction is needed.
         if (
             self.rollback_payloads is not None
             and await run_disk_io(self.store.excess_bytes, size_bytes) > 0
         ):
-            retained = await self.rollback_payloads()
-        in_use = {*self._transfers, *self._readers, *needed_digests, *retained}
+            owners_by_digest = await self.rollback_payloads()
+        in_use = {*self._transfers, *self._readers, *needed_digests, *owners_by_digest}
         try:
             await run_disk_io(self.store.ensure_space, size_bytes, in_use)
         except InsufficientSpace as error:
             if owners := sorted(
-                {retained[digest] for digest in await self.list_complete() if digest in retained}
+                {
+                    owners_by_digest[digest]
+                    for digest in await self.list_complete()
+                    if digest in owners_by_digest
+                }
             ):
                 owner_names = ", ".join(owners[:MAX_ITEMS_LISTED])
                 raise InsufficientSpace(
@@ -294,12 +300,14 @@ class Payloads:
             data, hasher = await self._read_cached_chunk(digest, file, position, hasher)
             if not data:
                 break
-            unsent = data[max(0, offset - position) :]
+            unsent_data = data[max(0, offset - position) :]
             position += len(data)
-            for start in range(0, len(unsent), chunk_bytes):
+            for start in range(0, len(unsent_data), chunk_bytes):
                 yield pending_chunk
                 pending_chunk = PayloadChunk(
-                    position - len(unsent) + start, unsent[start : start + chunk_bytes], size_bytes
+                    position - len(unsent_data) + start,
+                    unsent_data[start : start + chunk_bytes],
+                    size_bytes,
                 )
         if f"sha256:{hasher.hexdigest()}" != digest:
             _log.error("payload is corrupt; deleting it", extra={"digest": digest})
@@ -339,8 +347,8 @@ class Payloads:
         """Returns a payload's active transfer, or starts one from `source`, which defaults to the upstream source."""
         if digest not in self._transfers:
             transfer = self._transfers[digest] = _Transfer()
-            work = self._run_transfer(digest, transfer, source or self._source, CACHED)
-            self._fetches[digest] = spawn(work, on_failure=None)
+            coroutine = self._run_transfer(digest, transfer, source or self._source, CACHED)
+            self._fetches[digest] = spawn(coroutine, on_failure=None)
         return self._transfers[digest]
 
     async def _run_transfer(
@@ -351,12 +359,12 @@ class Payloads:
             f"the transfer of payload {digest} was interrupted"
         )
         try:
-            stored = await run_disk_io(self.store.stat, digest)
-            if stored is None or stored.area == PARTIAL:
+            stored_payload = await run_disk_io(self.store.stat, digest)
+            if stored_payload is None or stored_payload.area == PARTIAL:
                 await self._receive(digest, transfer, source, area)
             else:
-                transfer.advance(stored.size_bytes, stored.size_bytes)
-                if area == RETAINED and stored.area == CACHED:
+                transfer.advance(stored_payload.size_bytes, stored_payload.size_bytes)
+                if area == RETAINED and stored_payload.area == CACHED:
                     await run_disk_io(self.store.retain, digest)
             error = None
         except PayloadError as failure:

@@ -82,9 +82,11 @@ class _EcdsaKey(Pkcs11Key):
     _test_scheme = (ec.ECDSA(hashes.SHA256()),)
 
     def _signature(self, data: bytes, *scheme: Any) -> bytes:
-        raw = super()._signature(hashlib.new(scheme[0].algorithm.name, data).digest())
-        half = len(raw) // 2
-        return encode_dss_signature(int.from_bytes(raw[:half]), int.from_bytes(raw[half:]))
+        raw_signature = super()._signature(hashlib.new(scheme[0].algorithm.name, data).digest())
+        half_length = len(raw_signature) // 2
+        return encode_dss_signature(
+            int.from_bytes(raw_signature[:half_length]), int.from_bytes(raw_signature[half_length:])
+        )
 
 
 @ed25519.Ed25519PrivateKey.register
@@ -121,7 +123,7 @@ def open_key(reference: bytes, ask_pin: AskPin | None = None) -> Pkcs11Key:
 
 
 def read_ca_key(
-    stored: bytes,
+    key_data: bytes,
     passphrase: bytes | None = None,
     public_key: object = None,
     ask_pin: AskPin | None = None,
@@ -134,10 +136,10 @@ def read_ca_key(
         public_key: The public key. Required for a bare URI.
         ask_pin: Prompts for the PIN if the URI has no pin-source.
     """
-    if not is_uri(stored):
-        return read_tls_key(stored, passphrase)
+    if not is_uri(key_data):
+        return read_tls_key(key_data, passphrase)
     return _make_ca_key(
-        _parse_reference_uri(stored), _parse_public_key(stored) or public_key, ask_pin
+        _parse_reference_uri(key_data), _parse_public_key(key_data) or public_key, ask_pin
     )
 
 
@@ -165,9 +167,9 @@ def as_signing_key(key: Pkcs11Key) -> SigningKey:
 def import_key(key: Any, uri: KeyUri, ask_pin: AskPin | None = None) -> Pkcs11Key:
     """Imports a private key into a token and tests it. An existing key at the URI is never overwritten."""
     process_for(uri).call(uri, "import", to_pem(key), ask_pin)
-    imported = key_from_uri(uri, key.public_key(), ask_pin)
-    imported.check()
-    return imported
+    imported_key = key_from_uri(uri, key.public_key(), ask_pin)
+    imported_key.check()
+    return imported_key
 
 
 def _make_ca_key(uri: KeyUri, public_key: object, ask_pin: AskPin | None) -> TlsKey:
@@ -181,9 +183,9 @@ def _parse_reference_uri(reference: bytes) -> KeyUri:
 
 
 def _parse_public_key(text: bytes) -> object:
-    block = _PUBLIC_KEY.search(text)
+    pem_match = _PUBLIC_KEY.search(text)
     try:
-        return block and serialization.load_pem_public_key(block.group())
+        return pem_match and serialization.load_pem_public_key(pem_match.group())
     except (ValueError, UnsupportedAlgorithm) as error:
         raise KeyUnreadable(
             "failed to parse the public key that follows the PKCS#11 URI"

@@ -185,14 +185,17 @@ def _read_pin(uri: KeyUri, ask_pin: AskPin | None) -> tuple[str, int]:
     if uri.pin_file:
         try:
             with Path(uri.pin_file).open("rb") as file:
-                status, pin = os.fstat(file.fileno()), file.readline(MAX_PIN_BYTES).rstrip(b"\r\n")
+                file_stat, pin = (
+                    os.fstat(file.fileno()),
+                    file.readline(MAX_PIN_BYTES).rstrip(b"\r\n"),
+                )
         except OSError as error:
             raise KeyUnavailable(f"failed to read {uri.pin_file}: {error.strerror}") from None
-        if status.st_mode & (stat.S_IROTH | stat.S_IWOTH):
+        if file_stat.st_mode & (stat.S_IROTH | stat.S_IWOTH):
             raise KeyUnavailable(
                 f"PIN file {uri.pin_file} is accessible to all users; run chmod o= on it"
             )
-        mtime_ns = status.st_mtime_ns
+        mtime_ns = file_stat.st_mtime_ns
     elif ask_pin is not None:
         pin, mtime_ns = ask_pin(f"PIN for {uri.name}"), 0
     else:

@@ -19,8 +19,8 @@ _QUERY_ATTRIBUTES = ("module-path", "pin-source")
 
 def is_uri(text: str | bytes) -> bool:
     """Returns whether an argument or the contents of a key file start with the PKCS#11 URI scheme."""
-    start = text[: len(SCHEME)].lower()
-    return (start if isinstance(start, str) else start.decode("latin-1")) == SCHEME
+    prefix = text[: len(SCHEME)].lower()
+    return (prefix if isinstance(prefix, str) else prefix.decode("latin-1")) == SCHEME
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +94,8 @@ class KeyUri:
         return SCHEME + ";".join(parts)
 
     def __str__(self) -> str:
-        pin = f"&pin-source=file:{quote(self.pin_file)}" if self.pin_file else ""
-        return f"{self.name}?module-path={quote(self.module)}{pin}"
+        pin_source = f"&pin-source=file:{quote(self.pin_file)}" if self.pin_file else ""
+        return f"{self.name}?module-path={quote(self.module)}{pin_source}"
 
     def sibling(self, suffix: str) -> KeyUri:
         """Returns the URI of a related key in the same token, by adding or replacing an "@suffix" in the label."""

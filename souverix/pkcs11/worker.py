@@ -88,8 +88,8 @@ def _token_attributes(token: Any) -> dict[str, str]:
 
 
 def _find_objects(session: Any, uri: KeyUri, kind: ObjectClass) -> list[Any]:
-    names = {Attribute.LABEL: uri.label, Attribute.ID: uri.id}
-    criteria = {name: value for name, value in names.items() if value}
+    identifiers = {Attribute.LABEL: uri.label, Attribute.ID: uri.id}
+    criteria = {name: value for name, value in identifiers.items() if value}
     return list(session.get_objects({Attribute.CLASS: kind, **criteria}))
 
 
@@ -153,13 +153,22 @@ def _generate(session: Any, uri: KeyUri, curve: bytes) -> bytes:
 def _import(session: Any, uri: KeyUri, pem: bytes) -> bytes:
     """Imports a key pair unless a private key already exists at the URI."""
     if not _find_objects(session, uri, ObjectClass.PRIVATE_KEY):
-        shared, public, private = _encode_key_pair(serialization.load_pem_private_key(pem, None))
-        shared |= {Attribute.TOKEN: True, Attribute.LABEL: uri.label, Attribute.ID: _new_id(uri)}
-        session.create_object(
-            {Attribute.CLASS: ObjectClass.PRIVATE_KEY} | shared | private | _PRIVATE
+        common_attributes, public_attributes, private_attributes = _encode_key_pair(
+            serialization.load_pem_private_key(pem, None)
         )
-        public |= {Attribute.CLASS: ObjectClass.PUBLIC_KEY, Attribute.PRIVATE: False}
-        session.create_object(shared | public)
+        common_attributes |= {
+            Attribute.TOKEN: True,
+            Attribute.LABEL: uri.label,
+            Attribute.ID: _new_id(uri),
+        }
+        session.create_object(
+            {Attribute.CLASS: ObjectClass.PRIVATE_KEY}
+            | common_attributes
+            | private_attributes
+            | _PRIVATE
+        )
+        public_attributes |= {Attribute.CLASS: ObjectClass.PUBLIC_KEY, Attribute.PRIVATE: False}
+        session.create_object(common_attributes | public_attributes)
     return b""
 
 
@@ -172,7 +181,7 @@ def _encode_key_pair(key: Any) -> tuple[Attributes, Attributes, Attributes]:
     """Returns a key pair's shared, public and private attributes."""
     if isinstance(key, rsa.RSAPrivateKey):
         numbers = key.private_numbers()
-        shared = {
+        common_attributes = {
             Attribute.KEY_TYPE: KeyType.RSA,
             Attribute.MODULUS: _encode_unsigned(numbers.public_numbers.n),
             Attribute.PUBLIC_EXPONENT: _encode_unsigned(numbers.public_numbers.e),
@@ -185,7 +194,11 @@ def _encode_key_pair(key: Any) -> tuple[Attributes, Attributes, Attributes]:
             Attribute.EXPONENT_2: numbers.dmq1,
             Attribute.COEFFICIENT: numbers.iqmp,
         }
-        return shared, {}, {name: _encode_unsigned(number) for name, number in private.items()}
+        return (
+            common_attributes,
+            {},
+            {name: _encode_unsigned(number) for name, number in private.items()},
+        )
     if isinstance(key, ed25519.Ed25519PrivateKey):
         kind, curve = KeyType.EC_EDWARDS, "ed25519"
         point, value = key.public_key().public_bytes_raw(), key.private_bytes_raw()

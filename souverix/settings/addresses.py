@@ -21,8 +21,8 @@ NOT_BOUND = "cannot be bound: the port is in use, or the address is not (yet) as
 
 def parse_host(address: str) -> str:
     """Returns the host in HOST:PORT, or an empty string if the address is invalid."""
-    parts = _ADDRESS.fullmatch(address)
-    return parts[1] if parts and 0 < int(parts[2]) < 65536 else ""
+    match = _ADDRESS.fullmatch(address)
+    return match[1] if match and 0 < int(match[2]) < 65536 else ""
 
 
 def is_ip_address(host: str) -> bool:

@@ -40,6 +40,9 @@ _Value = Annotated[
 Environment = Annotated[dict[_Variable, _Value], max_entries(64)]
 
 
-def is_updater_satisfied(declared: str, actual: str) -> bool:
-    """Returns whether a component's actual updater satisfies the declared one. An empty `declared` matches anything."""
-    return declared in ("", actual) or (declared, actual) == (REMOVED, PURGED)
+def is_updater_satisfied(declared_updater: str, actual_updater: str) -> bool:
+    """Returns whether a component's actual updater satisfies the declared one. An empty `declared_updater` matches anything."""
+    return declared_updater in ("", actual_updater) or (declared_updater, actual_updater) == (
+        REMOVED,
+        PURGED,
+    )

@@ -37,5 +37,9 @@ class DeferringGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolves the subcommand in `args`, importing it if it is deferred."""
-        name, command, rest = super().resolve_command(ctx, args)
-        return name, command.load() if isinstance(command, DeferredCommand) else command, rest
+        name, command, remaining_args = super().resolve_command(ctx, args)
+        return (
+            name,
+            command.load() if isinstance(command, DeferredCommand) else command,
+            remaining_args,
+        )

@@ -31,8 +31,10 @@ class Rule(NamedTuple):
 
 def at_least(minimum: float, maximum: float = math.inf) -> Rule:
     """Returns a rule for a finite number in an inclusive range."""
-    expected = f"at least {minimum:g}" + (f" and at most {maximum:g}" if maximum < math.inf else "")
-    return Rule(expected, lambda number: minimum <= number <= maximum and number < math.inf)
+    description = f"at least {minimum:g}" + (
+        f" and at most {maximum:g}" if maximum < math.inf else ""
+    )
+    return Rule(description, lambda number: minimum <= number <= maximum and number < math.inf)
 
 
 def above_zero(maximum: float) -> Rule:
@@ -64,14 +66,14 @@ TYPE_NAMES: Mapping[type, str] = {
 }
 
 
-def split_annotation(hint: Any) -> tuple[Any, tuple[Any, ...], tuple[Rule, ...]]:
+def split_annotation(type_hint: Any) -> tuple[Any, tuple[Any, ...], tuple[Rule, ...]]:
     """Splits a setting's annotation into its type, item types and rules."""
-    if NoneType in get_args(hint):
-        hint = get_args(hint)[0]
-    hint, *rules = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-    if hint in (int, float) and not rules:
+    if NoneType in get_args(type_hint):
+        type_hint = get_args(type_hint)[0]
+    type_hint, *rules = get_args(type_hint) if get_origin(type_hint) is Annotated else (type_hint,)
+    if type_hint in (int, float) and not rules:
         rules = [at_least(0)]
-    return get_origin(hint) or hint, get_args(hint), tuple(rules)
+    return get_origin(type_hint) or type_hint, get_args(type_hint), tuple(rules)
 
 
 def from_table(kind: type[T], table: Mapping[str, object], prefix: str = "") -> T:
@@ -97,21 +99,22 @@ def from_table(kind: type[T], table: Mapping[str, object], prefix: str = "") -> 
     )
 
 
-def _validate_value(hint: Any, value: Any, prefix: str, default: object = MISSING) -> Any:
+def _validate_value(type_hint: Any, value: Any, prefix: str, default: object = MISSING) -> Any:
     """Validates a value and converts it to the declared type. The default is always valid, so "" can mean unset."""
     if value == default and type(value) is type(default):
         return value
-    kind, items, rules = split_annotation(hint)
+    kind, item_types, rules = split_annotation(type_hint)
     if is_dataclass(kind) and isinstance(value, dict):
         value = from_table(kind, value, f"{prefix}.")  # type: ignore[arg-type]
     elif kind is tuple and isinstance(value, list | tuple):
         value = tuple(
-            _validate_value(items[0], item, f"{prefix}[{i}]") for i, item in enumerate(value)
+            _validate_value(item_types[0], item, f"{prefix}[{index}]")
+            for index, item in enumerate(value)
         )
     elif kind is dict and isinstance(value, dict):
         value = {
-            _validate_value(items[0], name, f"a key in {prefix}"): _validate_value(
-                items[1], item, f"{prefix}.{name}"
+            _validate_value(item_types[0], name, f"a key in {prefix}"): _validate_value(
+                item_types[1], item, f"{prefix}.{name}"
             )
             for name, item in value.items()
         }
@@ -122,8 +125,8 @@ def _validate_value(hint: Any, value: Any, prefix: str, default: object = MISSIN
     elif COERCE_TO_STRING in rules and isinstance(value, int):
         value = json.dumps(value)
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-        expected = one_of(*kind).expected if issubclass(kind, StrEnum) else "a table"
-        violations = [TYPE_NAMES.get(kind, expected)]
+        expected_text = one_of(*kind).expected if issubclass(kind, StrEnum) else "a table"
+        violations = [TYPE_NAMES.get(kind, expected_text)]
     else:
         violations = [rule.expected for rule in rules if not rule.accepts(value)]
     if violations:

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 
-def overlaps(first: Path | str, second: Path | str) -> bool:
+def overlaps(first_path: Path | str, second_path: Path | str) -> bool:
     """Returns whether two paths are equal or one contains the other, after resolving symlinks."""
-    real_paths = os.path.realpath(first), os.path.realpath(second)
+    real_paths = os.path.realpath(first_path), os.path.realpath(second_path)
     return os.path.commonpath(real_paths) in real_paths

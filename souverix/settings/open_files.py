@@ -13,10 +13,13 @@ def allow_connections(count: int) -> int:
 
     Two descriptors per node are requested, to allow for a stale connection or a payload download.
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY:
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft_limit == resource.RLIM_INFINITY:
         return count
     desired_limit = 2 * count + RESERVED_DESCRIPTORS
-    limit = max(soft, desired_limit if hard == resource.RLIM_INFINITY else min(desired_limit, hard))
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+    limit = max(
+        soft_limit,
+        desired_limit if hard_limit == resource.RLIM_INFINITY else min(desired_limit, hard_limit),
+    )
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
     return min(count, max(0, limit - RESERVED_DESCRIPTORS))

@@ -30,8 +30,8 @@ def combined(*decorators: Decorator) -> Decorator:
     """Combines option and argument decorators into one, preserving their order in the help."""
 
     def decorate(command: Any) -> Any:
-        for add in reversed(decorators):
-            command = add(command)
+        for decorator in reversed(decorators):
+            command = decorator(command)
         return command
 
     return decorate

@@ -16,10 +16,10 @@ from zoneinfo import ZoneInfo
 DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 
 _DAY = "|".join(DAYS)
-_WINDOW = re.compile(
+_WINDOW_PATTERN = re.compile(
     rf"(?:({_DAY})(?:-({_DAY}))? )?([01]\d|2[0-3]):([0-5]\d)-([01]\d|2[0-4]):([0-5]\d)", re.ASCII
 )
-_ZONED = re.compile(r"(.*?:\d\d)(?: ([A-Za-z]\S*))?")
+_WINDOWS_WITH_ZONE_PATTERN = re.compile(r"(.*?:\d\d)(?: ([A-Za-z]\S*))?")
 
 _DAY_MINUTES = 24 * 60
 
@@ -59,7 +59,7 @@ class TimeWindows:
 
     def iter_periods(self, today: date) -> Iterator[Period]:
         """Yields the periods starting from the day before `today`, omitting any that a DST change skips."""
-        for day in (today + timedelta(days=number) for number in range(-1, _SEARCHED_DAYS)):
+        for day in (today + timedelta(days=day_offset) for day_offset in range(-1, _SEARCHED_DAYS)):
             midnight = datetime.combine(day, time(), self.zone)
             for window in self.windows:
                 if day.weekday() in window.days:
@@ -73,13 +73,13 @@ class TimeWindows:
 @lru_cache(maxsize=1024)
 def _periods_from(windows: TimeWindows, today: date) -> list[Period]:
     """Returns the sorted and merged periods from the day before `today`. Cached because nodes share windows."""
-    merged: list[Period] = []
+    merged_periods: list[Period] = []
     for start, end in sorted(windows.iter_periods(today)):
-        if merged and start <= merged[-1].end:
-            merged[-1] = Period(merged[-1].start, max(end, merged[-1].end))
+        if merged_periods and start <= merged_periods[-1].end:
+            merged_periods[-1] = Period(merged_periods[-1].start, max(end, merged_periods[-1].end))
         else:
-            merged.append(Period(start, end))
-    return merged
+            merged_periods.append(Period(start, end))
+    return merged_periods
 
 
 @lru_cache(maxsize=1024)
@@ -88,26 +88,28 @@ def parse_windows(text: str) -> TimeWindows | None:
 
     A window without days opens daily, and the time zone defaults to UTC. "23:00-02:00" ends on the next day.
     """
-    parts = _ZONED.fullmatch(text) if len(text) <= MAX_TEXT else None
-    if parts is None:
+    match = _WINDOWS_WITH_ZONE_PATTERN.fullmatch(text) if len(text) <= MAX_TEXT else None
+    if match is None:
         return None
     try:
-        zone = UTC if parts[2] in (None, "UTC") else ZoneInfo(parts[2])
+        zone = UTC if match[2] in (None, "UTC") else ZoneInfo(match[2])
     except (ValueError, KeyError, OSError):  # Invalid or unknown time zone.
         return None
-    windows = [_parse_window(part) for part in re.split(", ?", parts[1])]
+    windows = [_parse_window(part) for part in re.split(", ?", match[1])]
     valid_windows = tuple(window for window in windows if window is not None)
     return TimeWindows(valid_windows, zone) if len(valid_windows) == len(windows) else None
 
 
 def _parse_window(text: str) -> _Window | None:
-    parts = _WINDOW.fullmatch(text)
-    if parts is None:
+    match = _WINDOW_PATTERN.fullmatch(text)
+    if match is None:
         return None
-    first = DAYS.index(parts[1]) if parts[1] else 0
-    last = DAYS.index(parts[2] or parts[1]) if parts[1] else 6
-    days = frozenset((first + offset) % 7 for offset in range((last - first) % 7 + 1))
-    start, end = (60 * int(parts[group]) + int(parts[group + 1]) for group in (3, 5))
-    if start == end or end > _DAY_MINUTES:
+    first_day = DAYS.index(match[1]) if match[1] else 0
+    last_day = DAYS.index(match[2] or match[1]) if match[1] else 6
+    days = frozenset((first_day + offset) % 7 for offset in range((last_day - first_day) % 7 + 1))
+    start_minute, end_minute = (60 * int(match[group]) + int(match[group + 1]) for group in (3, 5))
+    if start_minute == end_minute or end_minute > _DAY_MINUTES:
         return None
-    return _Window(days, start, end if end > start else end + _DAY_MINUTES)
+    return _Window(
+        days, start_minute, end_minute if end_minute > start_minute else end_minute + _DAY_MINUTES
+    )

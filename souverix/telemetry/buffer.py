@@ -75,9 +75,12 @@ class Buffer:
 
     def put(self, request: bytes) -> None:
         """Adds a serialised request."""
-        compressed = zlib.compress(request)
+        compressed_request = zlib.compress(request)
         with self._changed:
-            self._append(self._store(compressed) or _Request(compressed, len(compressed)))
+            self._append(
+                self._store(compressed_request)
+                or _Request(compressed_request, len(compressed_request))
+            )
             self._changed.notify_all()
 
     def close(self, timeout_s: float) -> None:
@@ -87,18 +90,21 @@ class Buffer:
             self._is_closed = True
             self._changed.notify_all()
 
-    def _store(self, compressed: bytes) -> _Request | None:
-        if self._directory is None or _disk_usage_bytes(len(compressed)) > self._max_bytes[True]:
+    def _store(self, compressed_request: bytes) -> _Request | None:
+        if (
+            self._directory is None
+            or _disk_usage_bytes(len(compressed_request)) > self._max_bytes[True]
+        ):
             return None
         self._last_number += 1
         path = self._directory / f"{self._last_number:012}"
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            path.write_bytes(compressed)
+            path.write_bytes(compressed_request)
         except OSError:
             _delete(path)
             return None
-        return _Request(path, _disk_usage_bytes(len(compressed)))
+        return _Request(path, _disk_usage_bytes(len(compressed_request)))
 
     def _append(self, request: _Request) -> None:
         is_on_disk = isinstance(request.content, Path)
@@ -113,9 +119,9 @@ class Buffer:
             self._dropped += 1
             self._remove(
                 next(
-                    queued
-                    for queued in self._queue
-                    if isinstance(queued.content, Path) == is_on_disk
+                    queued_request
+                    for queued_request in self._queue
+                    if isinstance(queued_request.content, Path) == is_on_disk
                 )
             )
 

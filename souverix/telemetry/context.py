@@ -14,7 +14,7 @@ from contextvars import ContextVar
 #: Name of the metadata entries and fields that carry a context.
 TRACEPARENT = "traceparent"
 
-_HEADER = re.compile(
+_TRACEPARENT_PATTERN = re.compile(
     r"([0-9a-f]{2})(-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?"
 )
 
@@ -24,7 +24,7 @@ CURRENT: ContextVar[str] = ContextVar("souverix_trace", default="")
 
 def parse(text: str) -> str:
     """Normalizes a traceparent header to version 00. Returns an empty string if the header is invalid."""
-    match = _HEADER.fullmatch(text)
+    match = _TRACEPARENT_PATTERN.fullmatch(text)
     if match is None or match[1] == "ff" or (match[1] == "00" and match[3]):
         return ""
     return f"00{match[2]}"

@@ -56,7 +56,7 @@ def start(
 
     Raises `TelemetryUnavailable`, and `ImportError` if an optional package is missing.
     """
-    process = Resource.create(
+    otel_resource = Resource.create(
         {
             **resource,
             **dict(pair.split("=", 1) for pair in settings.resource_attributes),
@@ -79,13 +79,13 @@ def start(
                 PeriodicExportingMetricReader(metric_exporter, settings.interval_s * 1000)
             )
             sampler = ParentBased(TraceIdRatioBased(settings.sampling_ratio))
-            traces = TracerProvider(sampler, process, shutdown_on_exit=False)
+            traces = TracerProvider(sampler, otel_resource, shutdown_on_exit=False)
             traces.add_span_processor(
                 BatchSpanProcessor(span_exporter, MAX_WAITING_SPANS, SPAN_DELAY_MS)
             )
             cleanup.callback(traces.shutdown)
             tracer = traces.get_tracer(SCOPE)
-        meters = MeterProvider(readers, process, shutdown_on_exit=False)
+        meters = MeterProvider(readers, otel_resource, shutdown_on_exit=False)
         cleanup.callback(meters.shutdown, STOP_TIMEOUT_S * 1000)
         return _ExportingTelemetry(meters.get_meter(SCOPE), tracer, cleanup.pop_all().close)
 

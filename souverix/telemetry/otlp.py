@@ -99,8 +99,8 @@ def _export_grpc(exporter: Any, parse: Callable[[bytes], Any], request: bytes) -
             parse(request), metadata=exporter._headers, timeout=EXPORT_TIMEOUT_S
         )
     except grpc.RpcError as error:
-        failure = ReceiverUnavailable if error.code() in _RETRYABLE_CODES else RequestRejected
-        raise failure(f"{error.code().name}: {error.details()}") from error
+        error_type = ReceiverUnavailable if error.code() in _RETRYABLE_CODES else RequestRejected
+        raise error_type(f"{error.code().name}: {error.details()}") from error
     except ValueError as error:  # The channel was closed concurrently.
         raise ReceiverUnavailable(str(error)) from error
 
@@ -111,8 +111,8 @@ def _export_http(exporter: Any, request: bytes) -> None:
     if status is None:
         raise ReceiverUnavailable(str(result.error))
     if status >= HTTPStatus.BAD_REQUEST:
-        failure = ReceiverUnavailable if status in _RETRYABLE_STATUSES else RequestRejected
-        raise failure(f"{status} {result.reason}")
+        error_type = ReceiverUnavailable if status in _RETRYABLE_STATUSES else RequestRejected
+        raise error_type(f"{status} {result.reason}")
 
 
 class _BufferedSpanExporter(SpanExporter):

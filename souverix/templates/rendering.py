@@ -71,30 +71,34 @@ def _query_sandbox(templates: Mapping[str, str], context: dict[str, Any] | None)
     # Sort the keys, because the field order of a protobuf Struct differs between processes.
     request = json.dumps({"templates": dict(templates), "context": context}, sort_keys=True)
     try:
-        code, output = _run_sandbox(request.encode())
-        response = json.loads(output) if code == 0 else None
+        exit_code, output = _run_sandbox(request.encode())
+        response = json.loads(output) if exit_code == 0 else None
     except (OSError, ValueError) as error:
         raise RendererFailed(f"the template renderer failed: {error}") from error
-    if code == -signal.SIGXCPU:
+    if exit_code == -signal.SIGXCPU:
         raise TemplateError(
             f"rendering the templates exceeded the CPU time limit of {MAX_CPU_TIME_S} s; check "
             "for long loops"
         )
     if response is None:
-        raise RendererFailed(f"the template renderer exited with code {code}")
+        raise RendererFailed(f"the template renderer exited with code {exit_code}")
     if "error" in response:
         raise TemplateError(response["error"])
     return response
 
 
 def _run_sandbox(request: bytes) -> tuple[int, bytes]:
-    inherited = {"LD_LIBRARY_PATH", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE"} & os.environ.keys()
+    inherited_variables = {
+        "LD_LIBRARY_PATH",
+        "PYTHONPATH",
+        "PYTHONDONTWRITEBYTECODE",
+    } & os.environ.keys()
     with subprocess.Popen(
         (sys.executable, "-P", "-m", "souverix.templates.sandbox"),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,  # A traceback could reveal secret values.
-        env={name: os.environ[name] for name in inherited} | {"PYTHONHASHSEED": "0"},
+        env={name: os.environ[name] for name in inherited_variables} | {"PYTHONHASHSEED": "0"},
     ) as child:
         assert child.stdin and child.stdout  # noqa: S101, PT018 for the type checker
         timer = threading.Timer(_TIMEOUT_S, child.kill)

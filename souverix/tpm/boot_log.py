@@ -130,14 +130,14 @@ def replay(log: bytes, pcr_values: Sequence[bytes]) -> MeasuredBoot:
 def _replay(events: Sequence[_Event], quoted_values: Sequence[bytes]) -> MeasuredBoot:
     digests: list[list[bytes]] = [[] for _ in quoted_values]
     initial_values = [bytes(_SHA256_BYTES)] * len(quoted_values)
-    for number, (pcr, type, digest, data) in enumerate(events, 1):
-        if type == EV_NO_ACTION:
+    for event_number, (pcr, event_type, digest, data) in enumerate(events, 1):
+        if event_type == EV_NO_ACTION:
             if data[:-1] == _STARTUP_LOCALITY:
                 initial_values[0] = data[-1:].rjust(_SHA256_BYTES, b"\0")
         elif pcr < len(quoted_values):
             digests[pcr].append(digest)
-            if type in _DATA_IS_MEASURED and digest != _sha256(data):
-                text = f"event {number} in {_format_pcrs([pcr])} was modified: its digest does not match its data"
+            if event_type in _DATA_IS_MEASURED and digest != _sha256(data):
+                text = f"event {event_number} in {_format_pcrs([pcr])} was modified: its digest does not match its data"
                 raise _UnusableLog(BOOT_LOG_STATE_CHANGED, text)
     values = [_extend_pcr(*pair) for pair in zip(initial_values, digests, strict=True)]
     mismatched_pcrs = [
@@ -179,7 +179,7 @@ def _classify_mismatch(events: Sequence[_Event], mismatched_pcrs: Sequence[int])
     Firmware logs a separator for each of its PCRs, so missing separators indicate truncation. A log that is truncated
     at an event boundary after the separators is indistinguishable from a modified one.
     """
-    pcrs_with_separator = {pcr for pcr, type, _, _ in events if type == EV_SEPARATOR}
+    pcrs_with_separator = {pcr for pcr, event_type, _, _ in events if event_type == EV_SEPARATOR}
     if PROGRAMS_PCR in mismatched_pcrs and len(set(mismatched_pcrs) - pcrs_with_separator) > 1:
         text = (
             f"the log ends after event {len(events)}, but the TPM has further measurements in "
@@ -197,14 +197,14 @@ def _find_secure_boot_state(digests: Sequence[bytes]) -> SecureBootState:
     """Returns the first Secure Boot state measured before the separator, when only the firmware has run."""
     if _SHIM_VALIDATION_DISABLED in digests:
         return SECURE_BOOT_STATE_OFF
-    first = next(
+    first_digest = next(
         (digest for digest in digests if digest in _SECURE_BOOT or digest in _SEPARATORS), b""
     )
-    return _SECURE_BOOT.get(first, SECURE_BOOT_STATE_UNSPECIFIED)
+    return _SECURE_BOOT.get(first_digest, SECURE_BOOT_STATE_UNSPECIFIED)
 
 
-def _matches_quote(replayed: bytes, quoted: bytes) -> bool:
-    return replayed == quoted or _sha256(replayed + _OS_SEPARATOR) == quoted
+def _matches_quote(replayed_value: bytes, quoted_value: bytes) -> bool:
+    return replayed_value == quoted_value or _sha256(replayed_value + _OS_SEPARATOR) == quoted_value
 
 
 def _extend_pcr(value: bytes, digests: Iterable[bytes]) -> bytes:
@@ -222,33 +222,33 @@ def _format_pcrs(pcrs: Iterable[int]) -> str:
 
 def _parse_events(log: bytes) -> Iterator[_Event]:
     """Yields the events after the header, with their SHA-256 digests. Raises `_UnusableLog`."""
-    number = 0
+    event_number = 0
     try:
-        sizes, offset = _parse_header(log)
+        digest_sizes, offset = _parse_header(log)
         while offset < len(log):
-            number += 1
-            if number > MAX_EVENTS:
+            event_number += 1
+            if event_number > MAX_EVENTS:
                 raise _UnusableLog(
                     BOOT_LOG_STATE_UNREADABLE, f"the log has more than {MAX_EVENTS} events"
                 )
-            pcr, type, count = _EVENT.unpack_from(log, offset)
+            pcr, event_type, digest_count = _EVENT.unpack_from(log, offset)
             offset, digest = offset + _EVENT.size, None
-            for _ in range(count if count <= len(sizes) else 0):
+            for _ in range(digest_count if digest_count <= len(digest_sizes) else 0):
                 (bank,) = _U16.unpack_from(log, offset)
-                if bank not in sizes:
-                    raise _malformed_event_error(number)
-                offset += _U16.size + sizes[bank]
+                if bank not in digest_sizes:
+                    raise _malformed_event_error(event_number)
+                offset += _U16.size + digest_sizes[bank]
                 if bank == _SHA256:
                     digest = log[offset - _SHA256_BYTES : offset]
             if digest is None:
-                raise _malformed_event_error(number)
+                raise _malformed_event_error(event_number)
             (size,) = _U32.unpack_from(log, offset)
             offset += _U32.size + size
-            yield pcr, type, digest, log[offset - size : offset]
+            yield pcr, event_type, digest, log[offset - size : offset]
     except struct.error:
         offset = len(log) + 1
     if offset > len(log):
-        text = f"the log is truncated in event {number}, after {len(log)} bytes"
+        text = f"the log is truncated in event {event_number}, after {len(log)} bytes"
         raise _UnusableLog(BOOT_LOG_STATE_SHORTENED, text)
 
 
@@ -256,15 +256,15 @@ def _parse_header(log: bytes) -> tuple[dict[int, int], int]:
     """Returns the digest size per bank and the offset of the first event. Raises `_UnusableLog` and `struct.error`."""
     # Compare prefixes, so that a log truncated inside the header is still recognised.
     if struct.pack("<II", 0, EV_NO_ACTION).startswith(log[:8]):
-        size, signature, count = _HEADER.unpack_from(log)
-        if signature == _SPEC_ID and count <= MAX_BANKS:
-            offsets = range(_HEADER.size, _HEADER.size + count * _BANK.size, _BANK.size)
-            sizes = dict(_BANK.unpack_from(log, offset) for offset in offsets)
-            if sizes.get(_SHA256) == _SHA256_BYTES:
-                return sizes, _HEADER_DATA_OFFSET + size
+        size, signature, bank_count = _HEADER.unpack_from(log)
+        if signature == _SPEC_ID and bank_count <= MAX_BANKS:
+            offsets = range(_HEADER.size, _HEADER.size + bank_count * _BANK.size, _BANK.size)
+            digest_sizes = dict(_BANK.unpack_from(log, offset) for offset in offsets)
+            if digest_sizes.get(_SHA256) == _SHA256_BYTES:
+                return digest_sizes, _HEADER_DATA_OFFSET + size
     raise _UnusableLog(BOOT_LOG_STATE_UNREADABLE, "not a TCG boot log with SHA-256 digests")
 
 
-def _malformed_event_error(number: int) -> _UnusableLog:
-    text = f"event {number} does not contain the digests declared in the log header"
+def _malformed_event_error(event_number: int) -> _UnusableLog:
+    text = f"event {event_number} does not contain the digests declared in the log header"
     return _UnusableLog(BOOT_LOG_STATE_UNREADABLE, text)

@@ -135,18 +135,18 @@ class Connection:
         """Returns a key's TPMT_PUBLIC."""
         return self.call(Command.READ_PUBLIC, [handle]).read_tpm2b()
 
-    def get_capability(self, capability: Capability, first: int, count: int) -> Reader:
+    def get_capability(self, capability: Capability, first_property: int, count: int) -> Reader:
         """Runs TPM2_GetCapability, and returns a reader for a list of up to `count` entries."""
-        results = self.call(
-            Command.GET_CAPABILITY, (), struct.pack(">III", capability, first, count)
+        response = self.call(
+            Command.GET_CAPABILITY, (), struct.pack(">III", capability, first_property, count)
         )
-        results.read_bytes(5)  # Skip the moreData and capability fields.
-        return results
+        response.read_bytes(5)  # Skip the moreData and capability fields.
+        return response
 
-    def list_handles(self, first: int, count: int) -> list[int]:
-        """Returns up to `count` handles that are in use, starting at `first` and of the same type."""
-        results = self.get_capability(Capability.HANDLES, first, count)
-        return [results.read_uint(4) for _ in range(results.read_uint(4))]
+    def list_handles(self, first_handle: int, count: int) -> list[int]:
+        """Returns up to `count` handles that are in use, starting at `first_handle` and of the same type."""
+        response = self.get_capability(Capability.HANDLES, first_handle, count)
+        return [response.read_uint(4) for _ in range(response.read_uint(4))]
 
     def unload(self, handle: int) -> None:
         """Flushes a handle returned by `load`. Does nothing for a persistent key."""
@@ -156,8 +156,8 @@ class Connection:
 
     def unload_all(self) -> None:
         """Flushes all objects and sessions, including any left by a killed process. Requires exclusive TPM access."""
-        for first in (_TRANSIENT_OBJECTS, _LOADED_SESSIONS):
-            for handle in self.list_handles(first, 64):
+        for first_handle in (_TRANSIENT_OBJECTS, _LOADED_SESSIONS):
+            for handle in self.list_handles(first_handle, 64):
                 self.call(Command.FLUSH_CONTEXT, (), handle.to_bytes(4))
 
     def _run(
@@ -166,19 +166,21 @@ class Connection:
         body = b"".join(handle.to_bytes(4) for handle in handles)
         if sessions:
             # Empty nonce, continueSession set, empty password.
-            area = b"".join(struct.pack(">IHBH", session, 0, 1, 0) for session in sessions)
-            body += len(area).to_bytes(4) + area
+            authorization_area = b"".join(
+                struct.pack(">IHBH", session, 0, 1, 0) for session in sessions
+            )
+            body += len(authorization_area).to_bytes(4) + authorization_area
         body += parameters
         tag = _SESSIONS if sessions else _NO_SESSIONS
         request = _HEADER.pack(tag, _HEADER.size + len(body), command) + body
         pause_s = _FIRST_PAUSE_S
         while True:
             response = self._exchange(request)
-            code = _HEADER.unpack_from(response)[2]
-            if not code:
+            response_code = _HEADER.unpack_from(response)[2]
+            if not response_code:
                 return Reader(response[_HEADER.size :])
-            if code not in _TRY_AGAIN:
-                raise self._command_error(command, code)
+            if response_code not in _TRY_AGAIN:
+                raise self._command_error(command, response_code)
             time.sleep(min(pause_s, self._remaining_s()))
             pause_s = min(2 * pause_s, _MAX_PAUSE_S)
 

@@ -49,10 +49,10 @@ def _new_seed(public: Public) -> tuple[bytes, bytes]:
         seed = os.urandom(algorithm.digest_size)
         scheme = padding.OAEP(padding.MGF1(algorithm), algorithm, _LABEL)
         return seed, public.key.encrypt(seed, scheme)
-    ephemeral = ec.generate_private_key(public.key.curve)
-    point = pack_ecc_point(ephemeral.public_key())
+    ephemeral_key = ec.generate_private_key(public.key.curve)
+    point = pack_ecc_point(ephemeral_key.public_key())
     x_coordinates = Reader(point).read_tpm2b() + Reader(pack_ecc_point(public.key)).read_tpm2b()
-    shared_secret = ephemeral.exchange(ec.ECDH(), public.key)
+    shared_secret = ephemeral_key.exchange(ec.ECDH(), public.key)
     return hashlib.new(
         public.hash_name, _FIRST_ROUND + shared_secret + _LABEL + x_coordinates
     ).digest(), point

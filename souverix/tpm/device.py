@@ -61,9 +61,9 @@ _NO_TICKET = pack_uint16(0x8024) + _NO_HANDLE.to_bytes(4) + pack_tpm2b(b"")
 _POLICY_SESSION = b"\1"
 _NV_BUFFER_MAX = 0x12C
 _NV_WRITTEN = 1 << 29
-_INTEGRITY = 0x09F
+_INTEGRITY_ERROR_CODE = 0x09F
 # TPM_RC_ASYMMETRIC, HASH, VALUE, KEY_SIZE, TYPE, SIZE, SYMMETRIC and CURVE, which indicate an unsupported algorithm.
-_UNSUPPORTED = (0x081, 0x083, 0x084, 0x087, 0x08A, 0x095, 0x096, 0x0A6)
+_UNSUPPORTED_ERROR_CODES = (0x081, 0x083, 0x084, 0x087, 0x08A, 0x095, 0x096, 0x0A6)
 
 
 class EndorsementKey(NamedTuple):
@@ -133,7 +133,7 @@ class Tpm:
                 try:
                     handle = self._load_endorsement_key(connection, ENDORSEMENT_PROFILES[name])
                 except TpmCommandError as error:
-                    if error.code in _UNSUPPORTED:
+                    if error.code in _UNSUPPORTED_ERROR_CODES:
                         continue
                     raise
                 keys.append(
@@ -152,11 +152,13 @@ class Tpm:
         """Creates a P-256 key for attestation, signing or decryption."""
         with self._connect() as connection:
             parent = self._load_primary(connection, PARENT)
-            results = connection.call(
+            response = connection.call(
                 Command.CREATE, [parent], encode_create_parameters(key_template(kind)), [PASSWORD]
             )
-            private, public = results.read_tpm2b(), Public.parse(results.read_tpm2b())
-            return WrappedKey(public, private, Public.parse(connection.read_public(parent)).name)
+            private_area, public_area = response.read_tpm2b(), Public.parse(response.read_tpm2b())
+            return WrappedKey(
+                public_area, private_area, Public.parse(connection.read_public(parent)).name
+            )
 
     def check(self, key: WrappedKey) -> None:
         """Loads a key to check that it is still usable."""
@@ -167,28 +169,28 @@ class Tpm:
         """Signs a SHA-256 digest with ECDSA, and returns the DER signature."""
         with self._connect() as connection:
             parameters = pack_tpm2b(digest) + pack_uint16(NULL) + _NO_TICKET
-            results = connection.call(
+            response = connection.call(
                 Command.SIGN, [self._load_key(connection, key)], parameters, [PASSWORD]
             )
-            return der_signature(results.read_remaining())
+            return der_signature(response.read_remaining())
 
     def ecdh(self, key: WrappedKey, peer: ec.EllipticCurvePublicKey) -> bytes:
         """Computes a 32-byte ECDH shared secret. The secret crosses the bus from the TPM to the CPU in plaintext."""
         with self._connect() as connection:
             point = pack_tpm2b(pack_ecc_point(peer))
-            results = connection.call(
+            response = connection.call(
                 Command.ECDH_ZGEN, [self._load_key(connection, key)], point, [PASSWORD]
             )
-            return Reader(results.read_tpm2b()).read_tpm2b().rjust(32, b"\0")
+            return Reader(response.read_tpm2b()).read_tpm2b().rjust(32, b"\0")
 
     def certify(self, key: WrappedKey, attestation_key: WrappedKey, nonce: bytes) -> SignedAttest:
         """Certifies that `key` is in the same TPM as the attestation key. `nonce` is at most 32 bytes."""
         with self._connect() as connection:
             handles = [self._load_key(connection, key), self._load_key(connection, attestation_key)]
-            results = connection.call(
+            response = connection.call(
                 Command.CERTIFY, handles, pack_tpm2b(nonce) + pack_uint16(NULL), [PASSWORD] * 2
             )
-            return SignedAttest(results.read_tpm2b(), results.read_remaining())
+            return SignedAttest(response.read_tpm2b(), response.read_remaining())
 
     def activate(
         self,
@@ -227,8 +229,8 @@ class Tpm:
         with self._connect() as connection:
             parameters = pack_tpm2b(nonce) + pack_uint16(NULL) + pack_pcr_selection(selection)
             handle = self._load_key(connection, attestation_key)
-            results = connection.call(Command.QUOTE, [handle], parameters, [PASSWORD])
-            return SignedAttest(results.read_tpm2b(), results.read_remaining())
+            response = connection.call(Command.QUOTE, [handle], parameters, [PASSWORD])
+            return SignedAttest(response.read_tpm2b(), response.read_remaining())
 
     def active_banks(self) -> list[str]:
         """Returns the names of the active PCR banks, such as "sha256"."""
@@ -243,17 +245,17 @@ class Tpm:
             for bank, pcrs in selection.items():
                 remaining_pcrs = set(pcrs)
                 while remaining_pcrs:  # Each response contains at most eight values.
-                    results = connection.call(
+                    response = connection.call(
                         Command.PCR_READ, (), pack_pcr_selection({bank: remaining_pcrs})
                     )
                     _, returned_pcrs, _ = (
-                        results.read_uint(4),
-                        results.read_pcr_selection().get(bank, ()),
-                        results.read_uint(4),
+                        response.read_uint(4),
+                        response.read_pcr_selection().get(bank, ()),
+                        response.read_uint(4),
                     )
                     if remaining_pcrs.isdisjoint(returned_pcrs):
                         break
-                    values[bank] |= {pcr: results.read_tpm2b() for pcr in returned_pcrs}
+                    values[bank] |= {pcr: response.read_tpm2b() for pcr in returned_pcrs}
                     remaining_pcrs -= set(returned_pcrs)
         return values
 
@@ -326,7 +328,7 @@ class Tpm:
                 [PASSWORD],
             )
         except TpmCommandError as error:
-            if error.code != _INTEGRITY:
+            if error.code != _INTEGRITY_ERROR_CODE:
                 raise
             raise TpmClearedError(
                 f"the TPM at {self.path} was cleared, so the node's keys are permanently lost"
@@ -376,13 +378,15 @@ def _read_certificate(connection: Connection, index: int) -> bytes:
     )
     if not attributes & _NV_WRITTEN:
         return b""
-    limit = connection.get_capability(Capability.PROPERTIES, _NV_BUFFER_MAX, 1)
+    limit_response = connection.get_capability(Capability.PROPERTIES, _NV_BUFFER_MAX, 1)
     # Early TPMs do not report their NV buffer size.
-    has_limit = limit.read_uint(4) and limit.read_uint(4) == _NV_BUFFER_MAX
-    chunk_bytes = (has_limit and limit.read_uint(4)) or 512
+    has_limit = limit_response.read_uint(4) and limit_response.read_uint(4) == _NV_BUFFER_MAX
+    chunk_bytes = (has_limit and limit_response.read_uint(4)) or 512
     data = b""
     for offset in range(0, size_bytes, chunk_bytes):
-        part = pack_uint16(min(chunk_bytes, size_bytes - offset), offset)
-        data += connection.call(Command.NV_READ, [index, index], part, [PASSWORD]).read_tpm2b()
+        read_parameters = pack_uint16(min(chunk_bytes, size_bytes - offset), offset)
+        data += connection.call(
+            Command.NV_READ, [index, index], read_parameters, [PASSWORD]
+        ).read_tpm2b()
     # A certificate is always a DER sequence with a two-byte length.
     return data[: 4 + int.from_bytes(data[2:4])] if data.startswith(b"\x30\x82") else b""

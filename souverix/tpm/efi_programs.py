@@ -10,22 +10,22 @@ import struct
 from typing import Final
 
 #: The offset of the data directories in the optional header, by magic number (PE32, PE32+).
-_DIRECTORIES: Final = {0x10B: 96, 0x20B: 112}
+_DATA_DIRECTORY_OFFSETS: Final = {0x10B: 96, 0x20B: 112}
 
 #: The index of the data directory entry for the certificate table.
-_SIGNATURES: Final = 4
+_CERTIFICATE_TABLE_INDEX: Final = 4
 
 
 def authenticode_digest(image: bytes) -> bytes | None:
     """Returns the SHA-256 Authenticode digest of a PE/COFF file, or None if the file is invalid or truncated."""
     try:
-        parts = _hashed_ranges(image)
+        ranges = _hashed_ranges(image)
     except (struct.error, KeyError):
         return None
-    if not parts or not all(start <= end <= len(image) for start, end in parts):
+    if not ranges or not all(start <= end <= len(image) for start, end in ranges):
         return None
     digest = hashlib.sha256()
-    for start, end in parts:
+    for start, end in ranges:
         digest.update(memoryview(image)[start:end])
     return digest.digest()
 
@@ -38,15 +38,15 @@ def _hashed_ranges(image: bytes) -> list[tuple[int, int]]:
         return []
     optional_header_offset = coff_offset + 24
     magic, headers_size = struct.unpack_from("<H58xI", image, optional_header_offset)
-    checksum, directories = (
+    checksum_offset, directories_offset = (
         optional_header_offset + 64,
-        optional_header_offset + _DIRECTORIES[magic],
+        optional_header_offset + _DATA_DIRECTORY_OFFSETS[magic],
     )
-    ranges, signatures_size = [(0, checksum), (checksum + 4, headers_size)], 0
-    if struct.unpack_from("<I", image, directories - 4)[0] > _SIGNATURES:
-        entry = directories + 8 * _SIGNATURES
+    ranges, signatures_size = [(0, checksum_offset), (checksum_offset + 4, headers_size)], 0
+    if struct.unpack_from("<I", image, directories_offset - 4)[0] > _CERTIFICATE_TABLE_INDEX:
+        entry = directories_offset + 8 * _CERTIFICATE_TABLE_INDEX
         (signatures_size,) = struct.unpack_from("<4xI", image, entry)
-        ranges[1:] = [(checksum + 4, entry), (entry + 8, headers_size)]
+        ranges[1:] = [(checksum_offset + 4, entry), (entry + 8, headers_size)]
     section_table_offset = optional_header_offset + optional_size
     sections = [
         struct.unpack_from("<16xII", image, section_table_offset + 40 * index)

@@ -31,15 +31,15 @@ CERTIFICATE_ERRORS: Final = (
 
 def fingerprint(key: PublicKeyTypes) -> str:
     """Returns the SHA-256 of a key's SubjectPublicKeyInfo, as 64 hexadecimal digits."""
-    encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return hashlib.sha256(encoded).hexdigest()
+    key_der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(key_der).hexdigest()
 
 
-def read_certificate(stored: bytes) -> x509.Certificate:
+def read_certificate(stored_data: bytes) -> x509.Certificate:
     """Parses a DER certificate, ignoring any trailing padding from the TPM. Raises one of `CERTIFICATE_ERRORS`."""
-    if stored.startswith(b"\x30\x82"):
-        stored = stored[: 4 + int.from_bytes(stored[2:4], "big")]
-    return x509.load_der_x509_certificate(stored)
+    if stored_data.startswith(b"\x30\x82"):
+        stored_data = stored_data[: 4 + int.from_bytes(stored_data[2:4], "big")]
+    return x509.load_der_x509_certificate(stored_data)
 
 
 class ManufacturerCas:

@@ -98,8 +98,8 @@ class NodeKeys:
     def create(cls, tpm: Tpm) -> Self:
         """Creates new keys. Blocks, and raises TpmError."""
         fingerprints = tuple(key.public.fingerprint for key in tpm.endorsement_keys())
-        tls, secrets, attestation = (TpmKey(tpm, tpm.create(kind)) for kind in _KINDS)
-        return cls(tls, secrets, attestation, fingerprints)
+        tls_key, secrets_key, attestation_key = (TpmKey(tpm, tpm.create(kind)) for kind in _KINDS)
+        return cls(tls_key, secrets_key, attestation_key, fingerprints)
 
     def check(self) -> None:
         """Loads each key. Blocks, and raises TpmUnavailableError, TpmClearedError or OtherTpmError."""
@@ -129,7 +129,7 @@ class NodeKeys:
             Path(os.fsdecode(reader.read_tpm2b())),
             reader.read_tpm2b().decode().split(),
         )
-        tls, secrets, attestation = (
+        tls_key, secrets_key, attestation_key = (
             TpmKey(
                 tpm or tpm_at(path),
                 WrappedKey(
@@ -141,4 +141,4 @@ class NodeKeys:
             for kind in _KINDS
         )
         reader.expect_end()
-        return cls(tls, secrets, attestation, tuple(fingerprints))
+        return cls(tls_key, secrets_key, attestation_key, tuple(fingerprints))

@@ -22,7 +22,7 @@ _CURVES = {P256: ec.SECP256R1(), P384: ec.SECP384R1()}
 # Values of TPM_ST.
 CERTIFICATION, QUOTE = 0x8017, 0x8018
 # TPM_GENERATED_VALUE. A restricted key signs data with this prefix only if the TPM itself generated the data.
-_GENERATED = b"\xffTCG"
+_TPM_GENERATED_MAGIC = b"\xffTCG"
 
 Selection = Mapping[str, Iterable[int]]
 """PCR indexes (0 to 23) by bank, such as `{"sha256": (0, 7)}`."""
@@ -47,8 +47,10 @@ class Attribute(IntFlag):
 
 
 # The attributes of a key that was generated in the TPM and cannot be exported.
-FIXED = Attribute.FIXED_TPM | Attribute.FIXED_PARENT | Attribute.SENSITIVE_DATA_ORIGIN
-_USES = Attribute.RESTRICTED | Attribute.DECRYPT | Attribute.SIGN
+FIXED_KEY_ATTRIBUTES = (
+    Attribute.FIXED_TPM | Attribute.FIXED_PARENT | Attribute.SENSITIVE_DATA_ORIGIN
+)
+_USAGE_ATTRIBUTES = Attribute.RESTRICTED | Attribute.DECRYPT | Attribute.SIGN
 
 
 class KeyKind(Enum):
@@ -90,12 +92,12 @@ class Reader:
         """Reads a TPML_PCR_SELECTION in order. Unknown banks are named by their hex ID. Raises StructureError."""
         banks = {}
         for _ in range(self.read_uint(4)):
-            number = self.read_uint(2)
-            bank = _HASH_NAMES.get(number) or hex(number)
+            algorithm_id = self.read_uint(2)
+            bank = _HASH_NAMES.get(algorithm_id) or hex(algorithm_id)
             if bank in banks:
                 raise StructureError(f"PCR bank {bank} is selected twice")
-            bits = int.from_bytes(self.read_bytes(self.read_uint(1)), "little")
-            banks[bank] = tuple(pcr for pcr in range(bits.bit_length()) if bits >> pcr & 1)
+            bitmap = int.from_bytes(self.read_bytes(self.read_uint(1)), "little")
+            banks[bank] = tuple(pcr for pcr in range(bitmap.bit_length()) if bitmap >> pcr & 1)
         return banks
 
     def expect_end(self) -> None:
@@ -116,16 +118,16 @@ def pack_uint16(*numbers: int) -> bytes:
 
 def pack_pcr_selection(selection: Selection) -> bytes:
     """Encodes a TPML_PCR_SELECTION. Raises StructureError for an unknown bank or PCR."""
-    packed = len(selection).to_bytes(4)
-    for bank, numbers in selection.items():
-        pcrs = set(numbers)
+    packed_selection = len(selection).to_bytes(4)
+    for bank, pcr_indices in selection.items():
+        pcrs = set(pcr_indices)
         if bank not in HASH_IDS or not pcrs.issubset(range(24)):
             raise StructureError(
                 f"invalid PCR selection: expected PCRs 0 to 23 in the banks {', '.join(HASH_IDS)}"
             )
-        bits = sum(1 << pcr for pcr in pcrs)
-        packed += pack_uint16(HASH_IDS[bank]) + b"\3" + bits.to_bytes(3, "little")
-    return packed
+        bitmap = sum(1 << pcr for pcr in pcrs)
+        packed_selection += pack_uint16(HASH_IDS[bank]) + b"\3" + bitmap.to_bytes(3, "little")
+    return packed_selection
 
 
 def pack_ecc_point(key: ec.EllipticCurvePublicKey) -> bytes:
@@ -199,12 +201,12 @@ class Public:
     def require_kind(self, kind: KeyKind) -> Self:
         """Returns `self`. Raises StructureError if the key can exist outside its TPM or is of a different kind."""
         description = f"{kind.name.lower()} key"
-        if self.attributes & int(FIXED) != FIXED:
+        if self.attributes & int(FIXED_KEY_ATTRIBUTES) != FIXED_KEY_ATTRIBUTES:
             raise StructureError(f"the {description} is not bound to its TPM")
         has_valid_size = (
             self.aes_bits > 0 if kind is KeyKind.ENDORSEMENT else self.key.key_size == 256
         )
-        if self.attributes & int(_USES) != kind.value or not has_valid_size:
+        if self.attributes & int(_USAGE_ATTRIBUTES) != kind.value or not has_valid_size:
             raise StructureError(f"the {description} has the wrong usage attributes or key size")
         return self
 
@@ -285,16 +287,18 @@ def verify_attest(attestation_key: Public, attest: bytes, signature: bytes) -> A
         raise StructureError("the signature does not match the attestation key") from error
     reader = Reader(attest)
     magic, kind = reader.read_bytes(4), reader.read_uint(2)
-    if magic != _GENERATED or kind not in (CERTIFICATION, QUOTE):
+    if magic != _TPM_GENERATED_MAGIC or kind not in (CERTIFICATION, QUOTE):
         raise StructureError("the signed data is not a TPM quote or certification")
     reader.read_tpm2b()  # Skip the signer's qualified name.
     extra_data, clock_ms = reader.read_tpm2b(), reader.read_uint(8)
     counters = Counters(reader.read_uint(4), reader.read_uint(4), clock_ms)
-    safe, firmware = bool(reader.read_uint(1)), reader.read_uint(8)
+    is_clock_safe, firmware_version = bool(reader.read_uint(1)), reader.read_uint(8)
     if kind == QUOTE:
         name, selection, digest = b"", reader.read_pcr_selection(), reader.read_tpm2b()
     else:
         name, selection, digest = reader.read_tpm2b(), {}, b""
         reader.read_tpm2b()  # Skip the qualified name.
     reader.expect_end()
-    return Attest(kind, extra_data, counters, safe, firmware, name, selection, digest)
+    return Attest(
+        kind, extra_data, counters, is_clock_safe, firmware_version, name, selection, digest
+    )

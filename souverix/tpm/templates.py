@@ -11,7 +11,7 @@ from souverix.tpm.structures import (
     CFB,
     ECC,
     ECDSA,
-    FIXED,
+    FIXED_KEY_ATTRIBUTES,
     HASH_IDS,
     NULL,
     P256,
@@ -25,8 +25,8 @@ from souverix.tpm.structures import (
 
 ENDORSEMENT_HIERARCHY = 0x4000000B
 # Without NO_DA, a power failure after using the key counts as a wrong password, and a few of those lock the TPM.
-_NODE_KEY_ATTRIBUTES = FIXED | Attribute.USER_WITH_AUTH | Attribute.NO_DA
-_ENDORSEMENT = FIXED | Attribute.ADMIN_WITH_POLICY | KeyKind.ENDORSEMENT.value
+_NODE_KEY_ATTRIBUTES = FIXED_KEY_ATTRIBUTES | Attribute.USER_WITH_AUTH | Attribute.NO_DA
+_ENDORSEMENT = FIXED_KEY_ATTRIBUTES | Attribute.ADMIN_WITH_POLICY | KeyKind.ENDORSEMENT.value
 _POLICY_SECRET, _POLICY_OR, _POLICY_AUTHORIZE_NV = 0x151, 0x171, 0x192
 
 
@@ -49,8 +49,8 @@ def _pack_header(
 
 
 def _policy_digest(hash_name: str, command: int, argument: bytes) -> bytes:
-    start = bytes(hashlib.new(hash_name).digest_size)
-    return hashlib.new(hash_name, start + command.to_bytes(4) + argument).digest()
+    initial_digest = bytes(hashlib.new(hash_name).digest_size)
+    return hashlib.new(hash_name, initial_digest + command.to_bytes(4) + argument).digest()
 
 
 def _policy_a(hash_name: str) -> bytes:

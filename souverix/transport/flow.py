@@ -61,8 +61,8 @@ def new_reassembler(max_frame_bytes: int) -> Reassembler:
 
 def build_resumption(reassembler: Reassembler) -> dict[str, Any]:
     """Returns the fields of the `Resumption` message that announces the partially received messages."""
-    newest = list(reassembler.received_sizes.items())[-MAX_RESUMABLE:]
-    return {"held": [{"digest": digest, "size_bytes": size} for digest, size in newest]}
+    newest_entries = list(reassembler.received_sizes.items())[-MAX_RESUMABLE:]
+    return {"held": [{"digest": digest, "size_bytes": size} for digest, size in newest_entries]}
 
 
 class Flow(Generic[Out, In]):
@@ -235,9 +235,11 @@ def _split_bulk(frame: Out) -> tuple[Out, bytes]:
     remainder, bulk = getattr(final_frame, kind), getattr(frame, kind)
     if kind == REPLAY_KIND:
         return final_frame, remainder.reports.pop()
-    names = BULK_FIELDS.get(kind)
-    if names and (
-        fields := {field.name: value for field, value in bulk.ListFields() if field.name in names}
+    field_names = BULK_FIELDS.get(kind)
+    if field_names and (
+        fields := {
+            field.name: value for field, value in bulk.ListFields() if field.name in field_names
+        }
     ):
         bulk = type(bulk)(**fields)
         for name in fields:

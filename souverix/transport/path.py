@@ -120,11 +120,11 @@ class PathEstimate:
         base_s = self._update_min_round_trip(elapsed_s, now_s, may_rise=may_rise)
         if is_small:
             return
-        rate = in_flight_bytes / max(elapsed_s, 0.001)
+        bytes_per_s = in_flight_bytes / max(elapsed_s, 0.001)
         queued_s, allowed_s = elapsed_s - base_s, QUEUE_S + base_s / 4
-        target_bytes = rate * base_s * 1.25 + min(rate * QUEUE_S, MAX_QUEUE_BYTES)
+        target_bytes = bytes_per_s * base_s * 1.25 + min(bytes_per_s * QUEUE_S, MAX_QUEUE_BYTES)
         was_busy = queued_s > allowed_s or 2 * in_flight_bytes >= self.window_bytes
-        self.bytes_per_s = rate if was_busy else max(rate, self.bytes_per_s or 0.0)
+        self.bytes_per_s = bytes_per_s if was_busy else max(bytes_per_s, self.bytes_per_s or 0.0)
         if queued_s > allowed_s:
             window = min(self.window_bytes, target_bytes)
         else:

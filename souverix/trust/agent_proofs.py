@@ -97,9 +97,9 @@ def encryption_key_message(node: str, public_key: bytes) -> bytes:
     return ENCRYPTION_KEY_TAG + _encode_parts(node, public_key)
 
 
-def chain_start(node: str, source: str, first: int) -> bytes:
-    """Returns the initial hash chain value h_0 for a replay that starts at report number `first`."""
-    return hashlib.sha256(CHAIN_TAG + _encode_parts(node, source, str(first))).digest()
+def chain_start(node: str, source: str, first_sequence: int) -> bytes:
+    """Returns the initial hash chain value h_0 for a replay that starts at report number `first_sequence`."""
+    return hashlib.sha256(CHAIN_TAG + _encode_parts(node, source, str(first_sequence))).digest()
 
 
 def chain_next(previous_hash: bytes, report: bytes) -> bytes:
@@ -108,7 +108,7 @@ def chain_next(previous_hash: bytes, report: bytes) -> bytes:
 
 
 def replay_end_message(
-    token: bytes, last_sequence: int, remaining: int, chain_hash: bytes
+    token: bytes, last_sequence: int, remaining_reports: int, chain_hash: bytes
 ) -> bytes:
     """Builds the message that an agent signs after it has resent its buffered reports.
 
@@ -118,7 +118,7 @@ def replay_end_message(
         remaining: The number of reports still in the backlog.
         chain_hash: The final hash chain value.
     """
-    return END_TAG + _encode_parts(token, str(last_sequence), str(remaining)) + chain_hash
+    return END_TAG + _encode_parts(token, str(last_sequence), str(remaining_reports)) + chain_hash
 
 
 def custody_message(last_sequence: int, chain_hash: bytes) -> bytes:
@@ -177,5 +177,5 @@ def extend_register(digests: Iterable[bytes]) -> bytes:
 
 def _encode_parts(*values: str | bytes) -> bytes:
     """Concatenates values with length prefixes, so that the encoding is unambiguous."""
-    raw = (value.encode() if isinstance(value, str) else value for value in values)
-    return b"".join(len(part).to_bytes(4, "big") + part for part in raw)
+    encoded_values = (value.encode() if isinstance(value, str) else value for value in values)
+    return b"".join(len(part).to_bytes(4, "big") + part for part in encoded_values)

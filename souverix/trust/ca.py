@@ -78,7 +78,7 @@ MAX_REQUEST_BYTES = MAX_CERTIFICATE_BYTES
 MAX_SERVER_NAMES = 32
 
 #: Extensions that are marked critical.
-_CRITICAL = (x509.BasicConstraints, x509.KeyUsage, x509.NameConstraints)
+_CRITICAL_EXTENSIONS = (x509.BasicConstraints, x509.KeyUsage, x509.NameConstraints)
 
 #: Maximum common name length (X.520). The common name is used only for display.
 _MAX_COMMON_NAME = 64
@@ -125,7 +125,7 @@ class IssuingCa:
         key: TlsKey,
         certificates: Sequence[x509.Certificate],
         roots: Sequence[x509.Certificate],
-        at: datetime,
+        now: datetime,
     ) -> IssuingCa:
         """Verifies a CA's chain and key, and returns the CA. Raises `CertificateRejected`.
 
@@ -135,7 +135,7 @@ class IssuingCa:
             roots: The trusted root certificates.
             at: The time at which the chain must be valid.
         """
-        chain = verify_ca_chain(certificates, roots, at)
+        chain = verify_ca_chain(certificates, roots, now)
         if key.public_key() != chain[0].public_key():
             raise CertificateRejected(
                 Reason.KEY_UNSUPPORTED,
@@ -200,7 +200,7 @@ class IssuingCa:
         self,
         public_key: object,
         domain: str,
-        at: datetime,
+        now: datetime,
         *,
         life: timedelta = CA_LIFETIME,
         permit_dns: Sequence[str] = (),
@@ -240,8 +240,8 @@ class IssuingCa:
             x509.BasicConstraints(True, None if may_delegate else 0),
             x509.NameConstraints([x509.DNSName(name) for name in permitted_names], None),
         ]
-        names = [] if renewed_from is None else [lineage_name(renewed_from, at - BACKDATE_MARGIN)]
-        validity = (at - BACKDATE_MARGIN, self._compute_expiry(at, life))
+        names = [] if renewed_from is None else [lineage_name(renewed_from, now - BACKDATE_MARGIN)]
+        validity = (now - BACKDATE_MARGIN, self._compute_expiry(now, life))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
@@ -263,29 +263,29 @@ class IssuingCa:
             renewed_from=template if public_key == template.public_key() else None,
         )
 
-    def _compute_expiry(self, at: datetime, lifetime: timedelta) -> datetime:
-        """Returns the expiry for a certificate issued at `at`, capped at the CA's own. Raises `CertificateRejected`."""
-        check_time(self.certificate, at)
-        return min(at + lifetime, self.certificate.not_valid_after_utc)
+    def _compute_expiry(self, now: datetime, lifetime: timedelta) -> datetime:
+        """Returns the expiry for a certificate issued at `now`, capped at the CA's own. Raises `CertificateRejected`."""
+        check_time(self.certificate, now)
+        return min(now + lifetime, self.certificate.not_valid_after_utc)
 
     def _server_names(self, kind: Kind, servers: ServerNames) -> list[x509.GeneralName]:
         issuer = self.identity
         name = domain_dns_name(self.path, issuer.trust_domain)
-        dns = [name] if kind is Kind.CONTROLLER else []
-        dns.append(node_server_name(name))
-        dns += [validate_dns_name(name) for name in servers.dns]
+        dns_names = [name] if kind is Kind.CONTROLLER else []
+        dns_names.append(node_server_name(name))
+        dns_names += [validate_dns_name(name) for name in servers.dns]
         if max(len(servers.dns), len(servers.ip)) > MAX_SERVER_NAMES:
             raise NameInvalid(
                 f"too many server names: at most {MAX_SERVER_NAMES} DNS names and {MAX_SERVER_NAMES} IP "
                 "addresses are allowed"
             )
-        self._check_permitted(dns)
+        self._check_permitted(dns_names)
         try:
             addresses = [ipaddress.ip_address(address) for address in servers.ip]
         except ValueError as error:
             raise NameInvalid(str(error)) from error
         return [
-            *(x509.DNSName(name) for name in dict.fromkeys(dns)),
+            *(x509.DNSName(name) for name in dict.fromkeys(dns_names)),
             *(x509.IPAddress(address) for address in dict.fromkeys(addresses)),
         ]
 
@@ -337,8 +337,8 @@ def verify_csr(request: bytes) -> EllipticCurvePublicKey:
             f"the certificate request is too large ({len(request)} bytes, limit {MAX_REQUEST_BYTES})",
         )
     try:
-        pem = is_pem(request)
-        csr = x509.load_pem_x509_csr(request) if pem else x509.load_der_x509_csr(request)
+        is_pem_encoded = is_pem(request)
+        csr = x509.load_pem_x509_csr(request) if is_pem_encoded else x509.load_der_x509_csr(request)
         key = _require_p256_key(csr.public_key())
         is_signature_valid = csr.is_signature_valid
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
@@ -367,9 +367,9 @@ def renewal_time(certificate: x509.Certificate, fraction: float = RENEWAL_FRACTI
     return start + (end - start) * fraction
 
 
-def is_from_future(certificate: x509.Certificate, at: datetime) -> bool:
+def is_from_future(certificate: x509.Certificate, now: datetime) -> bool:
     """Returns whether a leaf was issued by a clock that was ahead, and needs renewal. Raises `CertificateRejected`."""
-    return get_lineage(certificate).lifetime_start > at
+    return get_lineage(certificate).lifetime_start > now
 
 
 def describe(certificate: x509.Certificate) -> dict[str, object]:
@@ -423,7 +423,9 @@ def _sign_certificate(
         _build_key_usage(signs_certificates=identity.kind is Kind.CA),
         *extensions,
     ):
-        builder = builder.add_extension(extension, critical=isinstance(extension, _CRITICAL))
+        builder = builder.add_extension(
+            extension, critical=isinstance(extension, _CRITICAL_EXTENSIONS)
+        )
     return canonicalize(builder.sign(key, hashes.SHA256()))
 
 

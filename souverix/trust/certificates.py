@@ -214,9 +214,11 @@ def iter_issuers(
 
 
 def verify_chain(
-    certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate], at: datetime
+    certificates: Sequence[x509.Certificate],
+    roots: Iterable[x509.Certificate],
+    verify_time: datetime,
 ) -> Chain:
-    """Verifies a chain from the leaf, `certificates[0]`, to one of `roots` at time `at`. Raises `CertificateRejected`.
+    """Verifies a chain from the leaf, `certificates[0]`, to one of `roots` at time `verify_time`. Raises `CertificateRejected`.
 
     The intermediates may be in any order, but an unrelated certificate causes the chain to be rejected.
 
@@ -227,31 +229,33 @@ def verify_chain(
     leaf = chain[0]
     identity = certificate_identity(leaf)
     _check_leaf(leaf, identity)
-    check_time(leaf, at)
+    check_time(leaf, verify_time)
     cas = chain[1:]
     _check_names(leaf, identity, _check_ca(cas[0]))
-    _check_ca_chain(cas, at)
+    _check_ca_chain(cas, verify_time)
     for ca in cas:
         _check_permitted(get_dns_names(leaf), leaf, ca)
     return Chain(identity, chain)
 
 
 def verify_ca_chain(
-    certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate], at: datetime
+    certificates: Sequence[x509.Certificate],
+    roots: Iterable[x509.Certificate],
+    verify_time: datetime,
 ) -> tuple[x509.Certificate, ...]:
-    """Verifies a CA chain at time `at`, and returns it in order from `certificates[0]` to the root.
+    """Verifies a CA chain at time `verify_time`, and returns it in order from `certificates[0]` to the root.
 
     Raises `CertificateRejected`.
     """
     chain = _build_chain(certificates, roots)
-    _check_ca_chain(chain, at)
+    _check_ca_chain(chain, verify_time)
     return chain
 
 
-def check_constraints(cas: Sequence[x509.Certificate], at: datetime) -> None:
+def check_constraints(cas: Sequence[x509.Certificate], verify_time: datetime) -> None:
     """Checks that a CA chain, root last, can issue leaves, ignoring signatures. Raises `CertificateRejected`."""
     _check_length(cas)  # A presented chain adds the leaf and omits the root.
-    _check_ca_chain(cas, at)
+    _check_ca_chain(cas, verify_time)
 
 
 def _check_length(certificates: Sequence[x509.Certificate]) -> None:
@@ -288,23 +292,23 @@ def _build_chain(
     return tuple(chain)
 
 
-def _check_ca_chain(chain: Sequence[x509.Certificate], at: datetime) -> None:
+def _check_ca_chain(chain: Sequence[x509.Certificate], verify_time: datetime) -> None:
     """Checks each CA from the issuing CA to the root, including its constraints on subordinate CAs."""
     trust_domain = certificate_identity(chain[0]).trust_domain
     for depth, ca in enumerate(chain):
         identity = _check_ca(ca)
-        check_time(ca, at)
+        check_time(ca, verify_time)
         if identity.trust_domain != trust_domain:
             raise CertificateRejected(
                 Reason.OUT_OF_SCOPE,
                 f"{identity} cannot issue certificates for trust domain {trust_domain}",
             )
         constraints = get_extension(ca, x509.BasicConstraints)
-        limit = constraints.path_length if constraints is not None else None
-        if limit is not None and depth > limit:
+        max_path_length = constraints.path_length if constraints is not None else None
+        if max_path_length is not None and depth > max_path_length:
             raise CertificateRejected(
                 Reason.OUT_OF_SCOPE,
-                f"path length constraint exceeded: {identity} allows {limit} subordinate CAs, but the "
+                f"path length constraint exceeded: {identity} allows {max_path_length} subordinate CAs, but the "
                 f"chain has {depth}",
             )
         for subordinate in chain[:depth]:
@@ -429,22 +433,22 @@ def get_ip_addresses(certificate: x509.Certificate) -> tuple[str, ...]:
     return () if names is None else tuple(map(str, names.get_values_for_type(x509.IPAddress)))
 
 
-def is_permitted(name: str, permitted: Iterable[str]) -> bool:
-    """Returns whether a DNS name equals, or is a subdomain of, a name in `permitted`."""
-    return any(name == subtree or name.endswith("." + subtree) for subtree in permitted)
+def is_permitted(name: str, permitted_names: Iterable[str]) -> bool:
+    """Returns whether a DNS name equals, or is a subdomain of, a name in `permitted_names`."""
+    return any(name == subtree or name.endswith("." + subtree) for subtree in permitted_names)
 
 
 def _check_permitted(
     names: Sequence[str] | None, certificate: x509.Certificate, ca: x509.Certificate
 ) -> None:
     """Checks a certificate's DNS `names` against a CA's name constraints. None stands for an unconstrained sub-CA."""
-    permitted = permitted_dns_names(ca)
-    if permitted is None:
+    permitted_names = permitted_dns_names(ca)
+    if permitted_names is None:
         return
-    if names is None or not all(is_permitted(name, permitted) for name in names):
+    if names is None or not all(is_permitted(name, permitted_names) for name in names):
         raise CertificateRejected(
             Reason.OUT_OF_SCOPE,
             f"name constraint violated: {certificate_identity(ca)} permits only names under "
-            f"{', '.join(permitted)}, but {certificate_identity(certificate)} covers "
+            f"{', '.join(permitted_names)}, but {certificate_identity(certificate)} covers "
             f"{', '.join(names or ['all names'])}",
         )

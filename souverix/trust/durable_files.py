@@ -21,9 +21,9 @@ def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bo
         private: Whether to use mode 0600 instead of 0644.
         replace: If false, an existing file causes `FileExistsError`.
     """
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(_TOKEN_BYTES)}")
+    temp_path = path.with_name(f".{path.name}.{secrets.token_hex(_TOKEN_BYTES)}")
     descriptor = os.open(
-        temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o644
+        temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o644
     )
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -31,11 +31,11 @@ def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bo
             file.flush()
             os.fsync(file.fileno())
         if replace:
-            temporary.replace(path)
+            temp_path.replace(path)
         else:
-            path.hardlink_to(temporary)  # Unlike a rename, this fails if the file exists.
+            path.hardlink_to(temp_path)  # Unlike a rename, this fails if the file exists.
     finally:
-        temporary.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
     sync_directory(path.parent)
 
 

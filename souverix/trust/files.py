@@ -348,7 +348,7 @@ def _check_private(path: Path) -> None:
 def file_stamp(path: Path) -> object:
     """Returns a value that changes whenever a file is modified or replaced, or None if the file does not exist."""
     try:
-        status = path.stat()
+        file_stat = path.stat()
     except OSError:
         return None
-    return (status.st_mtime_ns, status.st_size, status.st_ino)
+    return (file_stat.st_mtime_ns, file_stat.st_size, file_stat.st_ino)

@@ -111,11 +111,11 @@ def _parse_lineage(certificate: x509.Certificate) -> Lineage:
         fingerprints = base64.b64decode(match[3], validate=True)
     except ValueError as error:
         raise _malformed_lineage_error() from error
-    count, rest = divmod(len(fingerprints), _HASH_BYTES)
+    count, leftover_bytes = divmod(len(fingerprints), _HASH_BYTES)
     in_order = (
         lineage_start_s <= _unix_seconds(not_before) <= lifetime_start_s <= _unix_seconds(not_after)
     )
-    if rest or not 0 < count <= MAX_RENEWED_FROM or not in_order:
+    if leftover_bytes or not 0 < count <= MAX_RENEWED_FROM or not in_order:
         raise _malformed_lineage_error()
     return Lineage(
         _EPOCH + timedelta(seconds=lineage_start_s),

@@ -41,12 +41,12 @@ def declared_secrets(config: ResolvedConfig) -> list[tuple[SecretPath, str]]:
     return secrets
 
 
-def desired_state_digest(desired: ResolvedConfig) -> bytes:
+def desired_state_digest(desired_state: ResolvedConfig) -> bytes:
     """Returns a desired state's digest, excluding `secrets`, whose ciphertext changes with every encryption."""
-    if desired.secrets:
-        desired = ResolvedConfig.FromString(desired.SerializeToString())
-        desired.secrets.clear()
-    return message_digest(desired)
+    if desired_state.secrets:
+        desired_state = ResolvedConfig.FromString(desired_state.SerializeToString())
+        desired_state.secrets.clear()
+    return message_digest(desired_state)
 
 
 def endorse_key(public_key: bytes, message: bytes, credentials: Credentials) -> EncryptionKey:

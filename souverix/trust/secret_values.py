@@ -125,7 +125,7 @@ def decrypt_secrets(
     document: Json,
     key: Keys,
     path: SecretPath = (),
-    delivered: Mapping[str, str] | None = None,
+    delivered_secrets: Mapping[str, str] | None = None,
 ) -> Json:
     """Returns a copy of a document with all secret values decrypted. Raises SecretUnreadable.
 
@@ -137,14 +137,14 @@ def decrypt_secrets(
     """
     if isinstance(document, dict):
         return {
-            name: decrypt_secrets(child, key, (*path, name), delivered)
+            name: decrypt_secrets(child, key, (*path, name), delivered_secrets)
             for name, child in document.items()
         }
     if isinstance(document, list):
-        return [decrypt_secrets(item, key, path, delivered) for item in document]
+        return [decrypt_secrets(item, key, path, delivered_secrets) for item in document]
     if isinstance(document, str) and document.startswith(PREFIX):
         return _decrypt_value(
-            (delivered or {}).get(compute_secret_id(document), document), key, path
+            (delivered_secrets or {}).get(compute_secret_id(document), document), key, path
         )
     return document
 
@@ -166,11 +166,11 @@ def merge_secret_fields(fields: SecretFields, other: SecretFields) -> SecretFiel
 
 def conceal_secrets(
     document: Json,
-    secret: SecretFields,
-    declared: Sequence[Json],
+    secret_fields: SecretFields,
+    declared_values: Sequence[Json],
     key: Keys,
     path: SecretPath = (),
-    delivered: Mapping[str, str] | None = None,
+    delivered_secrets: Mapping[str, str] | None = None,
 ) -> Json:
     """Replaces the plaintext secrets in a document with ciphertext, so that the document can leave the node.
 
@@ -185,26 +185,29 @@ def conceal_secrets(
         path: The field path of `document`, if it is nested.
         delivered: Domain secrets that were re-encrypted for `key`, by secret ID.
     """
-    if isinstance(document, dict) and secret:
-        levels: list[dict[str, Json]] = [
-            candidate for candidate in declared if isinstance(candidate, dict)
+    if isinstance(document, dict) and secret_fields:
+        declared_objects: list[dict[str, Json]] = [
+            candidate for candidate in declared_values if isinstance(candidate, dict)
         ]
         return document | {
             name: conceal_secrets(
                 document[name],
                 subtree,
-                [level[name] for level in levels if name in level],
+                [level[name] for level in declared_objects if name in level],
                 key,
                 (*path, name),
-                delivered,
+                delivered_secrets,
             )
-            for name, subtree in secret.items()
+            for name, subtree in secret_fields.items()
             if name in document
         }
-    canonical = rfc8785.dumps(document)
-    for candidate in declared:
+    canonical_json = rfc8785.dumps(document)
+    for candidate in declared_values:
         try:
-            if rfc8785.dumps(decrypt_secrets(candidate, key, path, delivered)) == canonical:
+            if (
+                rfc8785.dumps(decrypt_secrets(candidate, key, path, delivered_secrets))
+                == canonical_json
+            ):
                 return candidate
         except SecretUnreadable:
             continue

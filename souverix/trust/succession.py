@@ -62,32 +62,34 @@ def sign_succession(root: IssuingCa, successor: x509.Certificate) -> Succession:
 
 
 def find_reachable_roots(
-    trusted: Iterable[x509.Certificate], successions: Sequence[Succession]
+    trusted_roots: Iterable[x509.Certificate], successions: Sequence[Succession]
 ) -> set[x509.Certificate]:
     """Returns the trusted roots plus all roots that replace them through validly signed rotations.
 
     Raises `CertificateRejected`.
     """
-    reachable_roots = set(trusted)
+    reachable_roots = set(trusted_roots)
     for succession in successions[-MAX_SUCCESSIONS:]:
-        previous, successor = parse_der(succession.previous), parse_der(succession.next)
-        if previous in reachable_roots and is_signed_by_tls_key(
-            previous.public_key(), _succession_message(previous, successor), succession.signature
+        predecessor, successor = parse_der(succession.previous), parse_der(succession.next)
+        if predecessor in reachable_roots and is_signed_by_tls_key(
+            predecessor.public_key(),
+            _succession_message(predecessor, successor),
+            succession.signature,
         ):
             reachable_roots.add(successor)
     return reachable_roots
 
 
 def select_trusted_roots(
-    trusted: Sequence[x509.Certificate], bundle: trust_pb2.TrustBundle
+    trusted_roots: Sequence[x509.Certificate], bundle: trust_pb2.TrustBundle
 ) -> tuple[x509.Certificate, ...]:
-    """Returns the new set of trusted roots: the bundle's roots that are reachable from `trusted`.
+    """Returns the new set of trusted roots: the bundle's roots that are reachable from `trusted_roots`.
 
-    If none is reachable, returns `trusted` unchanged. Raises `CertificateRejected`.
+    If none is reachable, returns `trusted_roots` unchanged. Raises `CertificateRejected`.
     """
-    reachable_roots = find_reachable_roots(trusted, bundle.successions)
+    reachable_roots = find_reachable_roots(trusted_roots, bundle.successions)
     bundle_roots = (parse_der(root) for root in bundle.roots[:MAX_ROOTS])
-    return tuple(root for root in bundle_roots if root in reachable_roots) or tuple(trusted)
+    return tuple(root for root in bundle_roots if root in reachable_roots) or tuple(trusted_roots)
 
 
 def apply_trust_bundle(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> Credentials:
@@ -187,25 +189,27 @@ def summarize_installed_trust(
     )
 
 
-def is_bundle_installed(installed: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle) -> bool:
+def is_bundle_installed(
+    installed_trust: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle
+) -> bool:
     """Returns whether a holder has exactly the roots, CAs and withdrawn keys in a trust bundle."""
     root_ids, ca_ids = (
         [hashlib.sha256(der).digest()[:ID_BYTES] for der in certificates]
         for certificates in (bundle.roots, bundle.authorities)
     )
     return (
-        installed.authorities == ca_ids
-        and (not root_ids or installed.roots == root_ids)
-        and installed.withdrawn_keys == _key_list_id(bundle.withdrawn_keys)
+        installed_trust.authorities == ca_ids
+        and (not root_ids or installed_trust.roots == root_ids)
+        and installed_trust.withdrawn_keys == _key_list_id(bundle.withdrawn_keys)
     )
 
 
-def truncate_installed_trust(installed: trust_pb2.InstalledTrust) -> trust_pb2.InstalledTrust:
+def truncate_installed_trust(installed_trust: trust_pb2.InstalledTrust) -> trust_pb2.InstalledTrust:
     """Truncates an untrusted `InstalledTrust` report to the sizes that a valid report can have."""
     return trust_pb2.InstalledTrust(
-        roots=[root_id[:ID_BYTES] for root_id in installed.roots[:MAX_ROOTS]],
-        authorities=[ca_id[:ID_BYTES] for ca_id in installed.authorities[:MAX_CHAIN_LENGTH]],
-        withdrawn_keys=installed.withdrawn_keys[:ID_BYTES],
+        roots=[root_id[:ID_BYTES] for root_id in installed_trust.roots[:MAX_ROOTS]],
+        authorities=[ca_id[:ID_BYTES] for ca_id in installed_trust.authorities[:MAX_CHAIN_LENGTH]],
+        withdrawn_keys=installed_trust.withdrawn_keys[:ID_BYTES],
     )
 
 

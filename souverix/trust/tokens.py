@@ -177,20 +177,20 @@ def parse_keys(data: bytes) -> TokenKeys:
     if len(entries) > MAX_KEYS:
         raise FilesUnusable(f"too many keys ({len(entries)}, limit {MAX_KEYS})")
     keys: dict[tuple[str, str], jwt.PyJWK] = {}
-    duplicates, skipped = set(), []
+    duplicates, skipped_keys = set(), []
     for index, entry in enumerate(entries):
         location = f"keys[{index}]"
         if not isinstance(entry, dict):
-            skipped.append(f"{location} is not a JSON object")
+            skipped_keys.append(f"{location} is not a JSON object")
             continue
         _check_public(entry, location)
         key_id = entry.get("kid")
         if not isinstance(key_id, str) or not 0 < len(key_id) <= MAX_KEY_ID:
-            skipped.append(f"{location} must have a kid of 1 to {MAX_KEY_ID} characters")
+            skipped_keys.append(f"{location} must have a kid of 1 to {MAX_KEY_ID} characters")
             continue
         result = _parse_signing_key(entry)
         if isinstance(result, str):
-            skipped.append(f"{location} (kid {key_id!r}) {result}")
+            skipped_keys.append(f"{location} (kid {key_id!r}) {result}")
             continue
         # Providers may share one ID between keys with different uses or types (RFC 7517 §4.5).
         name = (key_id, result.algorithm_name)
@@ -199,10 +199,12 @@ def parse_keys(data: bytes) -> TokenKeys:
         keys[name] = result
     for name in sorted(duplicates):
         del keys[name]
-        skipped.append(f"multiple {name[1]} keys have the kid {name[0]!r}; ignoring all of them")
+        skipped_keys.append(
+            f"multiple {name[1]} keys have the kid {name[0]!r}; ignoring all of them"
+        )
     if not keys:
-        raise FilesUnusable("; ".join(["no usable keys", *skipped]))
-    return TokenKeys(keys, tuple(skipped))
+        raise FilesUnusable("; ".join(["no usable keys", *skipped_keys]))
+    return TokenKeys(keys, tuple(skipped_keys))
 
 
 def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) -> TokenUser:

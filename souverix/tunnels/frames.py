@@ -11,7 +11,7 @@ from souverix.v1.tunnel_pb2 import TunnelEnd, TunnelFrame
 #: Maximum length in characters of an error message from downstream. It must fit in a gRPC status.
 MAX_REASON_LENGTH = 400
 
-_FAILURES = {code.value[0]: code for code in StatusCode if code is not StatusCode.OK}
+_FAILURE_CODES = {code.value[0]: code for code in StatusCode if code is not StatusCode.OK}
 
 
 class TunnelError(Exception):
@@ -24,7 +24,7 @@ class TunnelError(Exception):
     @classmethod
     def from_proto(cls, end: TunnelEnd) -> TunnelError:
         """Converts an error received from a downstream hop."""
-        code = _FAILURES.get(end.status_code, StatusCode.UNKNOWN)
+        code = _FAILURE_CODES.get(end.status_code, StatusCode.UNKNOWN)
         return cls(end.message[:MAX_REASON_LENGTH], code)
 
 

@@ -51,14 +51,14 @@ def get_contexts(session: Session) -> None:
     souverixctl config get-contexts
     """
     file = ContextsFile.read()
-    current = active_context_name(session.context_name)
+    current_name = active_context_name(session.context_name)
     if not session.output.is_table:
-        session.output.document({"current": current, "contexts": file.contexts})
+        session.output.document({"current": current_name, "contexts": file.contexts})
         return
-    unmarked = "" if session.output.rows_only else " "  # A table shows an empty cell as "-".
+    blank_marker = "" if session.output.rows_only else " "  # A table shows an empty cell as "-".
     rows = [
         [
-            "*" if name == current else unmarked,
+            "*" if name == current_name else blank_marker,
             name,
             *(fields.get(field, "") for field in _COLUMNS.values()),
         ]

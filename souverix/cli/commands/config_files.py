@@ -108,12 +108,12 @@ def _add_proposed_changes(
 ) -> None:
     """Adds the policy and node changes from the resource files at `path` to a preview request."""
     for change in plan_changes(session, *read_declarations(path), prune=False, take_over=True):
-        proposed = change.after
+        proposed_resource = change.after
         if change.kind.noun == "policy":
-            request.policies.add(name=proposed.name, spec=proposed.spec)
-        elif proposed.name == request.name:
-            request.spec.CopyFrom(proposed.spec)
-            request.desired_state.CopyFrom(proposed.desired_state)
+            request.policies.add(name=proposed_resource.name, spec=proposed_resource.spec)
+        elif proposed_resource.name == request.name:
+            request.spec.CopyFrom(proposed_resource.spec)
+            request.desired_state.CopyFrom(proposed_resource.desired_state)
             if "domain" in change.values:
                 session.output.warn("the preview ignores the node's move to another domain")
         elif change.kind.field == "artifact":
@@ -147,11 +147,11 @@ def _render_files(
             templates = merge_templates(
                 release.templates, policy_templates, release.manifest.policy_files or None
             )
-            rendered = render(templates, _redact_secrets(values), reply.labels)
+            render_result = render(templates, _redact_secrets(values), reply.labels)
         except ValueError as error:
             errors.append(f"{name}: {error}")
         else:
-            files.update({f"{name}/{path}": text for path, text in rendered.files.items()})
+            files.update({f"{name}/{path}": text for path, text in render_result.files.items()})
     return files, errors, unknown_components
 
 
@@ -177,12 +177,14 @@ def _redact_secrets(value: Any) -> Any:
     return f"<secret {compute_secret_id(value)[:8]}>" if is_secret else value
 
 
-def _format_diff(name: str, before: str | None, after: str | None) -> str:
-    if before == after:
+def _format_diff(name: str, old_text: str | None, new_text: str | None) -> str:
+    if old_text == new_text:
         return ""
-    old, new = ([] if text is None else text.split("\n") for text in (before, after))
+    old_lines, new_lines = (
+        [] if text is None else text.split("\n") for text in (old_text, new_text)
+    )
     # Drop the empty item after a trailing newline, unless only one side ends with a newline.
-    if not any(old[-1:] + new[-1:]) and (before or after):
-        old, new = old[:-1], new[:-1]
-    names = ["/dev/null" if text is None else name for text in (before, after)]
-    return "\n".join(difflib.unified_diff(old, new, names[0], names[1], lineterm=""))
+    if not any(old_lines[-1:] + new_lines[-1:]) and (old_text or new_text):
+        old_lines, new_lines = old_lines[:-1], new_lines[:-1]
+    names = ["/dev/null" if text is None else name for text in (old_text, new_text)]
+    return "\n".join(difflib.unified_diff(old_lines, new_lines, names[0], names[1], lineterm=""))

@@ -38,10 +38,10 @@ KINDS = {
 }
 
 #: The kinds that exist exactly once per domain. They cannot be created, listed, labeled or deleted.
-SINGLETONS = (SUPPLY_POLICIES, ATTESTATION_POLICIES)
+SINGLETON_KINDS = (SUPPLY_POLICIES, ATTESTATION_POLICIES)
 
 #: The kinds whose document is the whole spec, so that removing a field from the file removes it from the fleet.
-POLICY_KINDS = (POLICIES, *SINGLETONS)
+POLICY_KINDS = (POLICIES, *SINGLETON_KINDS)
 
 #: Only files with these extensions are read from a directory.
 FILE_SUFFIXES = (".yaml", ".yml", ".json")
@@ -61,19 +61,19 @@ class Declaration:
 
     def apply_to(self, current: Any) -> Any:
         """Returns a copy of `current` with the declared fields applied, or a new resource if `current` is None."""
-        updated = self.kind.message(name=self.resource.name)
+        updated_resource = self.kind.message(name=self.resource.name)
         if current is not None:
-            updated.CopyFrom(current)
+            updated_resource.CopyFrom(current)
         self.field_mask.MergeMessage(
-            self.resource, updated, replace_message_field=True, replace_repeated_field=True
+            self.resource, updated_resource, replace_message_field=True, replace_repeated_field=True
         )
         if self.kind is SUPPLY_POLICIES and current is not None:
             # Applying an outdated file must not remove published key rotation records, because offline nodes need the
             # full chain.
-            published = current.spec.pin_successions
-            if set(updated.spec.pin_successions) < set(published):
-                updated.spec.pin_successions[:] = published
-        return updated
+            published_successions = current.spec.pin_successions
+            if set(updated_resource.spec.pin_successions) < set(published_successions):
+                updated_resource.spec.pin_successions[:] = published_successions
+        return updated_resource
 
 
 def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
@@ -95,10 +95,10 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
                     owners[_parse_owner(document["owner"])] = location
                     continue
                 declaration = parse_declaration(document, location)
-                existing = declarations.setdefault(declaration.resource.name, declaration)
-                if existing is not declaration:
+                first_declaration = declarations.setdefault(declaration.resource.name, declaration)
+                if first_declaration is not declaration:
                     raise BadInput(
-                        f"{declaration.resource.name} is already declared in {existing.location}",
+                        f"{declaration.resource.name} is already declared in {first_declaration.location}",
                         "remove the duplicate declaration",
                     )
     if len(owners) > 1:
@@ -122,14 +122,14 @@ def serialize_resource(kind: Resource, resource: Any) -> tuple[Path, dict[str, A
         path = Path(resource.domain, resource.name.removeprefix(f"domains/{resource.domain}/"))
     if path.is_absolute() or ".." in path.parts:
         raise ClientError(f"the controller returned an invalid resource name: {resource.name}")
-    exported = kind.message()
-    exported.CopyFrom(resource)
-    if get_owner(exported):
-        del exported.spec.labels[OWNER_LABEL]
+    exported_resource = kind.message()
+    exported_resource.CopyFrom(resource)
+    if get_owner(exported_resource):
+        del exported_resource.spec.labels[OWNER_LABEL]
     content = {
         # Protobuf maps are unordered, so sort the keys to keep exports stable.
         field: json.loads(json.dumps(value, sort_keys=True))
-        for field, value in declared_fields(kind, exported).items()
+        for field, value in declared_fields(kind, exported_resource).items()
     }
     key = next(key for key, candidate in KINDS.items() if candidate is kind)
     return path.with_suffix(".yaml"), {key: {"name": resource.name} | content}
@@ -163,9 +163,9 @@ def find_resource_files(path: Path) -> Iterator[Path]:
             yield file
 
 
-def _reject_plaintext_secret(text: str, names: tuple[str, ...]) -> str:
+def _reject_plaintext_secret(text: str, field_path: tuple[str, ...]) -> str:
     raise BadInput(
-        f"{'.'.join(names)} is a plaintext secret, which must not be stored in a repository",
+        f"{'.'.join(field_path)} is a plaintext secret, which must not be stored in a repository",
         "encrypt it with `souverixctl create secrets -f FILE`",
     )
 

@@ -14,7 +14,7 @@ from souverix.cli import options
 from souverix.cli.commands.declarations import (
     KINDS,
     POLICY_KINDS,
-    SINGLETONS,
+    SINGLETON_KINDS,
     Declaration,
     declared_fields,
     get_owner,
@@ -77,20 +77,22 @@ class ResourceChange:
         """Whether the change overwrites a conflicted value, which implicitly resolves the conflict."""
         if self.before is None:
             return False
-        conflicted = set(getattr(self.before, "conflicted_aspects", ()))
+        conflicted_aspects = set(getattr(self.before, "conflicted_aspects", ()))
         if self.after is None:
-            return aspect_names.EXISTENCE in conflicted
+            return aspect_names.EXISTENCE in conflicted_aspects
         if self.kind is not NODES:
-            return bool(conflicted - {aspect_names.EXISTENCE, aspect_names.AUTHORITY})
+            return bool(conflicted_aspects - {aspect_names.EXISTENCE, aspect_names.AUTHORITY})
         aspects = {"spec": aspect_names.NODE_SPEC, "desiredState": aspect_names.DESIRED_STATE}
-        return any(aspects.get(path.partition(".")[0]) in conflicted for path in self.values)
+        return any(
+            aspects.get(path.partition(".")[0]) in conflicted_aspects for path in self.values
+        )
 
     @property
     def request(self) -> Any:
         """The request that applies the change. It carries the etag, so it fails after a concurrent modification."""
         if self.after is None:
             return self.kind.request("Delete", name=self.before.name, etag=self.before.etag)
-        if self.before is None and self.kind not in SINGLETONS:
+        if self.before is None and self.kind not in SINGLETON_KINDS:
             return self.kind.build_create_request(self.after)
         if self.kind in POLICY_KINDS:
             policy = self.kind.message(name=self.name, etag=self.after.etag, spec=self.after.spec)
@@ -99,9 +101,9 @@ class ResourceChange:
         # Send each changed top-level spec field in full. The etag guarantees that no other edit is overwritten.
         update_paths = {".".join(path.split(".")[:2]) for path in self.values}
         request.update_mask.FromJsonString(",".join(sorted(update_paths)))
-        updated = getattr(request, self.kind.field)
-        request.update_mask.MergeMessage(self.after, updated)
-        updated.name, updated.etag = self.before.name, self.before.etag
+        updated_resource = getattr(request, self.kind.field)
+        request.update_mask.MergeMessage(self.after, updated_resource)
+        updated_resource.name, updated_resource.etag = self.before.name, self.before.etag
         return request
 
 
@@ -148,20 +150,24 @@ def plan_changes(
     changes = []
     with session.output.progress() as progress:
         for declaration in progress.track(declarations, description="comparing"):
-            before = _fetch_current(session, declaration)
-            after = declaration.apply_to(before)
-            if declaration.kind not in SINGLETONS and (new_owner := owner or get_owner(before)):
-                after.spec.labels[OWNER_LABEL] = new_owner
-            blocker = _find_blocker(declaration.location, before, after, owner, take_over)
-            change = ResourceChange(declaration.kind, before, after, blocker)
-            if before is None or change.values:
+            current_resource = _fetch_current(session, declaration)
+            desired_resource = declaration.apply_to(current_resource)
+            if declaration.kind not in SINGLETON_KINDS and (
+                new_owner := owner or get_owner(current_resource)
+            ):
+                desired_resource.spec.labels[OWNER_LABEL] = new_owner
+            blocker = _find_blocker(
+                declaration.location, current_resource, desired_resource, owner, take_over
+            )
+            change = ResourceChange(declaration.kind, current_resource, desired_resource, blocker)
+            if current_resource is None or change.values:
                 changes.append(change)
     if not prune:
         return changes
     names = {declaration.resource.name for declaration in declarations}
     owner_filter = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
     for kind in reversed(
-        [candidate for candidate in KINDS.values() if candidate not in SINGLETONS]
+        [candidate for candidate in KINDS.values() if candidate not in SINGLETON_KINDS]
     ):
         # Domains are listed parents first, but must be deleted children first.
         resources = list(reversed(list_resources(session, kind, filter=owner_filter)))
@@ -188,8 +194,8 @@ def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) ->
     }
     filters = defaultdict(list)
     for change in unblocked_changes:
-        if affected := change.kind.affected_nodes(change.before, change.after):
-            filters[affected.domain].append(affected.filter)
+        if affected_nodes := change.kind.affected_nodes(change.before, change.after):
+            filters[affected_nodes.domain].append(affected_nodes.filter)
     created_names = {change.after.name for change in unblocked_changes if change.before is None}
     subtrees = [
         Subtree(domain, any_of(node_filters))
@@ -220,27 +226,27 @@ def _fetch_current(session: Session, declaration: Declaration) -> Any:
 
 
 def _find_blocker(
-    location: str, before: Any, after: Any, owner: str, take_over: bool
+    location: str, current_resource: Any, desired_resource: Any, owner: str, take_over: bool
 ) -> BadInput | None:
     """Returns an error if the resource has a different owner or domain than the files declare, or None otherwise."""
-    current_owner = get_owner(before)
+    current_owner = get_owner(current_resource)
     if current_owner not in ("", owner) and not take_over:
         return BadInput(
             f"{location}: the resource is owned by {current_owner}",
             f"change it in the files owned by {current_owner}, or use --take-over",
         )
-    domain = getattr(after, "domain", "")
-    if before is not None and domain != getattr(before, "domain", ""):
+    domain = getattr(desired_resource, "domain", "")
+    if current_resource is not None and domain != getattr(current_resource, "domain", ""):
         return BadInput(
-            f"{location}: the node is in domain {before.domain}, but the file specifies {domain}",
-            f"fix the file, or move the node: souverixctl set placement {before.id} --domain {domain}",
+            f"{location}: the node is in domain {current_resource.domain}, but the file specifies {domain}",
+            f"fix the file, or move the node: souverixctl set placement {current_resource.id} --domain {domain}",
         )
     return None
 
 
 def list_resources(session: Session, kind: Resource, **fields: Any) -> Sequence[Any]:
     """Lists all resources of a kind, with their declarable fields and conflicts. Raises ApiError."""
-    if kind in SINGLETONS:
+    if kind in SINGLETON_KINDS:
         domains = list_resources(session, KINDS["domain"], **fields)
         names = (options.full_name(kind.names, domain.id) for domain in domains)
         policies = (kind.fetch(session, name)[1] for name in names)

@@ -141,18 +141,18 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     elif sys.stdin.isatty() and not yes:
         click.confirm(f"Apply {format_count(len(changes), 'change')}?", abort=True, err=True)
     receipts, failures, deferred_prunes = [], [], {}
-    pending = {change.name: change for change in changes}
+    pending_changes = {change.name: change for change in changes}
     with output.progress() as progress:
         for change in progress.track(changes, description="applying"):
             try:
                 if change.blocker:
                     raise change.blocker
-                if blockers := find_prune_blockers(session, change, pending.values()):
+                if blockers := find_prune_blockers(session, change, pending_changes.values()):
                     deferred_prunes[change.subject] = blockers
                     continue
                 receipts.append(session.connection.call(change.request).receipt)
                 if not receipts[-1].arrival_pending:
-                    del pending[change.name]
+                    del pending_changes[change.name]
             except ClientError as failure:
                 failures.append((change, failure))
     output.note(f"{format_count(len(receipts), 'change')} applied")
@@ -279,10 +279,10 @@ def _preview_change(
         return fields, [*lines, f"plan: unknown ({error.message})"]
     fields["preview"] = as_document(preview)
     lines += format_plan(preview)
-    if ignored := [other.subject for other in changes if other.kind in _PLAN_INPUTS]:
-        more_suffix = f" and {len(ignored) - 1} more" if ignored[1:] else ""
-        fields["previewIgnores"] = ignored
-        lines.append(f"note: the plan ignores the changes to {ignored[0]}{more_suffix}")
+    if ignored_subjects := [other.subject for other in changes if other.kind in _PLAN_INPUTS]:
+        more_suffix = f" and {len(ignored_subjects) - 1} more" if ignored_subjects[1:] else ""
+        fields["previewIgnores"] = ignored_subjects
+        lines.append(f"note: the plan ignores the changes to {ignored_subjects[0]}{more_suffix}")
     return fields, lines
 
 

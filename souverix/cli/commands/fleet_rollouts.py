@@ -22,30 +22,32 @@ from souverix.v1 import policy_pb2, rollout_pb2
 def preview_policy_change(
     session: Session,
     change: ResourceChange,
-    earlier: Sequence[ResourceChange],
+    earlier_changes: Sequence[ResourceChange],
     blockers: Sequence[str],
     *,
     thorough: bool,
 ) -> policy_pb2.PreviewPolicyResponse:
-    """Previews a policy change, assuming that the `earlier` changes and the policies named in `blockers` have finished
+    """Previews a policy change, assuming that the `earlier_changes` changes and the policies named in `blockers` have finished
     rolling out.
 
     Raises BadInput if the policy is invalid, and ApiError if the controller cannot compute a plan.
     """
-    preceding = {
-        other.name: other.after for other in earlier if other.kind is POLICIES and not other.blocker
+    preceding_policies = {
+        earlier_change.name: earlier_change.after
+        for earlier_change in earlier_changes
+        if earlier_change.kind is POLICIES and not earlier_change.blocker
     }
-    for name in sorted(set(blockers) - {other.name for other in earlier}):
+    for name in sorted(set(blockers) - {earlier_change.name for earlier_change in earlier_changes}):
         try:
-            _, preceding[name] = POLICIES.fetch(session, name)
+            _, preceding_policies[name] = POLICIES.fetch(session, name)
         except ApiError as error:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
-            preceding[name] = None
+            preceding_policies[name] = None
     request = policy_pb2.PreviewPolicyRequest(
         name=change.name, spec=change.after and change.after.spec, thorough=thorough
     )
-    for name, policy in preceding.items():
+    for name, policy in preceding_policies.items():
         request.preceding.add(name=name, spec=policy and policy.spec)
     try:
         return session.connection.call(request)
@@ -62,23 +64,23 @@ def preview_policy_change(
 
 
 def find_prune_blockers(
-    session: Session, change: ResourceChange, pending: Collection[ResourceChange]
+    session: Session, change: ResourceChange, pending_changes: Collection[ResourceChange]
 ) -> list[str]:
     """Returns the policies that must finish rolling out before `change` can delete its policy. Raises ApiError.
 
-    `pending` lists the changes in the current `apply` run that have not taken effect yet, including failed changes.
+    `pending_changes` lists the changes in the current `apply` run that have not taken effect yet, including failed changes.
     """
     if change.kind is not POLICIES or change.after is not None:
         return []
     domain, components = change.before.domain, _fetch_active_components(session, change.before)
     prefix = f"domains/{domain}/policies/"
-    edits = [other for other in pending if other.name.startswith(prefix)]
+    edits = [other for other in pending_changes if other.name.startswith(prefix)]
     # A constraints-only policy is deleted last, because any pending policy in its domain could be its replacement.
     if not components:
         return sorted(edit.name for edit in edits if edit.after is not None)
     # Deleted policies are included, because their values remain on nodes until the deletion has rolled out.
     request = rollout_pb2.ListRolloutsRequest(domain=domain)
-    unfinished: dict[str, set[str]] = {
+    components_by_rollout: dict[str, set[str]] = {
         rollout.name: _fetch_historical_components(session, rollout.name)
         for rollout in session.connection.fetch_all(request).rollouts
         if rollout.name.startswith(prefix) and not rollout.complete
@@ -86,16 +88,21 @@ def find_prune_blockers(
     for edit in edits:
         if edit.after is not None:
             before = edit.before.spec.components if edit.before else ()
-            unfinished.setdefault(edit.name, set()).update(before, edit.after.spec.components)
+            components_by_rollout.setdefault(edit.name, set()).update(
+                before, edit.after.spec.components
+            )
         elif precedence_key(edit.before) < precedence_key(change.before):
             # Delete the lower-precedence policy first. Otherwise its values would take effect when this policy is
             # deleted.
-            unfinished.setdefault(edit.name, set()).update(edit.before.spec.components)
+            components_by_rollout.setdefault(edit.name, set()).update(edit.before.spec.components)
         else:
-            unfinished.pop(edit.name, None)
+            components_by_rollout.pop(edit.name, None)
     return prune_blockers(
         components,
-        ((name, policy_components, False) for name, policy_components in unfinished.items()),
+        (
+            (name, policy_components, False)
+            for name, policy_components in components_by_rollout.items()
+        ),
     )
 
 
@@ -106,10 +113,10 @@ def find_unfinished_rollouts(
     names = {
         declaration.resource.name for declaration in declarations if declaration.kind is POLICIES
     }
-    unchanged = sorted(names - {change.name for change in changes})
+    unchanged_names = sorted(names - {change.name for change in changes})
     return [
         rollout
-        for rollout in (_fetch_rollout(session, name) for name in unchanged)
+        for rollout in (_fetch_rollout(session, name) for name in unchanged_names)
         if not rollout.complete
         or any(wave.failed or wave.stuck or wave.blocked for wave in rollout.waves)
     ]

@@ -80,9 +80,9 @@ def _config_home() -> Path:
 
 def _auth_files() -> list[Path]:
     runtime = os.environ.get("XDG_RUNTIME_DIR")
-    default = f"{runtime}/containers" if runtime else f"/run/containers/{os.getuid()}"
+    default_directory = f"{runtime}/containers" if runtime else f"/run/containers/{os.getuid()}"
     return [
-        Path(os.environ.get("REGISTRY_AUTH_FILE") or f"{default}/auth.json"),
+        Path(os.environ.get("REGISTRY_AUTH_FILE") or f"{default_directory}/auth.json"),
         _config_home() / "containers" / "auth.json",
         Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json",
     ]

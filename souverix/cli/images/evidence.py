@@ -21,7 +21,7 @@ MAX_ATTACHMENTS = 256
 
 _SIMPLE_SIGNING = "application/vnd.dev.cosign.simplesigning.v1+json"
 _ENVELOPES = ("application/vnd.dsse.envelope.v1+json", "application/vnd.dev.sigstore.bundle")
-_SBOMS = ("application/vnd.cyclonedx+json", "application/spdx+json", "text/spdx+json")
+_SBOM_MEDIA_TYPES = ("application/vnd.cyclonedx+json", "application/spdx+json", "text/spdx+json")
 _SBOM_STATEMENTS = (envelopes.CYCLONEDX_TYPE, *envelopes.SPDX_TYPES)
 
 
@@ -85,9 +85,9 @@ def _find_evidence_layers(
             continue
         if isinstance(manifest, oci.Manifest):
             for layer in manifest.layers:
-                if layer.media_type.startswith((_SIMPLE_SIGNING, *_ENVELOPES, *_SBOMS)):
+                if layer.media_type.startswith((_SIMPLE_SIGNING, *_ENVELOPES, *_SBOM_MEDIA_TYPES)):
                     yield layer
-                elif manifest.artifact_type in _SBOMS:
+                elif manifest.artifact_type in _SBOM_MEDIA_TYPES:
                     yield layer._replace(media_type=manifest.artifact_type)
     for entry in reader.entries.values():
         if entry.annotations.get("vnd.docker.reference.digest") == digest:
@@ -104,7 +104,7 @@ def _add_layer(evidence: Evidence, reader: ImageReader, layer: oci.Descriptor, d
     if layer.size_bytes > limit_bytes:
         raise BadDocument("DOCUMENT_TOO_LARGE", f"the document exceeds {limit_bytes} bytes")
     data = reader.document(layer.digest, layer.size_bytes)
-    if layer.media_type.startswith(_SBOMS):
+    if layer.media_type.startswith(_SBOM_MEDIA_TYPES):
         evidence.sboms.append(Sbom(data))
         return
     if layer.media_type == envelopes.PAYLOAD_TYPE:
@@ -120,13 +120,13 @@ def _add_layer(evidence: Evidence, reader: ImageReader, layer: oci.Descriptor, d
     # signer's statement about a different image.
     if digest.partition(":")[2] not in statement.subjects:
         raise BadDocument("SUBJECT_MISMATCH", "the statement refers to a different image")
-    signed = SignedDocument(data, _extract_certificates(layer))
+    signed_document = SignedDocument(data, _extract_certificates(layer))
     if statement.predicate_type == envelopes.COSIGN_TYPE:
-        evidence.signatures.append(signed)
+        evidence.signatures.append(signed_document)
     elif statement.predicate_type in _SBOM_STATEMENTS:
-        evidence.sboms.append(_extract_sbom(statement, signed))
+        evidence.sboms.append(_extract_sbom(statement, signed_document))
     else:
-        evidence.attestations.append(signed)
+        evidence.attestations.append(signed_document)
 
 
 def _extract_sbom(statement: envelopes.Statement, attestation: SignedDocument | None) -> Sbom:
@@ -141,8 +141,8 @@ def _extract_sbom(statement: envelopes.Statement, attestation: SignedDocument | 
 
 def _extract_certificates(layer: oci.Descriptor) -> tuple[bytes, ...]:
     """Returns the signer's certificate chain, which cosign 2 stores in layer annotations."""
-    names = ("dev.sigstore.cosign/certificate", "dev.sigstore.cosign/chain")
-    pem = "\n".join(layer.annotations.get(name, "") for name in names).strip()
+    annotation_keys = ("dev.sigstore.cosign/certificate", "dev.sigstore.cosign/chain")
+    pem = "\n".join(layer.annotations.get(name, "") for name in annotation_keys).strip()
     try:
         return tuple(map(to_der, x509.load_pem_x509_certificates(pem.encode()))) if pem else ()
     except (ValueError, x509.InvalidVersion) as error:

@@ -19,7 +19,7 @@ MAX_REFERRER_BYTES = 64 * 1024
 
 CHUNK_BYTES = 1024 * 1024
 
-_REFERENCE = re.compile(r"(.*?)(?::([^:/@]+))?(?:@(sha256:[0-9a-f]{64}))?\Z", re.DOTALL)
+_REFERENCE_PATTERN = re.compile(r"(.*?)(?::([^:/@]+))?(?:@(sha256:[0-9a-f]{64}))?\Z", re.DOTALL)
 
 #: The annotation values that `cosign save` uses for cosign 2 signatures and attestations.
 _COSIGN_KINDS = ("dev.cosignproject.cosign/sigs", "dev.cosignproject.cosign/atts")
@@ -29,7 +29,9 @@ class Layout(Source):
     """An image referenced as oci:DIRECTORY[:TAG][@DIGEST]. Tag and digest are optional if the layout has one image."""
 
     def __init__(self, reference: str) -> None:
-        directory, self.tag, self.digest = _REFERENCE.findall(reference.removeprefix(PREFIX))[0]
+        directory, self.tag, self.digest = _REFERENCE_PATTERN.findall(
+            reference.removeprefix(PREFIX)
+        )[0]
         self._directory = Path(directory)
         self.name = self._directory.resolve().name
         if not (self._directory / "index.json").is_file():
@@ -46,10 +48,10 @@ class Layout(Source):
             images = [entry for entry in self._entries if self._is_image(entry)]
             matches = [entry for entry in images if self.tag in ("", _entry_tag(entry))]
             if len({entry.digest for entry in matches}) != 1:
-                available = ", ".join(_entry_tag(entry) or entry.digest for entry in images)
+                available_images = ", ".join(_entry_tag(entry) or entry.digest for entry in images)
                 raise BadInput(
                     f"the reference must match exactly one image in {self._directory}; available "
-                    f"images: {available[:500] or 'none'}",
+                    f"images: {available_images[:500] or 'none'}",
                     "use oci:DIRECTORY:TAG or oci:DIRECTORY@DIGEST",
                 )
             self.digest, self.tag = matches[0].digest, _entry_tag(matches[0])

@@ -34,7 +34,7 @@ MAX_REDIRECTS = 5
 #: Maximum size of a token or error response.
 MAX_REPLY_BYTES = 64 * 1024
 
-_PARAMETER = re.compile(r'(\w+)=(?:"([^"]*)"|([^\s,]*))')
+_CHALLENGE_PARAMETER_PATTERN = re.compile(r'(\w+)=(?:"([^"]*)"|([^\s,]*))')
 _TOKEN = re.compile(r"[!-~]+")
 
 
@@ -178,22 +178,27 @@ class RegistryClient:
     def _get_client(self, url: httpx.URL) -> httpx.Client:
         """Returns the HTTP client for a URL's origin. Origins have separate clients because proxies may differ."""
         if _origin(url) not in self._clients:
-            proxy = (
+            proxy_options = (
                 {"trust_env": False} if _is_loopback(url) else httpx_options(str(url), os.environ)
             )
-            self._clients[_origin(url)] = httpx.Client(verify=self._tls, **proxy)
+            self._clients[_origin(url)] = httpx.Client(verify=self._tls, **proxy_options)
         return self._clients[_origin(url)]
 
     def _log_in(self, response: httpx.Response) -> bool:
         """Handles an authentication challenge. Returns whether there are new credentials to retry with."""
         challenges = response.headers.get_list("WWW-Authenticate")
-        schemes = {challenge.partition(" ")[0].lower(): challenge for challenge in challenges}
+        challenges_by_scheme = {
+            challenge.partition(" ")[0].lower(): challenge for challenge in challenges
+        }
         previous_authorization = self._authorization
-        if "bearer" in schemes:
-            matches = _PARAMETER.findall(schemes["bearer"])
-            parameters = {name.lower(): quoted or bare for name, quoted, bare in matches}
+        if "bearer" in challenges_by_scheme:
+            matches = _CHALLENGE_PARAMETER_PATTERN.findall(challenges_by_scheme["bearer"])
+            parameters = {
+                name.lower(): quoted_value or unquoted_value
+                for name, quoted_value, unquoted_value in matches
+            }
             self._authorization = f"Bearer {self._fetch_token(parameters)}"
-        elif "basic" in schemes and self._login:
+        elif "basic" in challenges_by_scheme and self._login:
             self._authorization = self._login.basic_auth_header
         return self._authorization != previous_authorization
 

@@ -22,7 +22,7 @@ MAX_PAGES = 16
 #: Distribution reports OCI images as not found unless the request accepts the OCI media types.
 _ACCEPT = {"Accept": ", ".join(oci.INDEX_TYPES + oci.MANIFEST_TYPES)}
 
-_REFERENCE = re.compile(
+_REFERENCE_PATTERN = re.compile(
     r"(?P<host>(?:localhost|[a-z0-9-]+(?:\.[a-z0-9-]+)+|\[[0-9a-f:]+\]|[a-z0-9-]+(?=:))(?::[0-9]{1,5})?)"
     r"/(?P<repository>[a-z0-9][a-z0-9._-]*(?:/[a-z0-9][a-z0-9._-]*)*)"
     r"(?::(?P<tag>\w[\w.-]{0,127}))?(?:@(?P<digest>sha256:[0-9a-f]{64}))?",
@@ -34,7 +34,7 @@ class Repository(Source):
     """An image referenced as HOST/REPOSITORY[:TAG][@DIGEST]. `options` are passed to `RegistryClient`."""
 
     def __init__(self, reference: str, **options: Any) -> None:
-        match = _REFERENCE.fullmatch(reference.removeprefix("docker://"))
+        match = _REFERENCE_PATTERN.fullmatch(reference.removeprefix("docker://"))
         if match is None:
             raise BadInput(
                 f"invalid image reference {reference!r}: expected HOST/REPOSITORY:TAG, "
@@ -100,8 +100,8 @@ class Repository(Source):
                 raise self.client.error_from_response(response, digest)
             skip_bytes = 0 if response.status_code == HTTPStatus.PARTIAL_CONTENT else position
             for chunk in self.client.iter_body(response):
-                if rest := chunk[skip_bytes:]:
-                    yield rest
+                if new_data := chunk[skip_bytes:]:
+                    yield new_data
                 skip_bytes = max(skip_bytes - len(chunk), 0)
 
     def _fetch_optional_manifest(self, name: str) -> Iterator[bytes]:

@@ -25,7 +25,7 @@ from rich.text import Span, Text
 
 from souverix.cli.global_options import LIST_FORMATS, Format
 from souverix.cli.output.json_yaml import write_yaml
-from souverix.cli.output.table import NOTHING, RenderedCell, Table, Wide, key_columns
+from souverix.cli.output.table import EMPTY_CELL, RenderedCell, Table, Wide, key_columns
 from souverix.client.errors import ApiError, ClientError
 from souverix.formatting import normalize_numbers
 
@@ -37,7 +37,7 @@ RESULT_WIDTH = 100_000
 # Control characters that JSON does not escape, and that could affect a terminal.
 _UNSAFE_IN_JSON = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 # Matches client setting names in messages, so that they can be replaced with the equivalent CLI option.
-_SETTING = re.compile(
+_SETTING_PATTERN = re.compile(
     "`(server|principal|tls|cert|key|ca|token_file|server_name|timeout|current|request_id|limit)(?:_s)?`"
 )
 
@@ -55,7 +55,7 @@ def escape_unprintable(text: str) -> str:
 
 def styled(text: str, style: str = "") -> Text:
     """Returns a table cell with escaped text and a rich style."""
-    return Text(escape_unprintable(text) or NOTHING, style=style)
+    return Text(escape_unprintable(text) or EMPTY_CELL, style=style)
 
 
 def as_document(message: Message) -> dict[str, Any]:
@@ -158,7 +158,7 @@ class Output:
             previously_hidden = table.hidden_headings
             if self.format is Format.CSV:
                 values = (
-                    [cell.plain if cell.plain != NOTHING else "" for cell in row]
+                    [cell.plain if cell.plain != EMPTY_CELL else "" for cell in row]
                     for row in rendered_rows
                 )
                 _write_csv(file, values)
@@ -183,14 +183,14 @@ class Output:
     def _render_column(self, cells: Sequence[Cell]) -> list[RenderedCell]:
         """Renders a column's cells. Equal strings and shared `Text` objects are rendered only once."""
         keys = [cell if isinstance(cell, str) else id(cell) for cell in cells]
-        distinct = dict(zip(keys, cells, strict=True))
-        rendered = {key: self._render(cell) for key, cell in distinct.items()}
-        return [rendered[key] for key in keys]
+        cells_by_key = dict(zip(keys, cells, strict=True))
+        rendered_cells = {key: self._render(cell) for key, cell in cells_by_key.items()}
+        return [rendered_cells[key] for key in keys]
 
     def _render(self, cell: Cell) -> RenderedCell:
         """Renders a cell. Rich's own tables are not used because they take a second for 500 rows."""
         if not isinstance(cell, Text):
-            text = escape_unprintable(cell) or NOTHING
+            text = escape_unprintable(cell) or EMPTY_CELL
             return RenderedCell(text, text, cell_len(text))
         text = cell.plain
         if self.stdout.color_system is not None and (cell.style or cell.spans):
@@ -198,15 +198,15 @@ class Output:
         return RenderedCell(cell.plain, text, cell.cell_len)
 
     def _colorize(self, text: str, style: str | Style, *spans: Span) -> str:
-        with self.stdout.capture() as captured:
+        with self.stdout.capture() as capture:
             self.stdout.print(Text(text, style, spans=list(spans)), end="", soft_wrap=True)
-        return captured.get()
+        return capture.get()
 
     def show(self, renderable: RenderableType) -> None:
         """Prints an object that rich can draw, such as a tree."""
-        with self.stdout.capture() as captured:
+        with self.stdout.capture() as capture:
             self.stdout.print(renderable)
-        text = "\n".join(line.rstrip() for line in captured.get().splitlines())
+        text = "\n".join(line.rstrip() for line in capture.get().splitlines())
         print(text, file=self._text.file, flush=True)
 
     def line(self, *parts: Cell) -> None:
@@ -217,7 +217,7 @@ class Output:
 
     def note(self, text: str, style: str = "dim") -> None:
         """Prints a note to stderr, rewriting client settings such as `server_name` as options (--server-name)."""
-        text = _SETTING.sub(lambda match: f"--{match[1].replace('_', '-')}", text)
+        text = _SETTING_PATTERN.sub(lambda match: f"--{match[1].replace('_', '-')}", text)
         self.stderr.print(Text(escape_unprintable(text), style=style), soft_wrap=True)
 
     def warn(self, text: str) -> None:
@@ -284,11 +284,11 @@ def _escape_json(text: str) -> str:
 
 
 def _console(stream: TextIO, color: bool, width: int | None) -> Console:
-    terminal = stream.isatty()
+    is_terminal = stream.isatty()
     return Console(
         file=stream,
-        force_terminal=terminal,
-        color_system="auto" if terminal and color else None,
+        force_terminal=is_terminal,
+        color_system="auto" if is_terminal and color else None,
         no_color=not color,
         width=width,
         # Without a height, rich ignores the width on unknown terminals and uses 80 columns.

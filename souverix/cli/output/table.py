@@ -13,7 +13,7 @@ from typing import NamedTuple
 from rich.cells import set_cell_size
 
 #: The placeholder for an empty cell.
-NOTHING = "-"
+EMPTY_CELL = "-"
 
 _GAP = "  "
 _INDENT = "    "
@@ -82,11 +82,11 @@ class Table:
         """Yields the lines for a batch of rows. On a terminal, the header is repeated whenever the layout changes."""
         for index, column in enumerate(zip(*rows, strict=True)):
             self._widths[index] = max(self._widths[index], *(cell.width for cell in column))
-            if any(cell.plain != NOTHING for cell in column):
+            if any(cell.plain != EMPTY_CELL for cell in column):
                 self._non_empty_columns.add(index)
-        previous, layout = self._layout, self._fit()
+        previous_layout, layout = self._layout, self._fit()
         self._layout = layout
-        if previous is None or (self._max_width and previous.inline != layout.inline):
+        if previous_layout is None or (self._max_width and previous_layout.inline != layout.inline):
             yield _format_row(self._header, layout)
         for row in rows:
             yield _format_row(row, layout)
@@ -121,7 +121,7 @@ class Table:
     def _format_overflow(self, heading: str, cell: RenderedCell) -> list[str]:
         """Formats a cell that overflows under its row. Lines wrap only at spaces, so that IDs can be copied."""
         label = f"{_INDENT}{heading.lower()}: " if heading else _INDENT
-        if cell.plain == NOTHING:
+        if cell.plain == EMPTY_CELL:
             return []
         if self._max_width is None or len(label) + cell.width <= self._max_width:
             return [label + cell.text]
@@ -137,8 +137,8 @@ class Table:
 
 
 def _format_row(cells: Sequence[RenderedCell], layout: TableLayout) -> str:
-    padded = [
+    padded_cells = [
         cells[index].text + " " * (width - cells[index].width)
         for index, width in layout.inline.items()
     ]
-    return _GAP.join(padded).rstrip()
+    return _GAP.join(padded_cells).rstrip()

@@ -7,7 +7,7 @@ from datetime import UTC, date, datetime, timedelta
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.output.table import NOTHING
+from souverix.cli.output.table import EMPTY_CELL
 from souverix.client.errors import BadInput
 from souverix.formatting import format_whole_duration, parse_duration_ms
 
@@ -49,11 +49,11 @@ def time_ago(text: str) -> Timestamp:
 
 def parse_day(text: str) -> tuple[Timestamp, Timestamp]:
     """Parses a date, weekday, "today" or "yesterday" into the start and end of that UTC day. Raises BadInput."""
-    days = [datetime.now(UTC).date() - timedelta(days=ago) for ago in range(8)]
+    recent_days = [datetime.now(UTC).date() - timedelta(days=days_ago) for days_ago in range(8)]
     days_by_name = {
-        "today": days[0],
-        "yesterday": days[1],
-        **{f"{day:%A}".lower(): day for day in days},
+        "today": recent_days[0],
+        "yesterday": recent_days[1],
+        **{f"{day:%A}".lower(): day for day in recent_days},
     }
     try:
         day = days_by_name.get(text.lower()) or date.fromisoformat(text)
@@ -91,7 +91,7 @@ def duration_seconds(duration: Duration) -> float:
 def format_age(time: Timestamp | None) -> str:
     """Formats a timestamp's age in whole units: "17h", "in 5m" if it is in the future, or "-" if it is unset."""
     if time is None or not (time.seconds or time.nanos):
-        return NOTHING
+        return EMPTY_CELL
     seconds = datetime.now(UTC).timestamp() - (time.seconds + time.nanos / 1e9)
     # To allow for clock skew, treat a time less than a second in the future as now.
     return (
@@ -103,8 +103,10 @@ def format_age(time: Timestamp | None) -> str:
 
 def format_time(time: Timestamp) -> str:
     """Formats a timestamp as RFC 3339 in UTC, with at most millisecond precision."""
-    utc = datetime.fromtimestamp(time.seconds, UTC) + timedelta(microseconds=time.nanos // 1000)
-    return utc.isoformat(timespec="milliseconds").replace("+00:00", "Z").replace(".000Z", "Z")
+    utc_time = datetime.fromtimestamp(time.seconds, UTC) + timedelta(
+        microseconds=time.nanos // 1000
+    )
+    return utc_time.isoformat(timespec="milliseconds").replace("+00:00", "Z").replace(".000Z", "Z")
 
 
 def format_time_with_age(time: Timestamp) -> str:

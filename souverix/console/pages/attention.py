@@ -116,9 +116,9 @@ _GROUP_STEPS = {
 def format_cause(item: attention_pb2.AttentionItem) -> str:
     """Formats an item's cause for display, removing any prefix that repeats the title."""
     cause = item.cause.removeprefix(f"{item.title}, ")
-    start, _, rest = cause.partition(": ")
-    if rest and item.title.endswith(start.removeprefix("the rollout")):
-        cause = rest
+    prefix, _, detail = cause.partition(": ")
+    if detail and item.title.endswith(prefix.removeprefix("the rollout")):
+        cause = detail
     cause = re.sub(r"(policy of )?\bpolicies/", "policy ", cause)
     return re.sub(
         r"(?<!\S)[a-z]+(_[a-z]+)+(?=[,; ]|$)",

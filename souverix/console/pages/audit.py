@@ -52,9 +52,9 @@ def format_value(path: str, value: str) -> str:
 
 def resource_parts(name: str) -> tuple[str, str]:
     """Splits a resource name into kind and ID, such as ("policy", "radio") for "domains/north/policies/radio"."""
-    collection, slash, id_ = re.sub("^domains/[^/]+/", "", name).partition("/")
+    collection, slash, resource_id = re.sub("^domains/[^/]+/", "", name).partition("/")
     kind = re.sub("ies$", "y", collection).removesuffix("s").replace("-", " ")
-    return (kind, id_) if slash else ("", collection)
+    return (kind, resource_id) if slash else ("", collection)
 
 
 def split_changes(

@@ -42,17 +42,24 @@ def draw_progress_bar(done: int, failed: int, in_progress: int, total: int) -> M
         in_progress: The number of nodes that are updating or soaking.
         total: The number of all nodes, including those that have not started.
     """
-    remaining = total - done - failed - in_progress
-    segments = [("done", done), ("failed", failed), ("arrived", in_progress), ("left", remaining)]
+    remaining_count = total - done - failed - in_progress
+    segments = [
+        ("done", done),
+        ("failed", failed),
+        ("arrived", in_progress),
+        ("left", remaining_count),
+    ]
     return _draw_bar(segments, f"{done} of {total} updated, {failed} failed")
 
 
 def draw_replay_bar(applied: int, received: int, total: int) -> Markup:
     """Draws the replay progress of a node's backlog, with segments for applied, received and outstanding reports."""
-    waiting = max(0, received - applied)
-    remaining = max(0, total - applied - waiting)
-    segments = [("done", applied), ("arrived", waiting), ("left", remaining)]
-    return _draw_bar(segments, f"{applied} of {total} reports applied, {waiting} more received")
+    unapplied_count = max(0, received - applied)
+    remaining_count = max(0, total - applied - unapplied_count)
+    segments = [("done", applied), ("arrived", unapplied_count), ("left", remaining_count)]
+    return _draw_bar(
+        segments, f"{applied} of {total} reports applied, {unapplied_count} more received"
+    )
 
 
 def draw_fraction_bar(part: int, whole: int) -> Markup:

@@ -101,8 +101,8 @@ def _drifted_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
         yield _limit_row(value)
 
 
-def _waived_rows(waived: drift_pb2.WaivedDrift) -> Iterator[DriftRow]:
-    kind = waived.WhichOneof("difference")
+def _waived_rows(waived_drift: drift_pb2.WaivedDrift) -> Iterator[DriftRow]:
+    kind = waived_drift.WhichOneof("difference")
     if kind is not None:
         build_row: Any = {
             "version": _version_row,
@@ -111,7 +111,7 @@ def _waived_rows(waived: drift_pb2.WaivedDrift) -> Iterator[DriftRow]:
             "value": _limit_row,
             "component": _component_row,
         }[kind]
-        yield build_row(getattr(waived, kind))
+        yield build_row(getattr(waived_drift, kind))
 
 
 def _version_row(version: drift_pb2.VersionDrift) -> DriftRow:
@@ -144,10 +144,14 @@ def _configuration_row(field: drift_pb2.ConfigDifference) -> DriftRow:
 
 
 def _policy_row(policy: drift_pb2.PolicyDrift) -> DriftRow:
-    desired = f"{policy.policy} {policy.policy_version}".strip()
+    desired_policy = f"{policy.policy} {policy.policy_version}".strip()
     actual = f"{policy.actual_policy} {policy.actual_version}".strip()
     return DriftRow(
-        "policy", desired, actual, enum_label(policy, "severity"), explain_path="governing_policy"
+        "policy",
+        desired_policy,
+        actual,
+        enum_label(policy, "severity"),
+        explain_path="governing_policy",
     )
 
 
@@ -162,17 +166,17 @@ def _all_component_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
     specs = node.effective_desired_state.desired_state.components
     states = {component.name: component for component in node.actual_state.components}
     for name in sorted({*specs, *states}):
-        desired = specs.get(name, node_pb2.ComponentSpec())
-        actual = states.get(name, node_pb2.ComponentState())
-        if desired.target_version or actual.version:
+        desired_spec = specs.get(name, node_pb2.ComponentSpec())
+        actual_state = states.get(name, node_pb2.ComponentState())
+        if desired_spec.target_version or actual_state.version:
             yield DriftRow(
                 _component_path(name, "target_version"),
-                desired.target_version or "any",
-                actual.version,
+                desired_spec.target_version or "any",
+                actual_state.version,
             )
         desired_config, actual_config = (
-            _flatten_configuration(desired.configuration),
-            _flatten_configuration(actual.configuration),
+            _flatten_configuration(desired_spec.configuration),
+            _flatten_configuration(actual_state.configuration),
         )
         for key in sorted(desired_config | actual_config):
             yield DriftRow(

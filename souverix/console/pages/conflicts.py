@@ -32,8 +32,10 @@ class ConflictRow(NamedTuple):
 def compare(conflict: conflict_pb2.Conflict) -> list[ConflictRow]:
     """Returns a row for every field in a conflict's values, with the differing fields first."""
     # Protobuf JSON omits false values, so a deletion (exists=false) would otherwise have no fields.
-    default = {"exists": False} if conflict.aspect == aspect_names.EXISTENCE else {}
-    values = [dict(_iter_leaves(default | MessageToDict(side.value))) for side in conflict.values]
+    default_fields = {"exists": False} if conflict.aspect == aspect_names.EXISTENCE else {}
+    values = [
+        dict(_iter_leaves(default_fields | MessageToDict(side.value))) for side in conflict.values
+    ]
     rows = []
     for path in sorted({path for value in values for path in value}):
         field_values = [value.get(path) for value in values]
@@ -142,15 +144,13 @@ async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[st
 
 
 async def _build_restore_notice(client: AsyncClient, outcome: FormOutcome) -> str:
-    kind, id_ = resource_parts(outcome.reply.conflict.resource)
-    return (
-        f"The conflict is resolved: {kind} {id_} has the value from {outcome.request.controller}."
-    )
+    kind, resource_id = resource_parts(outcome.reply.conflict.resource)
+    return f"The conflict is resolved: {kind} {resource_id} has the value from {outcome.request.controller}."
 
 
 async def _build_merge_notice(client: AsyncClient, outcome: FormOutcome) -> str:
-    kind, id_ = resource_parts(outcome.reply.conflict.resource)
-    return f"The conflict is resolved: {kind} {id_} has the changes of all sides."
+    kind, resource_id = resource_parts(outcome.reply.conflict.resource)
+    return f"The conflict is resolved: {kind} {resource_id} has the changes of all sides."
 
 
 _RESTORE = FormAction(

@@ -67,13 +67,15 @@ class LagView(NamedTuple):
     #: The baseline, which the domain rarely exceeds. Its fields are unset if there are too few samples.
     usual: domain_pb2.DomainLag
 
-    def is_unusual(self, current: domain_pb2.DomainLag) -> bool:
+    def is_unusual(self, current_lag: domain_pb2.DomainLag) -> bool:
         """Returns whether the current lag or backlog exceeds the baseline."""
         baseline = self.usual
-        is_behind = baseline.HasField("behind") and current.behind.seconds > baseline.behind.seconds
+        is_behind = (
+            baseline.HasField("behind") and current_lag.behind.seconds > baseline.behind.seconds
+        )
         has_backlog_baseline = baseline.HasField("waiting_events")
         return is_behind or (
-            has_backlog_baseline and current.waiting_events > baseline.waiting_events
+            has_backlog_baseline and current_lag.waiting_events > baseline.waiting_events
         )
 
 
@@ -129,7 +131,7 @@ def iter_periods(
         return point.behind.seconds, point.waiting_events if has_backlog else None
 
     for (behind_s, waiting_events), equal_buckets in groupby(buckets, values_at):
-        starts = list(equal_buckets)
-        times = starts[0], min(starts[-1] + bucket_s, end_s)
-        start, end = (datetime.fromtimestamp(timestamp_s, UTC) for timestamp_s in times)
+        bucket_starts_s = list(equal_buckets)
+        bounds_s = bucket_starts_s[0], min(bucket_starts_s[-1] + bucket_s, end_s)
+        start, end = (datetime.fromtimestamp(timestamp_s, UTC) for timestamp_s in bounds_s)
         yield LagPeriod(start, end, behind_s, waiting_events)

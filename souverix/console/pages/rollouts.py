@@ -82,8 +82,8 @@ def rollouts_request(domain: str, count: int = 0) -> rollout_pb2.ListRolloutsReq
 
 def rollout_url(name: str) -> str:
     """Returns the rollout page URL for the resource name of a policy, a job or an inherited rollout."""
-    _, domain, collection, id = name.split("/")
-    return f"/domains/{domain}/{'jobs' if collection == 'jobs' else 'rollouts'}/{id}"
+    _, domain, collection, resource_id = name.split("/")
+    return f"/domains/{domain}/{'jobs' if collection == 'jobs' else 'rollouts'}/{resource_id}"
 
 
 async def show_rollout(

@@ -71,10 +71,12 @@ class TimeAxis(NamedTuple):
         result, end_s = [], self.end_s
         for at_s, state in changes:
             start_s = min(at_s, end_s)
-            if right := self._position(end_s):
-                left = min(self._position(start_s), right - MIN_WIDTH_PCT)
+            if right_pct := self._position(end_s):
+                left_pct = min(self._position(start_s), right_pct - MIN_WIDTH_PCT)
                 start = datetime.fromtimestamp(start_s, UTC)
-                result.append(StatePeriod(state, start, round(left, 2), round(right - left, 2)))
+                result.append(
+                    StatePeriod(state, start, round(left_pct, 2), round(right_pct - left_pct, 2))
+                )
             end_s = start_s
         return sorted(result, key=lambda period: (-period.width_pct, period.start))
 

@@ -69,22 +69,30 @@ class ResourceEditor:
         resource = self._kind.extract_resource(
             await client.call(self._kind.get_request(form["name"]))
         )
-        current = {name: self._field_lines(resource.spec, name) or [] for name in self._labels}
-        original, merged = current, current
+        current_fields = {
+            name: self._field_lines(resource.spec, name) or [] for name in self._labels
+        }
+        original_fields, merged_fields = current_fields, current_fields
         if form.get("before"):
-            original = self._parse_original(form["before"])
-            submitted = {
+            original_fields = self._parse_original(form["before"])
+            submitted_fields = {
                 field: _add_component_prefix(resource.spec, field, split_lines(form[field]))
-                for field in current
+                for field in current_fields
             }
-            merged = {
-                field: self._merge(field, original[field], submitted[field], current[field])
-                for field in current
+            merged_fields = {
+                field: self._merge(
+                    field, original_fields[field], submitted_fields[field], current_fields[field]
+                )
+                for field in current_fields
             }
-        changed_fields = [name for name in current if merged[name] != current[name]]
+        changed_fields = [
+            name for name in current_fields if merged_fields[name] != current_fields[name]
+        ]
         values: dict[str, list[str]] = {}
         for name in changed_fields:
-            for option, value in self._diff_options(name, current[name], merged[name]):
+            for option, value in self._diff_options(
+                name, current_fields[name], merged_fields[name]
+            ):
                 values.setdefault(option, []).append(value)
         alert = ""
         if any(line.partition("=")[2].strip() == SECRET for line in values.get("config", ())):
@@ -102,18 +110,23 @@ class ResourceEditor:
         if form.get("before") and form["etag"] != resource.etag:
             author = getattr(resource, "update_principal", "") or "Another user"
             their_changes = ", ".join(
-                self._labels[name] for name in current if original[name] != current[name]
+                self._labels[name]
+                for name in current_fields
+                if original_fields[name] != current_fields[name]
             )
             alert = (
                 f"{author} changed this {self._kind.noun} while you were "
                 f"editing{their_changes and f': {their_changes}'}. Your changes have not been saved yet. Review the "
                 "merged values and save again."
             )
-        texts = {name: "\n".join(lines) for name, lines in merged.items()}
+        texts = {name: "\n".join(lines) for name, lines in merged_fields.items()}
         return FormDraft(
-            {**form, **texts, "etag": resource.etag, "before": json.dumps(current)},
+            {**form, **texts, "etag": resource.etag, "before": json.dumps(current_fields)},
             values or None,
-            [self._change_row(name, current[name], merged[name]) for name in changed_fields],
+            [
+                self._change_row(name, current_fields[name], merged_fields[name])
+                for name in changed_fields
+            ],
             alert,
         )
 
@@ -127,35 +140,43 @@ class ResourceEditor:
             ) from error
 
     def _merge(
-        self, name: str, original: list[str], submitted: list[str], current: list[str]
+        self,
+        name: str,
+        original_lines: list[str],
+        submitted_lines: list[str],
+        current_lines: list[str],
     ) -> list[str]:
         """Returns a three-way merge of a field's lines, in which the user's edits take precedence."""
         option = self._options[name]
-        if submitted == original:
-            return current
-        if current == original or not option.multiple:
-            return submitted
-        added_lines = _without(submitted, original)
+        if submitted_lines == original_lines:
+            return current_lines
+        if current_lines == original_lines or not option.multiple:
+            return submitted_lines
+        added_lines = _without(submitted_lines, original_lines)
         key = _line_key if "=" in (option.metavar or "") else str
-        edited_keys = set(map(key, (*added_lines, *_without(original, submitted))))
-        return [*(line for line in current if key(line) not in edited_keys), *added_lines]
+        edited_keys = set(map(key, (*added_lines, *_without(original_lines, submitted_lines))))
+        return [*(line for line in current_lines if key(line) not in edited_keys), *added_lines]
 
-    def _diff_options(self, name: str, old: list[str], new: list[str]) -> Iterator[tuple[str, str]]:
-        """Yields the (option, value) pairs that change a field from `old` to `new`."""
+    def _diff_options(
+        self, name: str, old_lines: list[str], new_lines: list[str]
+    ) -> Iterator[tuple[str, str]]:
+        """Yields the (option, value) pairs that change a field from `old_lines` to `new_lines`."""
         option = self._options[name]
         if option.name in _PER_KEY_OPTIONS:
-            yield from ((name, line) for line in _without(new, old))
-            for key in _without(list(map(_line_key, old)), list(map(_line_key, new))):
+            yield from ((name, line) for line in _without(new_lines, old_lines))
+            for key in _without(list(map(_line_key, old_lines)), list(map(_line_key, new_lines))):
                 yield ("unset-config", key) if name == "config" else (name, f"{key}=")
-        elif new:
-            yield from ((name, line) for line in new)
+        elif new_lines:
+            yield from ((name, line) for line in new_lines)
         else:
             yield (name, "no") if option.secondary_opts else ("unset", name)
 
-    def _change_row(self, name: str, old: list[str], new: list[str]) -> tuple[str, str, str]:
+    def _change_row(
+        self, name: str, old_lines: list[str], new_lines: list[str]
+    ) -> tuple[str, str, str]:
         if self._options[name].name in _PER_KEY_OPTIONS:
-            old, new = _without(old, new), _without(new, old)
-        return self._labels[name], "\n".join(old), "\n".join(new)
+            old_lines, new_lines = _without(old_lines, new_lines), _without(new_lines, old_lines)
+        return self._labels[name], "\n".join(old_lines), "\n".join(new_lines)
 
     def _field_lines(self, spec: Any, name: str) -> list[str] | None:
         """Returns a field's value in its option's syntax, or None if a form cannot edit it."""
@@ -258,6 +279,6 @@ def _line_key(line: str) -> str:
     return line.partition("=")[0].strip()
 
 
-def _without(lines: Sequence[str], others: Sequence[str]) -> list[str]:
-    excluded = set(others)
-    return [line for line in lines if line not in excluded]
+def _without(lines: Sequence[str], lines_to_remove: Sequence[str]) -> list[str]:
+    excluded_lines = set(lines_to_remove)
+    return [line for line in lines if line not in excluded_lines]

@@ -11,7 +11,7 @@ from souverix.trust.keys import EncryptionKey
 _PUBLIC_PREFIX, _PRIVATE_PREFIX = "age", "age-secret-key-"
 
 #: The alphabet and checksum generator of Bech32 (BIP 173), which age uses to encode keys.
-_DIGITS = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
+_BECH32_ALPHABET = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 _GENERATOR = (0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)
 
 #: Number of 5-bit digits in a 256-bit key and in the checksum.
@@ -79,14 +79,19 @@ def is_valid_recipient(public_key: bytes) -> bool:
 
 def _encode_bech32(prefix: str, key: bytes) -> str:
     digits = _to_base32_digits(int.from_bytes(key) << 4, _KEY_DIGITS)
-    checksum_input = [*(ord(c) >> 5 for c in prefix), 0, *(ord(c) & 31 for c in prefix), *digits]
+    checksum_input = [
+        *(ord(char) >> 5 for char in prefix),
+        0,
+        *(ord(char) & 31 for char in prefix),
+        *digits,
+    ]
     checksum = 1
     for digit in (*checksum_input, *bytes(_CHECKSUM_DIGITS)):
-        top, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ digit
+        top_bits, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ digit
         for bit, term in enumerate(_GENERATOR):
-            checksum ^= term * (top >> bit & 1)
+            checksum ^= term * (top_bits >> bit & 1)
     digits += _to_base32_digits(checksum ^ 1, _CHECKSUM_DIGITS)
-    return f"{prefix}1{''.join(_DIGITS[digit] for digit in digits)}"
+    return f"{prefix}1{''.join(_BECH32_ALPHABET[digit] for digit in digits)}"
 
 
 def _to_base32_digits(number: int, count: int) -> list[int]:
@@ -97,5 +102,5 @@ def _decode_bech32(text: str) -> bytes:
     """Decodes a Bech32 key that age has already validated."""
     number = 0
     for digit in text.lower()[-_KEY_DIGITS - _CHECKSUM_DIGITS : -_CHECKSUM_DIGITS]:
-        number = number << 5 | _DIGITS.index(digit)
+        number = number << 5 | _BECH32_ALPHABET.index(digit)
     return (number >> 4).to_bytes(32)

@@ -59,6 +59,6 @@ class BackupEncrypted(InvalidBackup):
 
 def file_name(backup: Backup, tag: str = "") -> str:
     """Returns a backup's file name. `tag` follows the timestamp, so a replica's backups sort chronologically."""
-    created = backup.create_time.ToDatetime().strftime(TIME_FORMAT)
+    creation_time = backup.create_time.ToDatetime().strftime(TIME_FORMAT)
     suffix = ENCRYPTED_SUFFIX if backup.HasField("encryption") else PLAIN_SUFFIX
-    return f"{backup.controller}-{backup.replica}-{created}{tag}{suffix}"
+    return f"{backup.controller}-{backup.replica}-{creation_time}{tag}{suffix}"

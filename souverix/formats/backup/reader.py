@@ -119,10 +119,10 @@ class BackupReader:
     def _read_manifest(self) -> bytes:
         with closing(self.archive()) as archive:
             members = _read_members(archive)
-            first = next(members, None)
-            if first is None or first[0].name != MANIFEST:
+            first_member = next(members, None)
+            if first_member is None or first_member[0].name != MANIFEST:
                 raise InvalidBackup("the file is not a backup")
-            return first[0].content(MAX_MANIFEST_BYTES)
+            return first_member[0].content(MAX_MANIFEST_BYTES)
 
 
 class _ChunkReader:
@@ -167,12 +167,12 @@ def _translate_tar_errors() -> Iterator[None]:
         raise InvalidBackup(f"the file is not a backup, or is corrupt: {error}") from error
 
 
-def _check_sums(sums: bytes, computed_digests: Mapping[str, str]) -> None:
+def _check_sums(checksum_file: bytes, computed_digests: Mapping[str, str]) -> None:
     """Compares the recorded checksums with the computed ones. Raises `InvalidBackup` on a mismatch."""
     recorded_digests = {
         name: digest
         for digest, _, name in (
-            line.partition("  ") for line in sums.decode(errors="replace").splitlines()
+            line.partition("  ") for line in checksum_file.decode(errors="replace").splitlines()
         )
     }
     for name in (*computed_digests, *recorded_digests):

@@ -76,10 +76,10 @@ class StreamReport:
     reason: str = ""
     where: str = ""
 
-    def record_problem(self, status: ProofStatus, reason: str, where: str) -> None:
+    def record_problem(self, status: ProofStatus, reason: str, location: str) -> None:
         """Records the first problem. Later events are only counted."""
         if self.status is ProofStatus.VERIFIED:
-            self.status, self.reason, self.where = status, reason, where
+            self.status, self.reason, self.where = status, reason, location
 
 
 @dataclass(slots=True)
@@ -169,7 +169,7 @@ class _ChainChecker:
 
 
 def verify_audit(
-    file: BinaryIO, root_key: bytes, advance: Callable[[int], None] = lambda events: None
+    file: BinaryIO, root_key: bytes, on_progress: Callable[[int], None] = lambda events: None
 ) -> AuditReport:
     """Verifies an audit log export in several passes and returns the result for each stream.
 
@@ -214,14 +214,16 @@ def verify_audit(
         previous_hash = checker.check(stream, run)
         if previous_hash is not None:
             _check_run(state, checker.reports[stream], run, previous_hash)
-        advance(len(run.events))
-    uncovered = sorted(set(state.authority.records) - {stream.domain for stream in checker.reports})
+        on_progress(len(run.events))
+    uncovered_domains = sorted(
+        set(state.authority.records) - {stream.domain for stream in checker.reports}
+    )
     gaps = gap_finder.gaps()
     for stream, gap in gaps.items():
         report = checker.reports.setdefault(stream, StreamReport(stream))
         report.record_problem(ProofStatus.INCOMPLETE, "ENTRIES_LOST", f"gap {gap.id}")
     reports = [*control_reports, *(checker.reports[stream] for stream in sorted(checker.reports))]
-    return AuditReport(manifest, reports, uncovered, list(gaps.values()))
+    return AuditReport(manifest, reports, uncovered_domains, list(gaps.values()))
 
 
 def _replay_control(

@@ -26,24 +26,24 @@ def recipient_key_id(public_key: bytes) -> str:
 
 
 def encrypt(
-    plaintext: bytes, recipient: X25519PublicKey, set_id: str, volume: int, index: int
+    plaintext: bytes, recipient: X25519PublicKey, set_id: str, volume_number: int, index: int
 ) -> bytes:
     """Encrypts segment `index` of a volume. Raises `ValueError` if `recipient` is not a valid key."""
-    return SUITE.encrypt(plaintext, recipient, _hpke_info(set_id, volume, index))
+    return SUITE.encrypt(plaintext, recipient, _hpke_info(set_id, volume_number, index))
 
 
 def decrypt(
-    ciphertext: bytes, private: X25519PrivateKey, set_id: str, volume: int, index: int
+    ciphertext: bytes, private: X25519PrivateKey, set_id: str, volume_number: int, index: int
 ) -> bytes:
     """Decrypts segment `index` of a volume. Raises `InvalidBundle`."""
     try:
-        return SUITE.decrypt(ciphertext, private, _hpke_info(set_id, volume, index))
+        return SUITE.decrypt(ciphertext, private, _hpke_info(set_id, volume_number, index))
     except InvalidTag as error:
         raise InvalidBundle(
             BundleErrorReason.NOT_DECRYPTABLE, f"segment {index + 1} cannot be decrypted"
         ) from error
 
 
-def _hpke_info(set_id: str, volume: int, index: int) -> bytes:
+def _hpke_info(set_id: str, volume_number: int, index: int) -> bytes:
     """Returns the HPKE info, which binds a segment to its position so that segments cannot be reordered."""
-    return f"souverix.bundle.segment.v1/{set_id}/{volume}/{index}".encode()
+    return f"souverix.bundle.segment.v1/{set_id}/{volume_number}/{index}".encode()

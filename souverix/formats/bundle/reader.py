@@ -102,8 +102,8 @@ class BundleReader:
             raise InvalidBundle(
                 BundleErrorReason.MANIFEST_MISMATCH, "a payload listed in the manifest is missing"
             )
-        for stream, position in progress.items():
-            if position.next_sequence != position.declared.last_sequence + 1:
+        for stream, range_progress in progress.items():
+            if range_progress.next_sequence != range_progress.declared.last_sequence + 1:
                 raise InvalidBundle(
                     BundleErrorReason.MANIFEST_MISMATCH,
                     f"stream {stream} has fewer events than the manifest lists",
@@ -118,21 +118,21 @@ class BundleReader:
         key = _select_decryption_key(manifest, private_key)
         decompressor = zstandard.ZstdDecompressor()
         self._file.seek(self._segments_offset)
-        for number, segment in enumerate(manifest.segments):
+        for segment_index, segment in enumerate(manifest.segments):
             data = self._file.read(segment.size)
             if len(data) != segment.size:
                 raise InvalidBundle(
                     BundleErrorReason.TRUNCATED,
-                    f"the file is truncated in segment {number + 1} of {len(manifest.segments)}",
+                    f"the file is truncated in segment {segment_index + 1} of {len(manifest.segments)}",
                 )
             if hashlib.sha256(data).digest() != segment.sha256:
                 raise InvalidBundle(
                     BundleErrorReason.HASH_MISMATCH,
-                    f"checksum mismatch in segment {number + 1}; copy the file again",
+                    f"checksum mismatch in segment {segment_index + 1}; copy the file again",
                 )
             if key is not None:
-                data = decrypt(data, key, manifest.set_id, manifest.volume, number)
-            yield _decode_segment(decompressor, data, segment, number)
+                data = decrypt(data, key, manifest.set_id, manifest.volume, segment_index)
+            yield _decode_segment(decompressor, data, segment, segment_index)
         if self._file.read(1):
             raise InvalidBundle(
                 BundleErrorReason.TRAILING_BYTES, "unexpected data after the last segment"
@@ -243,31 +243,34 @@ def read_unverified_grant(
         ) from error
 
 
-def _parse_manifest(raw: bytes) -> tuple[bundle_pb2.SignedManifest, bundle_pb2.Manifest]:
+def _parse_manifest(manifest_bytes: bytes) -> tuple[bundle_pb2.SignedManifest, bundle_pb2.Manifest]:
     """Parses a manifest. Its content must not be trusted until its signature is verified."""
     try:
-        signed = bundle_pb2.SignedManifest.FromString(raw)
-        return signed, bundle_pb2.Manifest.FromString(signed.manifest)
+        signed_manifest = bundle_pb2.SignedManifest.FromString(manifest_bytes)
+        return signed_manifest, bundle_pb2.Manifest.FromString(signed_manifest.manifest)
     except DecodeError as error:
         raise InvalidBundle(BundleErrorReason.MALFORMED, "the manifest cannot be parsed") from error
 
 
-def _verify_manifest(raw: bytes, keys: ExporterKeys) -> tuple[bundle_pb2.Manifest, str]:
-    signed, manifest = _parse_manifest(raw)
+def _verify_manifest(manifest_bytes: bytes, keys: ExporterKeys) -> tuple[bundle_pb2.Manifest, str]:
+    signed_manifest, manifest = _parse_manifest(manifest_bytes)
     is_valid = keys.verify_signature(
-        manifest.exporter, signed.key_id, signed_form(signed.manifest), signed.signature
+        manifest.exporter,
+        signed_manifest.key_id,
+        signed_form(signed_manifest.manifest),
+        signed_manifest.signature,
     )
     if is_valid is None:
         raise InvalidBundle(
             BundleErrorReason.KEY_UNKNOWN,
-            f"unknown signing key {signed.key_id[:16]!r} of controller {manifest.exporter[:63]!r}",
+            f"unknown signing key {signed_manifest.key_id[:16]!r} of controller {manifest.exporter[:63]!r}",
         )
     if not is_valid:
         raise InvalidBundle(
             BundleErrorReason.SIGNATURE_INVALID,
             f"the manifest does not have a valid signature from {manifest.exporter}",
         )
-    return manifest, signed.key_id
+    return manifest, signed_manifest.key_id
 
 
 def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
@@ -296,21 +299,21 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
             raise InvalidBundle(
                 BundleErrorReason.MALFORMED, f"invalid byte range for payload {part.digest[:71]!r}"
             )
-    seen: set[StreamId] = set()
+    seen_streams: set[StreamId] = set()
     for stream_range in manifest.ranges:
         try:
             stream = stream_from_message(stream_range.stream)
         except InvalidWrite as error:
             raise InvalidBundle(BundleErrorReason.MALFORMED, str(error)) from error
         if (
-            stream in seen
+            stream in seen_streams
             or not 1 <= stream_range.first_sequence <= stream_range.last_sequence
             or len(stream_range.chain_hash) != HASH_BYTES
         ):
             raise InvalidBundle(
                 BundleErrorReason.MALFORMED, f"invalid event range for stream {stream}"
             )
-        seen.add(stream)
+        seen_streams.add(stream)
     try:
         check_chain(Ed25519Verifier(), manifest.root_chain)
     except InvalidRootChain as error:
@@ -343,22 +346,24 @@ def _select_decryption_key(
 
 def _decode_segment(
     decompressor: zstandard.ZstdDecompressor,
-    compressed: bytes,
+    compressed_data: bytes,
     segment: bundle_pb2.Segment,
-    number: int,
+    segment_index: int,
 ) -> bundle_pb2.Content:
     """Decompresses and parses a segment. Its size is checked before decompression."""
     try:
-        if zstandard.frame_content_size(compressed) != segment.content_size:
+        if zstandard.frame_content_size(compressed_data) != segment.content_size:
             raise InvalidBundle(
                 BundleErrorReason.MANIFEST_MISMATCH,
-                f"the size of segment {number + 1} does not match the manifest",
+                f"the size of segment {segment_index + 1} does not match the manifest",
             )
-        serialized = decompressor.decompress(compressed, max_output_size=segment.content_size)
-        return bundle_pb2.Content.FromString(serialized)
+        content_bytes = decompressor.decompress(
+            compressed_data, max_output_size=segment.content_size
+        )
+        return bundle_pb2.Content.FromString(content_bytes)
     except (zstandard.ZstdError, DecodeError) as error:
         raise InvalidBundle(
-            BundleErrorReason.MALFORMED, f"failed to decode segment {number + 1}: {error}"
+            BundleErrorReason.MALFORMED, f"failed to decode segment {segment_index + 1}: {error}"
         ) from error
 
 
@@ -383,28 +388,30 @@ def _check_runs(content: bundle_pb2.Content, progress: dict[StreamId, _RangeProg
             stream = stream_from_message(run.stream)
         except InvalidWrite as error:
             raise InvalidBundle(BundleErrorReason.MALFORMED, str(error)) from error
-        position = progress.get(stream)
+        range_progress = progress.get(stream)
         if (
-            position is None
-            or run.first_sequence != position.next_sequence
+            range_progress is None
+            or run.first_sequence != range_progress.next_sequence
             or not run.events
             or run.seal.sequence != run.first_sequence + len(run.events) - 1
-            or run.seal.sequence > position.declared.last_sequence
+            or run.seal.sequence > range_progress.declared.last_sequence
         ):
             raise InvalidBundle(
                 BundleErrorReason.MANIFEST_MISMATCH,
                 f"the events of stream {stream} do not match the manifest",
             )
-        if position.chain_hash is not None and not matches_seal(position.chain_hash, run):
+        if range_progress.chain_hash is not None and not matches_seal(
+            range_progress.chain_hash, run
+        ):
             raise InvalidBundle(
                 BundleErrorReason.CHAIN_BROKEN,
                 f"the hash chain of stream {stream} is broken at event {run.first_sequence}",
             )
-        position.chain_hash = run.seal.chain_hash
-        position.next_sequence = run.seal.sequence + 1
+        range_progress.chain_hash = run.seal.chain_hash
+        range_progress.next_sequence = run.seal.sequence + 1
         if (
-            run.seal.sequence == position.declared.last_sequence
-            and run.seal.chain_hash != position.declared.chain_hash
+            run.seal.sequence == range_progress.declared.last_sequence
+            and run.seal.chain_hash != range_progress.declared.chain_hash
         ):
             raise InvalidBundle(
                 BundleErrorReason.CHAIN_BROKEN,

@@ -80,15 +80,15 @@ def read_genesis(data: bytes) -> facts_pb2.Genesis:
 def extend_chain(
     successions: Sequence[signing_key_pb2.RootSuccession],
     genesis: facts_pb2.Genesis,
-    old: Ed25519PrivateKey,
-    new: Ed25519PrivateKey,
+    old_key: Ed25519PrivateKey,
+    new_key: Ed25519PrivateKey,
 ) -> signing_key_pb2.RootChain:
-    """Returns the chain with one more succession, from `old` to `new`.
+    """Returns the chain with one more succession, from `old_key` to `new_key`.
 
     Raises `InvalidRootFile` if the old key is not the last root of the chain, if the chain's first root did not sign
     the bootstrap record, or if the result is invalid.
     """
-    old_root = _RootKeySigner(old)
+    old_root = _RootKeySigner(old_key)
     latest_key = root_keys_in_chain(successions)[-1] if successions else old_root.public_key
     if old_root.public_key != latest_key:
         raise InvalidRootFile(
@@ -102,7 +102,7 @@ def extend_chain(
                 "not sign it for this chain"
             )
         succession = sign_succession(
-            successions, genesis_hash(genesis), old_root, _RootKeySigner(new)
+            successions, genesis_hash(genesis), old_root, _RootKeySigner(new_key)
         )
         chain = signing_key_pb2.RootChain(successions=[*successions, succession])
         check_chain(Ed25519Verifier(), chain.successions)

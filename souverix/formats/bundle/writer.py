@@ -71,7 +71,7 @@ class BundleWriter:
     def __init__(
         self,
         directory: Path,
-        head: bundle_pb2.Manifest,
+        base_manifest: bundle_pb2.Manifest,
         signer: Signer,
         volume_bytes: int | None = None,
         recipient: bytes | None = None,
@@ -80,7 +80,7 @@ class BundleWriter:
             raise ValueError(f"the volume size must be at least {MIN_VOLUME_BYTES} bytes")
         self.events = 0
         self._directory = directory
-        self._base_manifest = head
+        self._base_manifest = base_manifest
         self._signer = signer
         self._volume_bytes = volume_bytes
         self._recipient = X25519PublicKey.from_public_bytes(recipient) if recipient else None
@@ -121,10 +121,10 @@ class BundleWriter:
         self._content.values.append(chunk)
         self._content_bytes += len(chunk.data)
 
-    def put_wanted_feeds(self, wanted: feeds_pb2.WantedFeeds) -> None:
+    def put_wanted_feeds(self, wanted_feeds: feeds_pb2.WantedFeeds) -> None:
         """Adds the list of advisory feeds that the exporter requests."""
-        self._flush_if_full(wanted.ByteSize())
-        self._content.wanted_feeds.CopyFrom(wanted)
+        self._flush_if_full(wanted_feeds.ByteSize())
+        self._content.wanted_feeds.CopyFrom(wanted_feeds)
 
     def finish(self) -> list[Path]:
         """Writes the volumes, numbered from 1, and returns their paths.
@@ -162,13 +162,13 @@ class BundleWriter:
 
     def _write_segment(self, content: bundle_pb2.Content, events: int = 0) -> _Volume:
         """Writes a segment. Returns its volume."""
-        serialized = content.SerializeToString()
-        if len(serialized) > MAX_CONTENT_BYTES:
+        content_bytes = content.SerializeToString()
+        if len(content_bytes) > MAX_CONTENT_BYTES:
             raise InvalidBundle(
                 BundleErrorReason.TOO_LARGE,
-                f"an event batch or blob is too large for a bundle segment ({len(serialized)} bytes)",
+                f"an event batch or blob is too large for a bundle segment ({len(content_bytes)} bytes)",
             )
-        data = self._compressor.compress(serialized)
+        data = self._compressor.compress(content_bytes)
         volume = self._select_volume(len(data))
         if self._recipient is not None:
             position = (self._base_manifest.set_id, volume.number, len(volume.segments))
@@ -180,7 +180,7 @@ class BundleWriter:
             bundle_pb2.Segment(
                 size=len(data),
                 sha256=hashlib.sha256(data).digest(),
-                content_size=len(serialized),
+                content_size=len(content_bytes),
                 events=events,
             )
         )
@@ -205,10 +205,12 @@ class BundleWriter:
         return current_volume
 
     def _start_volume(self) -> _Volume:
-        number = len(self._volumes) + 1
-        body = self._directory / f"{self._base_manifest.set_id}-{number:05}.segments"
-        body.touch(exist_ok=False)
-        volume = _Volume(number, body)
+        volume_number = len(self._volumes) + 1
+        segments_path = (
+            self._directory / f"{self._base_manifest.set_id}-{volume_number:05}.segments"
+        )
+        segments_path.touch(exist_ok=False)
+        volume = _Volume(volume_number, segments_path)
         self._volumes.append(volume)
         return volume
 
@@ -224,21 +226,21 @@ class BundleWriter:
         if self._recipient is not None:
             key_id = recipient_key_id(self._recipient.public_bytes_raw())
             manifest.encryption.recipient_key_id = key_id
-        serialized = manifest.SerializeToString()
-        signed = bundle_pb2.SignedManifest(
-            manifest=serialized,
+        manifest_bytes = manifest.SerializeToString()
+        signed_manifest = bundle_pb2.SignedManifest(
+            manifest=manifest_bytes,
             key_id=self._signer.key_id,
-            signature=self._signer.sign(signed_form(serialized)),
+            signature=self._signer.sign(signed_form(manifest_bytes)),
         ).SerializeToString()
-        if len(signed) > MAX_MANIFEST_BYTES:
+        if len(signed_manifest) > MAX_MANIFEST_BYTES:
             raise InvalidBundle(
                 BundleErrorReason.TOO_LARGE,
                 f"the manifest is too large ({len(volume.ranges)} streams)",
             )
         path = self._directory / f"{self._base_manifest.set_id}-{volume.number:05}.svxb"
         with path.open("xb") as file, volume.body.open("rb") as body:
-            file.write(header(len(signed)))
-            file.write(signed)
+            file.write(header(len(signed_manifest)))
+            file.write(signed_manifest)
             shutil.copyfileobj(body, file, COPY_BYTES)
             file.flush()
             os.fsync(file.fileno())

@@ -143,10 +143,12 @@ def find_config_warnings(settings: Settings) -> Iterator[Finding]:
 
 def _find_applications_problem(settings: Settings) -> str:
     directory = Path(settings.applications.directory)
-    existing = next(filter(os.path.exists, (directory, *directory.parents)))
+    nearest_existing_path = next(filter(os.path.exists, (directory, *directory.parents)))
     if settings.use_updater_service:
-        return find_unsafe_permissions(existing)
-    return explain_unwritable(directory) or find_unsafe_permissions(existing, os.geteuid())
+        return find_unsafe_permissions(nearest_existing_path)
+    return explain_unwritable(directory) or find_unsafe_permissions(
+        nearest_existing_path, os.geteuid()
+    )
 
 
 def _read_agent_keys(state_dir: Path) -> dict[str, bytes]:

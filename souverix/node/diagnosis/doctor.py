@@ -33,7 +33,7 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
     """Checks the configuration, the network path to each address and the running service, and returns the findings."""
     with installation.service.as_user() as user:
         try:
-            loaded = load_installation(installation)
+            loaded_installation = load_installation(installation)
         except (OperatorActionRequired, StateUnavailable) as error:
             remedy = f"fix the configuration, or give user {user} access to the file"
             if isinstance(error.__cause__, FilesUnusable):
@@ -41,7 +41,7 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
                     "; on a new machine, run `souverix-node join` with a token to get a certificate"
                 )
             return [Finding(CheckStep.SETTINGS, CheckOutcome.FAILED, str(error), remedy)]
-        settings = loaded.settings
+        settings = loaded_installation.settings
         findings = [
             Finding(
                 CheckStep.SETTINGS,
@@ -61,7 +61,7 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
     )
     with ThreadPoolExecutor() as pool:
         controller_findings, *enrollment_findings = pool.map(
-            probe, _list_destinations(installation, loaded)
+            probe, _list_destinations(installation, loaded_installation)
         )
     failure = first_failure(controller_findings)
     if settings.connect_interval_s and failure is not None and failure.is_network_check:

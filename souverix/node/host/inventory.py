@@ -86,14 +86,14 @@ def _build_package_blobs(packages: Packages, os: bytes) -> list[Blob]:
 
 def change_digest(inventory: observation_pb2.Inventory) -> bytes:
     """Returns a digest that changes only when the inventory changes enough to be reported."""
-    normalized = observation_pb2.Inventory()
-    normalized.CopyFrom(inventory)
-    normalized.ClearField("observe_time")
-    for filesystem in normalized.filesystems:
+    normalized_inventory = observation_pb2.Inventory()
+    normalized_inventory.CopyFrom(inventory)
+    normalized_inventory.ClearField("observe_time")
+    for filesystem in normalized_inventory.filesystems:
         if filesystem.capacity_bytes:
             step = filesystem.available_bytes * FREE_SPACE_STEPS // filesystem.capacity_bytes
             filesystem.available_bytes = step
-    return hashlib.sha256(normalized.SerializeToString(deterministic=True)).digest()
+    return hashlib.sha256(normalized_inventory.SerializeToString(deterministic=True)).digest()
 
 
 def evaluate_health(inventory: observation_pb2.Inventory) -> tuple[node_pb2.RuntimeHealth, str]:

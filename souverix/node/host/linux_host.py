@@ -41,7 +41,7 @@ PCI_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel", "0x1a03":
 PROGRAM_ROOT = Path(__file__).resolve().parents[3]
 """The directory that contains the agent's Python packages."""
 
-_OCTAL = re.compile(r"\\([0-7]{3})")
+_OCTAL_ESCAPE_PATTERN = re.compile(r"\\([0-7]{3})")
 _CARD = re.compile(r"card\d+")
 
 
@@ -73,22 +73,27 @@ class LinuxHost:
         """Returns the installed Debian packages, this interpreter's Python distributions, and its pinned conda
         builds.
         """
-        debian: list[DebianPackage] = []
-        status = self._root / "var/lib/dpkg/status"
+        debian_packages: list[DebianPackage] = []
+        dpkg_status_file = self._root / "var/lib/dpkg/status"
         # Read line by line, because the file is several megabytes and the process rarely returns peak memory to the OS.
-        with contextlib.suppress(OSError), status.open(encoding="utf-8", errors="replace") as lines:
-            debian = parse_dpkg_status(lines)
-        conda = interpreter_packages(Path(sys.prefix, "share/interpreter.toml"), os.uname().machine)
-        return Packages(tuple(debian), tuple(python_packages()), tuple(conda))
+        with (
+            contextlib.suppress(OSError),
+            dpkg_status_file.open(encoding="utf-8", errors="replace") as lines,
+        ):
+            debian_packages = parse_dpkg_status(lines)
+        conda_packages = interpreter_packages(
+            Path(sys.prefix, "share/interpreter.toml"), os.uname().machine
+        )
+        return Packages(tuple(debian_packages), tuple(python_packages()), tuple(conda_packages))
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:
         """Reads the hardware identity from DMI on PCs and servers, or from the device tree on embedded boards."""
-        dmi = "sys/class/dmi/id"
+        dmi_directory = "sys/class/dmi/id"
         hardware = supply_chain_pb2.HardwareIdentity(
-            manufacturer=self._read_text(f"{dmi}/sys_vendor"),
-            model=self._read_text(f"{dmi}/product_name")
+            manufacturer=self._read_text(f"{dmi_directory}/sys_vendor"),
+            model=self._read_text(f"{dmi_directory}/product_name")
             or self._read_text("proc/device-tree/model"),
-            serial=self._read_text(f"{dmi}/product_serial")
+            serial=self._read_text(f"{dmi_directory}/product_serial")
             or self._read_text("proc/device-tree/serial-number"),
         )
         return hardware if hardware.ByteSize() else None
@@ -138,10 +143,12 @@ class LinuxHost:
         ]
         if not batteries:
             return None
-        weighted = (
+        weighted_charges = (
             batteries if all(size for _, size in batteries) else [(pct, 1) for pct, _ in batteries]
         )
-        return sum(pct * size for pct, size in weighted) // sum(size for _, size in weighted)
+        return sum(pct * size for pct, size in weighted_charges) // sum(
+            size for _, size in weighted_charges
+        )
 
     def _charge_pct(self, supply: str) -> int | None:
         """Returns a battery's charge in percent, or None if unknown.
@@ -196,10 +203,10 @@ class LinuxHost:
         """Returns the (socket, core) pairs from sysfs, for architectures that omit them from cpuinfo."""
         return {
             (
-                self._read_text(f"{topology}/physical_package_id"),
-                self._read_text(f"{topology}/core_id"),
+                self._read_text(f"{topology_dir}/physical_package_id"),
+                self._read_text(f"{topology_dir}/core_id"),
             )
-            for topology in self._glob("sys/devices/system/cpu", "cpu[0-9]*/topology")
+            for topology_dir in self._glob("sys/devices/system/cpu", "cpu[0-9]*/topology")
         }
 
     def _disks(self) -> list[observation_pb2.Disk]:
@@ -230,8 +237,8 @@ class LinuxHost:
             is_local = source.startswith("/dev/") or fs_type in POOLED_TYPES
             if fs_type in READ_ONLY_IMAGES or not (is_local or mount_point == "/"):
                 continue
-            existing = by_source.get(source)
-            if existing is not None and len(existing.mount_point) <= len(mount_point):
+            existing_mount = by_source.get(source)
+            if existing_mount is not None and len(existing_mount.mount_point) <= len(mount_point):
                 continue
             filesystem = self._stat_filesystem(source, mount_point, fs_type)
             if filesystem is not None:
@@ -242,23 +249,23 @@ class LinuxHost:
         self, source: str, mount_point: str, fs_type: str
     ) -> observation_pb2.Filesystem | None:
         try:
-            size = os.statvfs(self._root / mount_point.lstrip("/"))
+            fs_stats = os.statvfs(self._root / mount_point.lstrip("/"))
         except OSError:
             return None
         return observation_pb2.Filesystem(
             mount_point=mount_point,
             source=source,
             type=fs_type,
-            capacity_bytes=size.f_blocks * size.f_frsize,
-            available_bytes=size.f_bavail * size.f_frsize,
+            capacity_bytes=fs_stats.f_blocks * fs_stats.f_frsize,
+            available_bytes=fs_stats.f_bavail * fs_stats.f_frsize,
         )
 
     def _nvidia_gpus(self) -> list[observation_pb2.Gpu]:
         """Lists the GPUs reported by the proprietary NVIDIA driver, with their model names."""
         return [
             observation_pb2.Gpu(model=line.partition(":")[2].strip(), vendor="NVIDIA")
-            for information in self._glob("proc/driver/nvidia/gpus", "*/information")
-            for line in self._read_lines(information)
+            for info_file in self._glob("proc/driver/nvidia/gpus", "*/information")
+            for line in self._read_lines(info_file)
             if line.partition(":")[0].strip() == "Model"
         ]
 
@@ -324,4 +331,4 @@ def _parse_int(text: str) -> int:
 
 def _unescape(word: str) -> str:
     """Decodes the octal escapes that /proc/mounts uses for whitespace and backslashes."""
-    return _OCTAL.sub(lambda match: chr(int(match[1], 8)), word)
+    return _OCTAL_ESCAPE_PATTERN.sub(lambda match: chr(int(match[1], 8)), word)

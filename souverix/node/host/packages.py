@@ -118,20 +118,20 @@ def find_python_packages(directory: Path) -> Iterator[PythonPackage]:
                 contextlib.suppress(OSError),
                 file.open(encoding="utf-8", errors="replace") as lines,
             ):
-                head = next(_parse_stanzas(lines), {})
-                if "name" in head and "version" in head:
-                    yield PythonPackage(head["name"], head["version"])
+                headers = next(_parse_stanzas(lines), {})
+                if "name" in headers and "version" in headers:
+                    yield PythonPackage(headers["name"], headers["version"])
 
 
-def interpreter_packages(pins: Path, machine: str) -> list[CondaPackage]:
+def interpreter_packages(pins_file: Path, machine: str) -> list[CondaPackage]:
     """Reads the builds for a CPU architecture from a copy of `deploy/debian/interpreter.toml`, if the file exists."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        for table in tomllib.loads(pins.read_text(encoding="utf-8")).values():
+        for table in tomllib.loads(pins_file.read_text(encoding="utf-8")).values():
             if table["machine"] == machine:
-                pinned = (spec.split("=") for spec in table["builds"])
+                pinned_builds = (spec.split("=") for spec in table["builds"])
                 return sorted(
                     CondaPackage(name, version, build, table["platform"])
-                    for name, version, build in pinned
+                    for name, version, build in pinned_builds
                 )
     return []
 
@@ -177,8 +177,8 @@ def _debian_entry(package: DebianPackage) -> dict[str, Json]:
 def _parse_stanzas(lines: Iterable[str]) -> Iterator[dict[str, str]]:
     """Yields each stanza's fields keyed by lower-case name, ignoring continuation lines and repeated fields."""
     stanza: dict[str, str] = {}
-    for raw in lines:
-        line = raw.rstrip("\r\n")
+    for raw_line in lines:
+        line = raw_line.rstrip("\r\n")
         if not line.strip():
             if stanza:
                 yield stanza

@@ -47,21 +47,29 @@ class AddressBook:
         self._on_disk = self._read()
         self._activate(self._on_disk)
 
-    def learn(self, advertised: ReplicaAddresses, route: Route | None) -> None:
+    def learn(self, advertised_addresses: ReplicaAddresses, route: Route | None) -> None:
         """Stores the replica addresses that the controller at `route` advertised in an authenticated frame."""
         if route is None:
             return
-        known, settings = self._stored.learned, self._settings
-        direct = is_direct(route, known.controllers, advertised.controllers)
+        known_addresses, settings = self._stored.learned, self._settings
+        direct = is_direct(route, known_addresses.controllers, advertised_addresses.controllers)
         controllers, enrollment = (
-            tuple(learn_addresses(*lists, route, direct=direct, uses_tls=settings.tls is not None))
-            for lists in (
-                (settings.controllers, known.controllers, advertised.controllers),
-                (settings.enrollment, known.enrollment, advertised.enrollment),
+            tuple(
+                learn_addresses(
+                    *address_lists, route, direct=direct, uses_tls=settings.tls is not None
+                )
+            )
+            for address_lists in (
+                (
+                    settings.controllers,
+                    known_addresses.controllers,
+                    advertised_addresses.controllers,
+                ),
+                (settings.enrollment, known_addresses.enrollment, advertised_addresses.enrollment),
             )
         )
         self._activate(replace(self._stored, learned=_Addresses(controllers, enrollment)))
-        if controllers != known.controllers:
+        if controllers != known_addresses.controllers:
             self._log.info("addresses_learned", controllers=",".join(self.controllers))
         try:
             self._write(self._stored)
@@ -70,39 +78,47 @@ class AddressBook:
 
     def assign(self, controllers: Sequence[str], enrollment: Sequence[str]) -> None:
         """Durably stores a new controller's addresses, ahead of the configured addresses. Raises `OSError`."""
-        stored = _StoredAddresses(
+        stored_addresses = _StoredAddresses(
             self._settings.controllers, _Addresses(tuple(controllers), tuple(enrollment))
         )
-        self._write(stored)
-        self._activate(stored)
+        self._write(stored_addresses)
+        self._activate(stored_addresses)
 
-    def _activate(self, stored: _StoredAddresses) -> None:
+    def _activate(self, stored_addresses: _StoredAddresses) -> None:
         """Rebuilds the controller and enrollment address lists from the stored and configured addresses."""
-        self._stored, settings = stored, self._settings
-        assigned, learned = stored.assigned, stored.learned
+        self._stored, settings = stored_addresses, self._settings
+        assigned_addresses, learned_addresses = stored_addresses.assigned, stored_addresses.learned
         self.controllers[:] = dict.fromkeys(
-            (*assigned.controllers, *settings.controllers, *learned.controllers)
+            (*assigned_addresses.controllers, *settings.controllers, *learned_addresses.controllers)
         )
         # If `enrollment` is unset, the operator has opted out of certificate recovery and remote wipe.
         if settings.enrollment:
             self.enrollment[:] = dict.fromkeys(
-                (*assigned.enrollment, *settings.enrollment, *learned.enrollment)
+                (
+                    *assigned_addresses.enrollment,
+                    *settings.enrollment,
+                    *learned_addresses.enrollment,
+                )
             )
 
     def _read(self) -> _StoredAddresses:
-        empty = _StoredAddresses(self._settings.controllers)
+        default_addresses = _StoredAddresses(self._settings.controllers)
         if not self._settings.state_dir:
-            return empty
+            return default_addresses
         try:
-            stored = from_table(_StoredAddresses, json.loads(self._path.read_bytes()))
+            stored_addresses = from_table(_StoredAddresses, json.loads(self._path.read_bytes()))
         except (FileNotFoundError, NotADirectoryError):
-            return empty
+            return default_addresses
         except (OSError, ValueError, TypeError) as error:
             self._log.warning("addresses_unreadable", cause=error)
-            return empty
-        return stored if stored.configured == empty.configured else empty
+            return default_addresses
+        return (
+            stored_addresses
+            if stored_addresses.configured == default_addresses.configured
+            else default_addresses
+        )
 
-    def _write(self, stored: _StoredAddresses) -> None:
-        if stored != self._on_disk:
-            write_durably(self._path, json.dumps(asdict(stored)).encode(), private=True)
-            self._on_disk = stored
+    def _write(self, stored_addresses: _StoredAddresses) -> None:
+        if stored_addresses != self._on_disk:
+            write_durably(self._path, json.dumps(asdict(stored_addresses)).encode(), private=True)
+            self._on_disk = stored_addresses

@@ -65,22 +65,22 @@ class Authenticator:
             case kind:
                 raise NotAuthentic(f"received an unauthenticated frame of kind {kind or 'unknown'}")
 
-    def _unseal(self, sealed: nodelink_pb2.SealedFrame) -> Response:
+    def _unseal(self, sealed_frame: nodelink_pb2.SealedFrame) -> Response:
         """Verifies a frame's signature (first frame) or authentication tag (later frames), and returns its content."""
         if self._tags is None:
-            return self._verify_challenge(sealed)
-        if not hmac.compare_digest(sealed.seal, self._tags.next_tag(sealed.frame)):
+            return self._verify_challenge(sealed_frame)
+        if not hmac.compare_digest(sealed_frame.seal, self._tags.next_tag(sealed_frame.frame)):
             raise NotAuthentic(
                 "invalid authentication tag: a frame was forged, modified, dropped or reordered"
             )
-        return _parse_frame(sealed.frame)
+        return _parse_frame(sealed_frame.frame)
 
-    def _verify_challenge(self, sealed: nodelink_pb2.SealedFrame) -> Response:
-        chain = self._verify_controller_chain(sealed)
-        message = challenge_message(sealed.frame)
-        if not is_signed_by_tls_key(chain.leaf.public_key(), message, sealed.seal):
+    def _verify_challenge(self, sealed_frame: nodelink_pb2.SealedFrame) -> Response:
+        chain = self._verify_controller_chain(sealed_frame)
+        message = challenge_message(sealed_frame.frame)
+        if not is_signed_by_tls_key(chain.leaf.public_key(), message, sealed_frame.seal):
             raise NotAuthentic(f"the challenge is not signed by {chain.identity.principal}")
-        frame = _parse_frame(sealed.frame)
+        frame = _parse_frame(sealed_frame.frame)
         if frame.challenge.hello.SerializeToString(deterministic=True) != self._hello:
             raise NotAuthentic(
                 "the controller's challenge does not match the hello message that this agent sent"
@@ -90,22 +90,26 @@ class Authenticator:
                 f"{chain.identity.principal} presented another controller's fencing token"
             )
         try:
-            self._tags = FrameTags(self._own_key, frame.challenge.exchange_key, sealed.frame)
+            self._tags = FrameTags(self._own_key, frame.challenge.exchange_key, sealed_frame.frame)
         except ValueError as error:
             raise NotAuthentic("the challenge has no valid X25519 key") from error
         return frame
 
-    def _verify_controller_chain(self, sealed: nodelink_pb2.SealedFrame) -> Chain:
+    def _verify_controller_chain(self, sealed_frame: nodelink_pb2.SealedFrame) -> Chain:
         """Verifies that the frame's certificate chain belongs to the node's domain controller, and returns
         the chain.
         """
         credentials = self._credentials
         try:
-            presented = [parse_der(der) for der in sealed.certificates[: MAX_CHAIN_LENGTH + 1]]
+            presented_certificates = [
+                parse_der(der) for der in sealed_frame.certificates[: MAX_CHAIN_LENGTH + 1]
+            ]
             # Tolerate a slow local clock: an issued certificate proves that its start time has passed.
-            now = max([datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented)])
-            chain = verify_chain(presented, credentials.roots, now)
-            check_not_withdrawn(presented, credentials, self._withdrawn_keys)
+            now = max(
+                [datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented_certificates)]
+            )
+            chain = verify_chain(presented_certificates, credentials.roots, now)
+            check_not_withdrawn(presented_certificates, credentials, self._withdrawn_keys)
         except CertificateRejected as error:
             raise NotAuthentic(f"invalid certificate in the challenge: {error}") from error
         # Compare the full path, because any CA can create a child domain with the same name as ours.
@@ -118,8 +122,8 @@ class Authenticator:
         return chain
 
 
-def _parse_frame(raw: bytes) -> Response:
+def _parse_frame(frame_bytes: bytes) -> Response:
     try:
-        return Response.FromString(raw)
+        return Response.FromString(frame_bytes)
     except DecodeError as error:
         raise NotAuthentic("cannot parse an authenticated frame") from error

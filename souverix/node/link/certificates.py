@@ -51,7 +51,7 @@ PROBE_TIMEOUT_S = 120.0
 WITHDRAWN_FILE = "withdrawn-keys"
 """File next to the root CAs that lists the key hashes of withdrawn CAs, one hex hash per line."""
 
-_LEAF, _CHAIN = "x509_pem_cert", "x509_pem_cert_chain"
+_LEAF_PROPERTY, _CHAIN_PROPERTY = "x509_pem_cert", "x509_pem_cert_chain"
 """gRPC auth context keys for the client's PEM leaf certificate and the rest of its chain."""
 
 _PROBE_METHOD = "/grpc.health.v1.Health/Check"
@@ -174,7 +174,10 @@ class AgentCertificate:
         is accepted.
         """
         auth_context = context.auth_context()
-        leaf, intermediates = auth_context.get(_LEAF), auth_context.get(_CHAIN, [b""])
+        leaf, intermediates = (
+            auth_context.get(_LEAF_PROPERTY),
+            auth_context.get(_CHAIN_PROPERTY, [b""]),
+        )
         if not leaf:
             return "no client certificate was presented"
         credentials = self._credentials.current
@@ -206,7 +209,7 @@ def sign_key_binding(credentials: Credentials, message: bytes) -> nodelink_pb2.K
 
 def caller_key_hash(context: Any) -> bytes:
     """Returns the SHA-256 hash of the caller's public key. The caller must have passed `check_agent`."""
-    return certificate_key_hash(parse_pem(context.auth_context()[_LEAF][0])[0])
+    return certificate_key_hash(parse_pem(context.auth_context()[_LEAF_PROPERTY][0])[0])
 
 
 def load_agent_certificate(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> AgentCertificate:

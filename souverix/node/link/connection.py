@@ -33,7 +33,7 @@ from souverix.node.link.effects import (
     SendResult,
 )
 from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
-from souverix.node.link.link_states import ESTABLISHED, LinkState, LinkTrigger
+from souverix.node.link.link_states import ESTABLISHED_STATES, LinkState, LinkTrigger
 from souverix.tasks import restart_on_failure, spawn
 from souverix.tpm.errors import TpmError
 from souverix.transport.flow import SLACK_BYTES
@@ -182,7 +182,7 @@ class LinkConnection:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Connects and reconnects until `stop` is set, then sends a goodbye."""
-        stopper = spawn(restart_on_failure(lambda: self._stop_when(stop)), on_failure=None)
+        stop_task = spawn(restart_on_failure(lambda: self._stop_when(stop)), on_failure=None)
         try:
             while self.link.state is not LinkState.STOPPED:
                 for effect in self.link.tick(self._now_s()):
@@ -191,7 +191,7 @@ class LinkConnection:
                         await self._run_stream()
                 await self._wait_for_change()
         finally:
-            stopper.cancel()
+            stop_task.cancel()
 
     async def _stop_when(self, stop: asyncio.Event) -> None:
         await stop.wait()
@@ -201,21 +201,23 @@ class LinkConnection:
 
     async def _run_stream(self) -> None:
         async with self.dial() as call:
-            reader = asyncio.create_task(self._read(call))
-            writer = spawn(self._write(call), on_failure=lambda _: watcher.cancel())
-            watcher = asyncio.create_task(self._watch())
+            read_task = asyncio.create_task(self._read(call))
+            write_task = spawn(self._write(call), on_failure=lambda _: watch_task.cancel())
+            watch_task = asyncio.create_task(self._watch())
             try:
-                await asyncio.wait({reader, watcher}, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait({read_task, watch_task}, return_when=asyncio.FIRST_COMPLETED)
                 # The dialler cancelled the call after a certificate renewal.
-                if reader.cancelled():
+                if read_task.cancelled():
                     self._apply_all(self.link.redial(CERTIFICATE_RENEWED, self._now_s()))
                 if self.link.state is LinkState.STOPPED:
-                    await asyncio.wait({reader}, timeout=self.link.closing_timeout_s)
+                    await asyncio.wait({read_task}, timeout=self.link.closing_timeout_s)
             finally:
                 call.cancel()
-                for task in (reader, writer, watcher):
+                for task in (read_task, write_task, watch_task):
                     task.cancel()
-                results = await asyncio.gather(reader, writer, watcher, return_exceptions=True)
+                results = await asyncio.gather(
+                    read_task, write_task, watch_task, return_exceptions=True
+                )
         for result in results:
             if isinstance(result, Exception):
                 raise result
@@ -269,7 +271,7 @@ class LinkConnection:
         The frame is recorded as sent before it is written, because the reply may arrive immediately.
         """
         now_s, flow = self._now_s(), self.link.flow
-        if self.link.state in ESTABLISHED and (frame := flow.next_frame(now_s)) is not None:
+        if self.link.state in ESTABLISHED_STATES and (frame := flow.next_frame(now_s)) is not None:
             return frame
         try:
             for send in self.link.sendable(now_s):

@@ -27,8 +27,8 @@ class DialledCall:
         self,
         plan: DialPlan,
         dialer: Dialer,
-        connecting: Awaitable[Connection],
-        start: Callable[[Any], Any],
+        pending_connection: Awaitable[Connection],
+        start_call: Callable[[Any], Any],
     ) -> None:
         self._plan = plan
         self._dialer = dialer
@@ -37,7 +37,7 @@ class DialledCall:
         self.is_welcomed = False
         self._call: Any = None
         self._is_rejected = False
-        self._opening = asyncio.create_task(self._open(connecting, start))
+        self._opening = asyncio.create_task(self._open(pending_connection, start_call))
 
     async def wait_connected(self) -> Connection:
         """Waits for the connection. Raises `souverix.dial.dialer.Unreachable`."""
@@ -88,18 +88,18 @@ class DialledCall:
             self._dialer.record_disconnect(self.connection.route)
 
     async def _open(
-        self, connecting: Awaitable[Connection], start: Callable[[Any], Any]
+        self, pending_connection: Awaitable[Connection], start_call: Callable[[Any], Any]
     ) -> Connection:
-        connection = self.connection = await connecting
+        connection = self.connection = await pending_connection
         self._plan.address, self._plan.route = connection.route.address, connection.route
-        self._call = start(connection.channel)
+        self._call = start_call(connection.channel)
         return connection
 
-    def _record_rejection(self, hint: str = "") -> None:
+    def _record_rejection(self, leader_hint: str = "") -> None:
         self._is_rejected = True
         if self.connection is not None:
             # Respect the leader's retry-after delay, even if a standby redirects to it.
-            usable_hint = "" if self._plan.is_backing_off(hint) else hint
+            usable_hint = "" if self._plan.is_backing_off(leader_hint) else leader_hint
             self._plan.has_other_route = self._dialer.record_rejection(
                 self.connection.route, usable_hint
             )

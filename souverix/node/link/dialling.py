@@ -112,8 +112,8 @@ class DialPlan:
         else:
             requested_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
             self._blocked_until_s = {
-                blocked: until_s
-                for blocked, until_s in self._blocked_until_s.items()
+                blocked_address: until_s
+                for blocked_address, until_s in self._blocked_until_s.items()
                 if until_s > now_s
             }
             self._blocked_until_s[address] = now_s + requested_s * (

@@ -78,15 +78,15 @@ async def call_own_controller(
     The controller is verified against the root CAs in `credentials`, or against `root_fingerprint` if it is set.
     """
     roots = () if root_fingerprint else credentials.roots
-    pinned = PinnedRoots(
+    pinned_roots = PinnedRoots(
         roots, root_fingerprint, credentials.path, since=credentials.leaf.not_valid_before_utc
     )
-    return await call_controller(addresses, credentials.identity.domain, pinned, call)
+    return await call_controller(addresses, credentials.identity.domain, pinned_roots, call)
 
 
 async def enroll(
     addresses: Sequence[str],
-    pinned: PinnedRoots,
+    pinned_roots: PinnedRoots,
     token: str,
     node: str,
     key: TlsKey,
@@ -104,19 +104,19 @@ async def enroll(
     """
 
     async def send_request(
-        verified: VerifiedController, stub: Any
+        controller: VerifiedController, stub: Any
     ) -> IssuedChain | PendingApproval:
         request = join_pb2.EnrollRequest(
             token=token, node=node, request=new_csr(key), is_relay=is_relay
         )
-        response = await call_join_method(verified.route, stub.Enroll, request)
+        response = await call_join_method(controller.route, stub.Enroll, request)
         if response.HasField("pending"):
             return PendingApproval.from_proto(response.pending)
         return verify_issued_certificate(
-            response.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
+            response.issued, controller.roots, key, (Kind.NODE, Kind.RELAY), controller.path, node
         )
 
-    return await call_controller(addresses, token.partition(".")[0], pinned, send_request)
+    return await call_controller(addresses, token.partition(".")[0], pinned_roots, send_request)
 
 
 async def find_own_controller(
@@ -124,8 +124,8 @@ async def find_own_controller(
 ) -> VerifiedController:
     """Finds and verifies this machine's controller, following domain moves. Raises JoinRejected, JoinUnavailable."""
 
-    async def return_controller(verified: VerifiedController, stub: Any) -> VerifiedController:
-        return verified
+    async def return_controller(controller: VerifiedController, stub: Any) -> VerifiedController:
+        return controller
 
     return await call_own_controller(addresses, credentials, return_controller)
 
@@ -199,10 +199,10 @@ async def fetch_wipe_order(
     Raises JoinRejected (including when there is no order) or JoinUnavailable.
     """
 
-    async def send_request(verified: VerifiedController, stub: Any) -> tuple[str, str]:
+    async def send_request(controller: VerifiedController, stub: Any) -> tuple[str, str]:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(credentials.leaf))
-        response = await call_join_method(verified.route, stub.GetWipeOrder, request)
-        return response.order, verified.path[-1]
+        response = await call_join_method(controller.route, stub.GetWipeOrder, request)
+        return response.order, controller.path[-1]
 
     return await call_own_controller(addresses, credentials, send_request)
 
@@ -222,8 +222,8 @@ async def confirm_wipe(
         confirmation: The confirmation to send.
     """
 
-    async def confirm(verified: VerifiedController, stub: Any) -> None:
-        await call_join_method(verified.route, stub.ConfirmWipe, confirmation)
+    async def confirm(controller: VerifiedController, stub: Any) -> None:
+        await call_join_method(controller.route, stub.ConfirmWipe, confirmation)
 
     await call_controller(addresses, domain, PinnedRoots(roots=roots), confirm)
 
@@ -237,12 +237,12 @@ def load_pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> 
     Raises SettingsInvalid if none is available, or FilesUnusable.
     """
     if fingerprint:
-        normalized = fingerprint.replace(":", "").lower()
-        if len(normalized) != 64 or any(digit not in "0123456789abcdef" for digit in normalized):
+        hex_digest = fingerprint.replace(":", "").lower()
+        if len(hex_digest) != 64 or any(digit not in "0123456789abcdef" for digit in hex_digest):
             raise SettingsInvalid(
                 "--root-fingerprint must be the root CA's SHA-256 fingerprint (64 hexadecimal digits)"
             )
-        return PinnedRoots(fingerprint=normalized)
+        return PinnedRoots(fingerprint=hex_digest)
     path = roots or directory / files.ROOTS_FILE
     if roots is None and not path.exists():
         raise SettingsInvalid(
@@ -257,7 +257,7 @@ async def enroll_into_directory(
     addresses: Sequence[str],
     token: str,
     node: str,
-    pinned: PinnedRoots,
+    pinned_roots: PinnedRoots,
     timeout_s: float,
     is_relay: bool = False,
 ) -> None:
@@ -275,7 +275,7 @@ async def enroll_into_directory(
     has_announced = False
 
     def call() -> Awaitable[IssuedChain | PendingApproval]:
-        return enroll(addresses, pinned, token, node, key, is_relay)
+        return enroll(addresses, pinned_roots, token, node, key, is_relay)
 
     while isinstance(outcome := await retry_until_available(deadline_s, call), PendingApproval):
         if not has_announced:
@@ -291,8 +291,8 @@ async def enroll_into_directory(
             )
         await asyncio.sleep(outcome.retry_after_s)
     _write_issued(directory, key, outcome)
-    for pending in (KEY_FILE, TPM_KEYS_FILE):
-        (directory / pending).unlink(missing_ok=True)
+    for pending_key_file in (KEY_FILE, TPM_KEYS_FILE):
+        (directory / pending_key_file).unlink(missing_ok=True)
     expiry = outcome.certificates[0].not_valid_after_utc
     click.echo(
         f"{node} is enrolled in {domain}: {directory / files.IDENTITY_FILE}, valid until "
@@ -331,22 +331,24 @@ async def recover_in_directory(
     paths = files.TrustFiles.in_directory(directory)
     old_credentials = paths.read()
     key, deadline_s = next_key(old_credentials), time.monotonic() + timeout_s
-    issued = await retry_until_available(
+    issued_chain = await retry_until_available(
         deadline_s,
         lambda: recover(addresses, old_credentials, key, sign_as_agent, root_fingerprint),
     )
     write_credentials(
         paths,
         old_credentials,
-        files.Credentials(key, issued.certificates, issued.roots, old_credentials.tpm_keys),
+        files.Credentials(
+            key, issued_chain.certificates, issued_chain.roots, old_credentials.tpm_keys
+        ),
     )
-    expiry = issued.certificates[0].not_valid_after_utc
+    expiry = issued_chain.certificates[0].not_valid_after_utc
     click.echo(
         f"the certificate of {old_credentials.identity.principal} is valid until {expiry:%Y-%m-%d %H:%M} UTC"
     )
 
 
-def _write_issued(directory: Path, key: TlsKey, issued: IssuedChain) -> None:
+def _write_issued(directory: Path, key: TlsKey, issued_chain: IssuedChain) -> None:
     """Writes the root CAs and then the certificate, which would be unusable without them."""
-    files.write_roots(directory, issued.roots)
-    files.write_identity(directory, key_to_pem(key), issued.certificates)
+    files.write_roots(directory, issued_chain.roots)
+    files.write_identity(directory, key_to_pem(key), issued_chain.certificates)

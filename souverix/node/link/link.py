@@ -47,9 +47,9 @@ from souverix.node.link.effects import (
 from souverix.node.link.fences import format_fence, is_stale_fence
 from souverix.node.link.link_states import (
     ALLOWED_FRAMES,
-    ESTABLISHED,
+    ESTABLISHED_STATES,
     TRANSITIONS,
-    UNFENCED,
+    UNFENCED_FRAME_KINDS,
     LinkState,
     LinkTrigger,
 )
@@ -178,7 +178,7 @@ class Link:
 
     def heartbeat_due_s(self) -> float:
         """Returns the time of the next heartbeat, or infinity if the link is not established."""
-        return self._heartbeat_at_s if self.state in ESTABLISHED else float("inf")
+        return self._heartbeat_at_s if self.state in ESTABLISHED_STATES else float("inf")
 
     def tick(self, now_s: float) -> list[Effect]:
         """Handles timers: dials when the backoff has expired, and closes a stream that has timed out."""
@@ -218,11 +218,11 @@ class Link:
         if kind not in ALLOWED_FRAMES[self.state]:
             detail = f"unexpected frame of kind {kind or 'unknown'} in state {self.state.value}"
             return self.close_stream(LinkTrigger.PROTOCOL_ERROR, detail, now_s)
-        if self.state in ESTABLISHED and self._is_confirmation_overdue(now_s):
+        if self.state in ESTABLISHED_STATES and self._is_confirmation_overdue(now_s):
             detail = "the controller did not confirm the link in time, although the peer is answering heartbeats"
             return self.close_stream(LinkTrigger.NOT_AUTHENTIC, detail, now_s)
         effects: list[Effect] = []
-        if kind not in UNFENCED:
+        if kind not in UNFENCED_FRAME_KINDS:
             if not frame.HasField("fence"):
                 return self.close_stream(
                     LinkTrigger.PROTOCOL_ERROR, "received a frame without a fencing token", now_s
@@ -237,7 +237,7 @@ class Link:
             problem = self._handle_frame(frame, now_s)
         except FragmentError as error:
             problem = str(error)
-        if self.state in ESTABLISHED:
+        if self.state in ESTABLISHED_STATES:
             self._idle_deadline_s = now_s + self.flow.silence_limit_s(self._silence_limit_s)
         if problem:
             return effects + self.close_stream(LinkTrigger.PROTOCOL_ERROR, problem, now_s)
@@ -366,15 +366,15 @@ class Link:
         self, trigger: LinkTrigger, detail: str, now_s: float, retry_after_s: float | None = None
     ) -> list[Effect]:
         """Closes the stream because of `trigger`, and schedules the next dial."""
-        was_established = self.state in ESTABLISHED
+        was_established = self.state in ESTABLISHED_STATES
         if not self._transition(trigger):
             return []
         self.rtt_s = None
         self.flow = self._new_flow()
         if was_established and trigger is LinkTrigger.SILENCE:
             self._path.record_timeout()
-        steady = was_established and now_s - self._linked_at_s >= MIN_STABLE_LINK_S
-        self._plan.record_close(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
+        was_stable = was_established and now_s - self._linked_at_s >= MIN_STABLE_LINK_S
+        self._plan.record_close(self.address, now_s, steady=was_stable, retry_after_s=retry_after_s)
         return [LinkClosed(self.address, trigger, detail, was_established)]
 
     @property
@@ -431,7 +431,7 @@ class Link:
             yield SendGoodbye()
         if self.state is LinkState.CUSTODY and self._may_replay:
             yield SendReplayChunk(self._relay_batch_bytes)
-        if self.state not in ESTABLISHED:
+        if self.state not in ESTABLISHED_STATES:
             return
         if now_s >= self._heartbeat_at_s:
             is_due = now_s >= self._confirm_at_s - self._path.silence_limit_s(0.0)

@@ -46,7 +46,7 @@ _DISCONNECTED, _HANDSHAKE, _LINKED = LinkState.DISCONNECTED, LinkState.HANDSHAKE
 _RETURNING, _ISOLATED, _CUSTODY = LinkState.RETURNING, LinkState.ISOLATED, LinkState.CUSTODY
 _CLOSING, _STOPPED = LinkState.CLOSING, LinkState.STOPPED
 
-ESTABLISHED = frozenset({_RETURNING, _LINKED, _ISOLATED})
+ESTABLISHED_STATES = frozenset({_RETURNING, _LINKED, _ISOLATED})
 """States in which the controller has sent its welcome."""
 
 TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
@@ -198,5 +198,5 @@ ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
 RETURNING does not accept commands. States that are not listed ignore all frames.
 """
 
-UNFENCED = frozenset({"heartbeat_ack", "custody_offer", "fragment", "receipt"})
+UNFENCED_FRAME_KINDS = frozenset({"heartbeat_ack", "custody_offer", "fragment", "receipt"})
 """Frame kinds exempt from fencing, because a relay may originate them or they have no effect on the node."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from souverix.formatting import format_whole_duration
 from souverix.node.link.effects import LinkClosed
 from souverix.node.link.link import Link
-from souverix.node.link.link_states import ESTABLISHED, LinkState, LinkTrigger
+from souverix.node.link.link_states import ESTABLISHED_STATES, LinkState, LinkTrigger
 
 #: Seconds that a scheduled connection may be overdue before the link is reported as down.
 SCHEDULE_GRACE_S = 10.0
@@ -44,7 +44,7 @@ class LinkWatch:
             return LinkStatus(
                 False, f"connected to {link.address}, but the controller has isolated this node"
             )
-        if link.state in ESTABLISHED:
+        if link.state in ESTABLISHED_STATES:
             return LinkStatus(True, f"connected to {link.address}")
         cause = f"{link.address} has not responded yet"
         if last_close is not None and last_close.trigger is not LinkTrigger.SCHEDULED_DISCONNECT:

@@ -108,7 +108,7 @@ class Renewer:
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
             if connect_failing.is_set() and self.enrollment:
                 try:
-                    verified = await find_own_controller(
+                    controller = await find_own_controller(
                         self.enrollment, self.certificate.current()
                     )
                 except JoinUnavailable:
@@ -116,10 +116,10 @@ class Renewer:
                 except JoinRejected as error:
                     self._log.error("trust_update_failed", cause=error)
                 else:
-                    if verified.path == self.certificate.current().path:
-                        self.certificate.apply_trust_bundle(verified.bundle)
+                    if controller.path == self.certificate.current().path:
+                        self.certificate.apply_trust_bundle(controller.bundle)
                     else:
-                        self._log.info("domain_moved", domain=verified.path[-1])
+                        self._log.info("domain_moved", domain=controller.path[-1])
                         self.certificate.is_outdated.set()
 
     async def _renew_when_due(self, stop: asyncio.Event) -> None:
@@ -183,7 +183,7 @@ class Renewer:
                 )
                 return False
         try:
-            issued = await request_certificate(addresses, old_credentials, key)
+            issued_chain = await request_certificate(addresses, old_credentials, key)
         except (JoinRejected, JoinUnavailable) as error:
             self._log.warning("renewal_failed", controller=",".join(addresses), cause=error)
             if isinstance(error, JoinRejected):
@@ -194,7 +194,9 @@ class Renewer:
             return True
         try:
             self.certificate.replace(
-                Credentials(key, issued.certificates, issued.roots, old_credentials.tpm_keys)
+                Credentials(
+                    key, issued_chain.certificates, issued_chain.roots, old_credentials.tpm_keys
+                )
             )
         except TrustError as error:
             self._log.error("renewal_failed", cause=error)

@@ -80,11 +80,11 @@ class Replay:
             number=self._chunk_number, first_sequence=self._last_sequence + 1
         )
         while len(chunk.reports) < MAX_REPORTS_PER_CHUNK and not self._is_full():
-            raw = self._next_report(remaining_bytes if chunk.reports else math.inf)
-            if raw is None:
+            report_bytes = self._next_report(remaining_bytes if chunk.reports else math.inf)
+            if report_bytes is None:
                 break
-            chunk.reports.append(raw)
-            remaining_bytes -= len(raw)
+            chunk.reports.append(report_bytes)
+            remaining_bytes -= len(report_bytes)
         self._chunk_number += 1
         chunk.chain_hash = self._chain_hash
         if self._is_full() or not chunk.reports or self._token is None:
@@ -101,7 +101,7 @@ class Replay:
     def _skip_staged(self) -> None:
         """Skips the reports that the controller staged before the link was lost, if the chain hashes match."""
         turn = self._turn
-        initial = (
+        initial_state = (
             self._remaining_reports,
             self._sent_reports,
             self._sent_bytes,
@@ -120,7 +120,7 @@ class Replay:
                 self._sent_bytes,
                 self._last_sequence,
                 self._chain_hash,
-            ) = initial
+            ) = initial_state
 
     def _is_full(self) -> bool:
         limits = self._turn
@@ -135,12 +135,12 @@ class Replay:
         if report is None:
             self._remaining_reports = 0
             return None
-        raw = report.SerializeToString(deterministic=True)
-        if len(raw) > max_bytes:
+        report_bytes = report.SerializeToString(deterministic=True)
+        if len(report_bytes) > max_bytes:
             return None
-        self._chain_hash = chain_next(self._chain_hash, raw)
+        self._chain_hash = chain_next(self._chain_hash, report_bytes)
         self._last_sequence = report.sequence
         self._remaining_reports = max(0, self._remaining_reports - 1)
         self._sent_reports += 1
-        self._sent_bytes += len(raw)
-        return raw
+        self._sent_bytes += len(report_bytes)
+        return report_bytes

@@ -14,7 +14,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import wait_for_any
 from souverix.node.link.connection import LinkConnection
 from souverix.node.link.dialling import RandomSource
-from souverix.node.link.link_states import ESTABLISHED, LinkState
+from souverix.node.link.link_states import ESTABLISHED_STATES, LinkState
 from souverix.tasks import first_done
 
 POLL_S = 0.25
@@ -106,5 +106,5 @@ class ConnectionSchedule:
 
     def _is_idle(self) -> bool:
         link = self._link
-        is_open = link.state in ESTABLISHED and link.state is not LinkState.RETURNING
+        is_open = link.state in ESTABLISHED_STATES and link.state is not LinkState.RETURNING
         return is_open and not (link.has_unsent or self.is_working() or self.has_unconfirmed())

@@ -79,8 +79,8 @@ class TpmEnrollment:
         """Makes one enrollment attempt. Raises JoinRejected, JoinUnavailable (including for TPM errors), TrustError."""
         keys = await self._run_on_tpm(self._load_or_create_keys)
 
-        async def prove(verified: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
-            return await self._prove(keys, verified, stub)
+        async def prove(controller: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
+            return await self._prove(keys, controller, stub)
 
         if isinstance(self.trust, PinnedRoots):
             domain = self.token.partition(".")[0] if self.token else None
@@ -108,7 +108,7 @@ class TpmEnrollment:
         return keys
 
     async def _prove(
-        self, keys: NodeKeys, verified: VerifiedController, stub: Any
+        self, keys: NodeKeys, controller: VerifiedController, stub: Any
     ) -> IssuedChain | PendingApproval:
         """Proves to the controller that the keys reside in this TPM, and requests a certificate for them."""
         old_credentials = None if isinstance(self.trust, PinnedRoots) else self.trust
@@ -131,7 +131,7 @@ class TpmEnrollment:
             run=self.run,
         ).SerializeToString()
         start_request = join_pb2.BeginTpmEnrollmentRequest(claim=claim)
-        challenge = await call_join_method(verified.route, stub.BeginTpmEnrollment, start_request)
+        challenge = await call_join_method(controller.route, stub.BeginTpmEnrollment, start_request)
 
         def answer_challenge() -> join_pb2.EnrollByTpmRequest:
             request = join_pb2.EnrollByTpmRequest(claim=claim, nonce=challenge.nonce)
@@ -162,17 +162,17 @@ class TpmEnrollment:
             request.certificate_signature = sign_with_tls_key(file_credentials.key, message)
         if self.sign_as_agent:
             request.agent_signature = self.sign_as_agent(message)
-        response = await call_join_method(verified.route, stub.EnrollByTpm, request)
+        response = await call_join_method(controller.route, stub.EnrollByTpm, request)
         if response.HasField("pending"):
             return PendingApproval.from_proto(response.pending)
-        issued = verify_issued_certificate(
-            response.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, None
+        issued_chain = verify_issued_certificate(
+            response.issued, controller.roots, keys.tls, (Kind.NODE,), controller.path, None
         )
-        if node not in ("", issued_name := certificate_identity(issued.certificates[0]).name):
+        if node not in ("", issued_name := certificate_identity(issued_chain.certificates[0]).name):
             raise JoinRejected(
                 f"this TPM is registered for node {issued_name}, not {node}; omit the node ID or use {issued_name}"
             )
-        return issued
+        return issued_chain
 
 
 def read_pending_keys(path: Path) -> NodeKeys | None:

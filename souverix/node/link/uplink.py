@@ -41,7 +41,7 @@ class SegmentCounts(NamedTuple):
     retransmitted: int = 0
 
 
-Connections = Mapping[Any, SegmentCounts]
+CountsByConnection = Mapping[Any, SegmentCounts]
 
 
 class LossEstimator:
@@ -49,18 +49,20 @@ class LossEstimator:
 
     def __init__(self) -> None:
         self.percent: float | None = None
-        self._previous: Connections = {}
+        self._previous: CountsByConnection = {}
         self._total = SegmentCounts()
 
-    def update(self, connections: Connections) -> None:
+    def update(self, connections: CountsByConnection) -> None:
         """Updates the estimate from the open connections' current counters."""
-        for name, current in connections.items():
-            previous = self._previous.get(name, SegmentCounts())
-            if current.sent < previous.sent:
-                previous = SegmentCounts()  # A new connection has reused the same ports.
+        for name, current_counts in connections.items():
+            previous_counts = self._previous.get(name, SegmentCounts())
+            if current_counts.sent < previous_counts.sent:
+                previous_counts = SegmentCounts()  # A new connection has reused the same ports.
             self._total = SegmentCounts(
-                self._total.sent + current.sent - previous.sent,
-                self._total.retransmitted + current.retransmitted - previous.retransmitted,
+                self._total.sent + current_counts.sent - previous_counts.sent,
+                self._total.retransmitted
+                + current_counts.retransmitted
+                - previous_counts.retransmitted,
             )
         self._previous = connections
         if self._total.sent >= MIN_SAMPLE_SEGMENTS:
@@ -111,8 +113,10 @@ class Uplink:
         if self._kbps:
             state.link_quality.bandwidth_kbps = self._kbps
 
-    async def _find_delta(self, digest: str, bases: Sequence[str]) -> payload_pb2.Delta | None:
-        return await find_delta(self._addresses(), self._tls, digest, bases)
+    async def _find_delta(
+        self, digest: str, base_digests: Sequence[str]
+    ) -> payload_pb2.Delta | None:
+        return await find_delta(self._addresses(), self._tls, digest, base_digests)
 
     def _addresses(self) -> list[str]:
         return sorted(self._controllers, key=lambda address: address != self._preferred)
@@ -135,7 +139,7 @@ class Uplink:
             self._kbps = max(1, round(size_bytes * 8 / 1000 / elapsed_s))
 
 
-def read_tcp_counters(addresses: Sequence[str]) -> Connections:
+def read_tcp_counters(addresses: Sequence[str]) -> CountsByConnection:
     """Returns the kernel's TCP counters for this process's connections to the ports in `addresses`.
 
     gRPC does not expose its sockets, so this scans all open file descriptors.
@@ -152,6 +156,10 @@ def read_tcp_counters(addresses: Sequence[str]) -> Connections:
                     info = file.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
                     peer = file.getpeername()
                     if peer[1] in ports and len(info) == TCP_INFO_BYTES:
-                        retransmitted, sent = struct.unpack_from("=100xI52xI", info)
-                        counters[file.getsockname(), peer] = SegmentCounts(sent, retransmitted)
+                        retransmitted_segments, sent_segments = struct.unpack_from(
+                            "=100xI52xI", info
+                        )
+                        counters[file.getsockname(), peer] = SegmentCounts(
+                            sent_segments, retransmitted_segments
+                        )
     return counters

@@ -67,25 +67,25 @@ class ProxySlots:
     @contextlib.asynccontextmanager
     async def request(self, host: str) -> AsyncIterator[asyncio.Event]:
         """Yields an event that is set when the client gets a slot. The slot is released when the block exits."""
-        granted = asyncio.Event()
-        self._waiting[granted] = host
+        slot_granted = asyncio.Event()
+        self._waiting[slot_granted] = host
         self._grant()
         try:
-            yield granted
+            yield slot_granted
         finally:
-            if self._waiting.pop(granted, None) is None:
+            if self._waiting.pop(slot_granted, None) is None:
                 self._slots_by_host -= Counter([host])
                 self._grant()
 
     def _grant(self) -> None:
         """Assigns free slots to waiting clients, newest first, within the per-host limit."""
-        for granted, host in reversed(list(self._waiting.items())):
+        for slot_granted, host in reversed(list(self._waiting.items())):
             if self._slots_by_host.total() == MAX_PROXIED:
                 return
             if self._slots_by_host[host] < MAX_PROXIED_PER_HOST:
                 self._slots_by_host[host] += 1
-                del self._waiting[granted]
-                granted.set()
+                del self._waiting[slot_granted]
+                slot_granted.set()
 
 
 class EnrollmentTunnel:
@@ -119,9 +119,11 @@ class EnrollmentTunnel:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._connections) >= MAX_OPEN_CONNECTIONS:
-            oldest = next(task for task, is_proxied in self._connections.items() if not is_proxied)
-            del self._connections[oldest]
-            oldest.cancel()
+            oldest_task = next(
+                task for task, is_proxied in self._connections.items() if not is_proxied
+            )
+            del self._connections[oldest_task]
+            oldest_task.cancel()
         host = (writer.get_extra_info("peername") or ("",))[0]
         task = spawn(self._serve(host, reader, writer), on_failure=None)
         self._connections[task] = False
@@ -136,8 +138,8 @@ class EnrollmentTunnel:
                 hello = bytearray(await reader.read(MAX_HELLO_BYTES))
                 if not hello:
                     return
-                async with self._slots.request(host) as granted:
-                    if await first_done(_read_until_closed(reader, hello), granted.wait()):
+                async with self._slots.request(host) as slot_granted:
+                    if await first_done(_read_until_closed(reader, hello), slot_granted.wait()):
                         await self._proxy(hello, reader, writer)
 
     async def _proxy(
@@ -190,10 +192,10 @@ class EnrollmentTunnel:
             return self._leader
 
 
-async def _read_until_closed(reader: asyncio.StreamReader, received: bytearray) -> bool:
+async def _read_until_closed(reader: asyncio.StreamReader, buffer: bytearray) -> bool:
     """Buffers a waiting client's data. Returns False when the client disconnects or exceeds the buffer."""
-    while data := await reader.read(MAX_HELLO_BYTES - len(received)):
-        received += data
+    while data := await reader.read(MAX_HELLO_BYTES - len(buffer)):
+        buffer += data
     return False
 
 

@@ -59,9 +59,9 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         """Streams a payload at the pace that the agent's flow control grants allow."""
         await self._authorize(context)
         async with _abort_on_error(context):
-            first = await next_grant(grants)
-            source = self._payloads.read(first.digest, first.offset)
-            async with aclosing(pace_chunks(source, first, grants)) as chunks:
+            first_grant = await next_grant(grants)
+            source = self._payloads.read(first_grant.digest, first_grant.offset)
+            async with aclosing(pace_chunks(source, first_grant, grants)) as chunks:
                 async for chunk in chunks:
                     yield payload_pb2.DownloadPayloadPacedResponse(**chunk._asdict())
 

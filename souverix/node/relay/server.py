@@ -159,7 +159,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         except RelaySessionFull as error:
             yield _build_goodbye(str(error))
             return
-        reader = spawn(
+        forward_task = spawn(
             self._forward(session, index, stream, requests), on_failure=lambda _: stream.close()
         )
         is_welcomed, key = False, (hello.hello.node, hello.hello.source)
@@ -172,7 +172,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     self._drop_if_acknowledged(key, unwrap_frame(frame))
                 yield frame
         finally:
-            reader.cancel()
+            forward_task.cancel()
             if session.has_stream(index, stream):
                 session.close(index)
 
@@ -198,7 +198,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
         """Stores an agent's reports. No acknowledgement is sent, so the agent disconnects at its idle timeout."""
-        reconnected = self._reconnected
+        reconnect_event = self._reconnected
         if not self._can_store_for(hello):
             yield _build_goodbye(
                 "the relay is not connected to its controller and cannot store reports for this node",
@@ -208,10 +208,12 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self._log.info("store_and_forward_started", agent=hello.node, backlog=hello.backlog_reports)
         yield Response(custody_offer={})
         key_hash = caller_key_hash(context) if self._certificate else b""
-        await first_done(self._receive_batches(hello, requests, key_hash), reconnected.wait())
+        await first_done(self._receive_batches(hello, requests, key_hash), reconnect_event.wait())
         full_message = "the relay cannot store more reports for this node"
         yield _build_goodbye(
-            "the relay has reconnected to its controller" if reconnected.is_set() else full_message,
+            "the relay has reconnected to its controller"
+            if reconnect_event.is_set()
+            else full_message,
             retry_after_s=0,
         )
 
@@ -322,7 +324,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     self._skipped_batches.discard(key)
 
     async def _forward_stored_batches(self, batch_keys: list[tuple[str, str]]) -> None:
-        slots, blocked = asyncio.Semaphore(MAX_CONCURRENT_DEPOSITS), self._blocked_nodes
+        slots, blocked_nodes = asyncio.Semaphore(MAX_CONCURRENT_DEPOSITS), self._blocked_nodes
 
         async def forward(node: str, source: str) -> None:
             try:
@@ -333,8 +335,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             except StateUnavailable as error:
                 self._log.error("stored_batch_unreadable", agent=node, cause=error)
             finally:
-                if node in blocked:
-                    blocked.pop(node).set()
+                if node in blocked_nodes:
+                    blocked_nodes.pop(node).set()
 
         await asyncio.gather(*(forward(node, source) for node, source in batch_keys))
 

@@ -129,11 +129,11 @@ class AgentStream:
         self._changed.set()
 
 
-def new_flow(previous: Flow[Request, Response] | None = None) -> Flow[Request, Response]:
+def new_flow(previous_flow: Flow[Request, Response] | None = None) -> Flow[Request, Response]:
     """Creates flow control for an upstream stream, reusing the previous stream's path estimate and fragments."""
-    if previous is None:
+    if previous_flow is None:
         return Flow(Request, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES))
-    return Flow(Request, previous.path, previous.reassembler)
+    return Flow(Request, previous_flow.path, previous_flow.reassembler)
 
 
 class _PendingHeartbeats(NamedTuple):
@@ -232,8 +232,8 @@ class RelaySession:
 
     def _send_closed(self, index: int) -> None:
         self._heartbeats.pop(index, None)
-        closed = relay_pb2.StreamClosed()
-        self._frames.put(relay_pb2.RelayedRequest(node=index, closed=closed))
+        close_notice = relay_pb2.StreamClosed()
+        self._frames.put(relay_pb2.RelayedRequest(node=index, closed=close_notice))
         self._wake()
 
     def deposit(self, deposit: relay_pb2.Deposit) -> None:
@@ -250,9 +250,9 @@ class RelaySession:
         is_due = now_s >= self._batch_at_s + self.heartbeat_s
         if not is_due and now_s < self._batching_until_s:
             return
-        ready = [index for index in self._heartbeats if self._can_bypass_queue(index)]
-        if ready or is_due:
-            yield Request(heartbeats=self._build_heartbeat_batch(ready, now_s))
+        ready_indices = [index for index in self._heartbeats if self._can_bypass_queue(index)]
+        if ready_indices or is_due:
+            yield Request(heartbeats=self._build_heartbeat_batch(ready_indices, now_s))
 
     def heartbeat_due_s(self, now_s: float) -> float:
         """Returns when the next heartbeat batch is due. A batch is sent even if it is empty."""

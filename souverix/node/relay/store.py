@@ -108,10 +108,11 @@ class RelayStore:
                     welcome.source,
                     welcome.frame.SerializeToString(),
                 )
-            excess = self._database.query_int("SELECT COUNT(*) FROM welcome") - MAX_WELCOMES
-            if excess > 0:
+            excess_count = self._database.query_int("SELECT COUNT(*) FROM welcome") - MAX_WELCOMES
+            if excess_count > 0:
                 self._database.write(
-                    "DELETE FROM welcome WHERE node IN (SELECT node FROM welcome LIMIT ?)", excess
+                    "DELETE FROM welcome WHERE node IN (SELECT node FROM welcome LIMIT ?)",
+                    excess_count,
                 )
 
     def get_welcome(self, node: str) -> StoredWelcome | None:
@@ -129,20 +130,20 @@ class RelayStore:
         """
         try:
             with self._database.transaction():
-                for stored in batches:
+                for stored_batch in batches:
                     if self.is_full:
                         break
-                    raw = stored.batch.SerializeToString()
-                    self.buffered_bytes += len(raw) * self._database.write(
+                    batch_bytes = stored_batch.batch.SerializeToString()
+                    self.buffered_bytes += len(batch_bytes) * self._database.write(
                         "INSERT INTO kept VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET last = excluded.last, "
                         "reports = excluded.reports, time_us = excluded.time_us, batch = excluded.batch "
                         "WHERE excluded.last > last",
-                        stored.node,
-                        stored.source,
-                        stored.last_sequence,
-                        len(stored.batch.reports),
-                        stored.time_us,
-                        raw,
+                        stored_batch.node,
+                        stored_batch.source,
+                        stored_batch.last_sequence,
+                        len(stored_batch.batch.reports),
+                        stored_batch.time_us,
+                        batch_bytes,
                     )
         finally:
             self._refresh_totals()
@@ -168,12 +169,12 @@ class RelayStore:
 
     def expire(self, now_us: int) -> int:
         """Deletes batches older than `MAX_STORED_AGE_S` and returns their count."""
-        deleted = self._database.write(
+        deleted_count = self._database.write(
             "DELETE FROM kept WHERE time_us < ?", now_us - MAX_STORED_AGE_S * 1_000_000
         )
-        if deleted:
+        if deleted_count:
             self._refresh_totals()
-        return deleted
+        return deleted_count
 
     def _refresh_totals(self) -> None:
         self.buffered_reports = self._database.query_int("SELECT SUM(reports) FROM kept")

@@ -116,9 +116,9 @@ class Upstream:
                 if self.certificate is not None and retry_after_s is None:
                     self.certificate.is_connect_failing.set()
             now_s = self._now_s()
-            steady = now_s - start_s >= MIN_STABLE_LINK_S
+            was_stable = now_s - start_s >= MIN_STABLE_LINK_S
             self.plan.record_close(
-                self.plan.address, now_s, steady=steady, retry_after_s=retry_after_s
+                self.plan.address, now_s, steady=was_stable, retry_after_s=retry_after_s
             )
 
     async def _run_stream(self, addresses: Sequence[str], stop: asyncio.Event) -> StreamEnd:

@@ -84,11 +84,11 @@ class Backlog:
                     "INSERT INTO chunk VALUES (?, ?) ON CONFLICT DO NOTHING", *chunk
                 )
                 self._database.write("INSERT INTO report_chunk VALUES (?, ?)", entry, chunk[0])
-            dropped = self._evict()
-            self._database.update_node(self._node, superseded=self.superseded + dropped)
+            dropped_count = self._evict()
+            self._database.update_node(self._node, superseded=self.superseded + dropped_count)
         self.waiting = self._count()
-        self.superseded += dropped
-        return dropped
+        self.superseded += dropped_count
+        return dropped_count
 
     def next_after(self, sequence: int) -> nodelink_pb2.Report | None:
         """Returns the first report after `sequence`, or None if there is none. Assigns sequence numbers as needed.
@@ -186,11 +186,11 @@ class Backlog:
         return True
 
     def _evict(self) -> int:
-        dropped = 0
+        dropped_count = 0
         while self._is_over_limit() and (entry := self._oldest_superseded()):
             self._delete(entry)
-            dropped += 1
-        return dropped
+            dropped_count += 1
+        return dropped_count
 
     def _is_over_limit(self) -> bool:
         reports = self._database.query_int(

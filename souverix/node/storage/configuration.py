@@ -81,8 +81,8 @@ class ConfigurationStore:
                 f"too many stored configurations (limit {MAX_DOCUMENTS}); remove one with --updater "
                 "NAME=removed"
             )
-        canonical = check_document(document)
-        config = canonical.decode()
+        canonical_json = check_document(document)
+        config = canonical_json.decode()
         target = self._directory / f"{name}.json"
         try:
             plaintext = self.secrets.decrypt_config(config)
@@ -94,7 +94,7 @@ class ConfigurationStore:
         except OSError as error:
             raise StateUnavailable(f"cannot write {target}: {error.strerror}") from error
         self._database.update_node(self._node, documents=json.dumps(names), config_time_us=now_us)
-        return Configuration(document, sha256_digest(canonical))
+        return Configuration(document, sha256_digest(canonical_json))
 
     def remove(self, name: str) -> None:
         """Deletes a component's document. Raises StateUnavailable."""
@@ -107,8 +107,8 @@ class ConfigurationStore:
         except OSError as error:
             raise StateUnavailable(f"cannot delete {file}: {error.strerror}") from error
         self._last_encrypted.pop(name, None)
-        remaining = [other for other in self.names if other != name]
-        self._database.update_node(self._node, documents=json.dumps(remaining))
+        remaining_names = [other for other in self.names if other != name]
+        self._database.update_node(self._node, documents=json.dumps(remaining_names))
 
     def restore(self) -> bool:
         """Moves documents that contain secrets to tmpfs, and recreates those lost in a reboot.
@@ -168,8 +168,8 @@ class ConfigurationStore:
         try:
             # The tmpfs file was not restored after a reboot. Try to decrypt it, which raises the underlying cause.
             if file.is_symlink() and not file.exists():
-                declared, *_ = json.loads(self._declared_file(file.stem).read_bytes())
-                self.secrets.decrypt_config(declared)
+                declared_config, *_ = json.loads(self._declared_file(file.stem).read_bytes())
+                self.secrets.decrypt_config(declared_config)
             config = self._last_encrypted[name] = self._read_encrypted(name)
         except SecretNotDelivered as error:  # Reapplying would not help.
             raise StateUnavailable(f"cannot read {file}: {error}") from error
@@ -200,9 +200,9 @@ class ConfigurationStore:
         Raises OSError, ValueError, SecretUnreadable.
         """
         canonical = canonical_object((self._directory / f"{name}.json").read_bytes())
-        declared = json.loads(self._declared_file(name).read_bytes())
+        declared_configs = json.loads(self._declared_file(name).read_bytes())
         return self.secrets.encrypt_config(
-            canonical, [*declared, self._last_encrypted.get(name, "")]
+            canonical, [*declared_configs, self._last_encrypted.get(name, "")]
         )
 
     def _remember_declared(self, name: str, config: str) -> None:
@@ -210,10 +210,12 @@ class ConfigurationStore:
 
         After a crash the plaintext file may be either the old or the new version, so both encrypted forms are stored.
         """
-        declared = [config]
+        declared_configs = [config]
         with contextlib.suppress(OSError, ValueError, SecretUnreadable):
-            declared.append(self._read_encrypted(name))
-        write_durably(self._declared_file(name), json.dumps(declared).encode(), private=True)
+            declared_configs.append(self._read_encrypted(name))
+        write_durably(
+            self._declared_file(name), json.dumps(declared_configs).encode(), private=True
+        )
 
     def _declared_file(self, name: str) -> Path:
         return self._directory / f".{name}.json"
@@ -222,14 +224,14 @@ class ConfigurationStore:
 def check_document(document: dict[str, Json]) -> bytes:
     """Returns the document in canonical JSON. Raises CommandRejected if it is invalid or too large."""
     try:
-        canonical = rfc8785.dumps(document)
+        canonical_json = rfc8785.dumps(document)
     except ValueError as error:
         raise CommandRejected(
             f"the document cannot be encoded as canonical JSON: {error}"
         ) from error
-    if len(canonical) > MAX_DOCUMENT_BYTES:
+    if len(canonical_json) > MAX_DOCUMENT_BYTES:
         raise CommandRejected(
-            f"the document is too large ({len(canonical)} bytes, limit {MAX_DOCUMENT_BYTES}); split "
+            f"the document is too large ({len(canonical_json)} bytes, limit {MAX_DOCUMENT_BYTES}); split "
             "it into smaller documents"
         )
-    return canonical
+    return canonical_json

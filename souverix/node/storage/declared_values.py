@@ -26,7 +26,7 @@ class Declaration(NamedTuple):
     is_removal: bool
 
 
-class _Declared(NamedTuple):
+class _ComponentValues(NamedTuple):
     has_version: bool
     #: Most recently used first.
     config_hashes: list[str]
@@ -37,8 +37,10 @@ class DeclaredValues:
 
     def __init__(self, database: Database, node: str) -> None:
         self._database, self._node = database, node
-        stored = json.loads(database.node(node)["declared_values"] or "{}")
-        self._components = {name: _Declared(*values) for name, values in stored.items()}
+        stored_values = json.loads(database.node(node)["declared_values"] or "{}")
+        self._components = {
+            name: _ComponentValues(*values) for name, values in stored_values.items()
+        }
 
     def record(
         self,
@@ -52,17 +54,17 @@ class DeclaredValues:
         component's current configuration, which is never evicted.
         """
         components = {
-            name: declared
-            for name, declared in self._components.items()
+            name: declared_values
+            for name, declared_values in self._components.items()
             if name in existing_components
         }
         for name, target in targets.items():
-            has_version, hashes = components.pop(name, _Declared(False, []))
+            has_version, hashes = components.pop(name, _ComponentValues(False, []))
             if target.config_hash and target.config_hash not in hashes:
                 in_use_first = sorted(hashes, key=get_config_hash(name).__ne__)
                 hashes = [target.config_hash, *in_use_first][:MAX_CONFIG_HASHES]
             if not target.is_removal:
-                components[name] = _Declared(has_version or target.has_version, hashes)
+                components[name] = _ComponentValues(has_version or target.has_version, hashes)
         if components == self._components:
             return False
         self._database.update_node(self._node, declared_values=json.dumps(components))
@@ -72,8 +74,8 @@ class DeclaredValues:
     def describe(self, state: node_pb2.ActualState) -> None:
         """Marks the component versions and configurations in `state` that came from the desired state."""
         for component in state.components:
-            if declared := self._components.get(component.name):
-                component.version_was_declared = declared.has_version
+            if declared_values := self._components.get(component.name):
+                component.version_was_declared = declared_values.has_version
                 component.configuration_was_declared = (
-                    component.config_hash in declared.config_hashes
+                    component.config_hash in declared_values.config_hashes
                 )

@@ -100,13 +100,15 @@ class AgentIdentity:
 
     def known_good(self) -> KnownGoodState | None:
         """Returns the last known-good state added to the backlog, or None."""
-        stored = self._database.node(self.node)["known_good"]
-        return KnownGoodState.FromString(stored) if stored else None
+        serialized_state = self._database.node(self.node)["known_good"]
+        return KnownGoodState.FromString(serialized_state) if serialized_state else None
 
     def store_reported_state(self, fingerprint: str, known_good: KnownGoodState | None) -> None:
         """Stores the fingerprint of a state that was added to the backlog, and the last known-good state."""
-        serialized = None if known_good is None else known_good.SerializeToString()
-        self._database.update_node(self.node, reported_state=fingerprint, known_good=serialized)
+        serialized_state = None if known_good is None else known_good.SerializeToString()
+        self._database.update_node(
+            self.node, reported_state=fingerprint, known_good=serialized_state
+        )
 
     def renew_source(self) -> None:
         """Generates a new source ID, which tells the controller that report sequence numbers restart at 1.

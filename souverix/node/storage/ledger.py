@@ -153,16 +153,16 @@ class Ledger:
     ) -> bool:
         if (from_state, trigger) not in TRANSITIONS:
             raise ValueError(f"no transition from {from_state} on {trigger.name}")
-        changes = "".join(f", {column} = ?" for column in columns)
-        changed = self._database.write(
-            f"UPDATE command SET state = ?{changes} WHERE node = ? AND command_id = ? AND state = ?",  # noqa: S608
+        assignments = "".join(f", {column} = ?" for column in columns)
+        changed_row_count = self._database.write(
+            f"UPDATE command SET state = ?{assignments} WHERE node = ? AND command_id = ? AND state = ?",  # noqa: S608
             TRANSITIONS[from_state, trigger].to,
             *columns.values(),
             self._node,
             command_id,
             from_state,
         )
-        return changed == 1
+        return changed_row_count == 1
 
     def result(self, command_id: str) -> nodelink_pb2.CommandResult | None:
         """Returns the recorded result, or None if there is none yet."""

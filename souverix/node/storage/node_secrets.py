@@ -79,7 +79,7 @@ class WrappedKeys:
             tmpfs_subdirectory(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
         )
 
-    def parse_keys(self, raw: bytes) -> tuple[EncryptionKey, ...]:
+    def parse_keys(self, key_bytes: bytes) -> tuple[EncryptionKey, ...]:
         """Parses the plaintext keys.
 
         Raises ValueError if they are not the expected keys, because another user could create the tmpfs file first
@@ -87,10 +87,11 @@ class WrappedKeys:
         """
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-        size = secret_values.X25519_BYTES
-        offsets = range(0, len(raw), size)[:MAX_LOCAL_KEYS]
+        key_size = secret_values.X25519_BYTES
+        offsets = range(0, len(key_bytes), key_size)[:MAX_LOCAL_KEYS]
         keys = tuple(
-            X25519PrivateKey.from_private_bytes(raw[offset : offset + size]) for offset in offsets
+            X25519PrivateKey.from_private_bytes(key_bytes[offset : offset + key_size])
+            for offset in offsets
         )
         if not keys or secret_values.encryption_key_id(keys[0].public_key()) != self.local_key_id:
             raise ValueError("the keys do not match the expected key ID")
@@ -130,8 +131,8 @@ class NodeSecrets:
 
     def tmpfs_directory(self) -> Path | None:
         """Returns the agent's tmpfs directory, or None if the node has never used a TPM. Raises SecretUnreadable."""
-        wrapped = self.read_wrapped_keys()
-        return wrapped.tmpfs_file(self.state_dir).parent if wrapped else None
+        wrapped_keys = self.read_wrapped_keys()
+        return wrapped_keys.tmpfs_file(self.state_dir).parent if wrapped_keys else None
 
     def keys(self) -> tuple[EncryptionKey, ...]:
         """Returns the local decryption keys, with the current key first.
@@ -148,12 +149,12 @@ class NodeSecrets:
 
     def keys_on_tmpfs(self) -> tuple[EncryptionKey, ...]:
         """Reads the unwrapped keys from tmpfs. Raises SecretUnreadable, or SecretNotDelivered if they are missing."""
-        if (wrapped := self.read_wrapped_keys()) is None:
+        if (wrapped_keys := self.read_wrapped_keys()) is None:
             raise SecretUnreadable(f"{self.state_dir / WRAPPED_FILE} is missing")
-        file = wrapped.tmpfs_file(self.state_dir)
+        file = wrapped_keys.tmpfs_file(self.state_dir)
         try:
-            return wrapped.parse_keys(
-                AgentFiles(Path(wrapped.root), file.parent.name).read(file.name)
+            return wrapped_keys.parse_keys(
+                AgentFiles(Path(wrapped_keys.root), file.parent.name).read(file.name)
             )
         except (OSError, ValueError) as error:
             raise SecretNotDelivered(
@@ -204,19 +205,19 @@ class NodeSecrets:
                 "the node-specific secrets were lost when the TPM was cleared or replaced; set them again"
             ) from error
         self._secret_fields([config])
-        return _canonical(plaintext)
+        return _to_canonical_json(plaintext)
 
-    def encrypt_config(self, config: str, declared: Iterable[str]) -> str:
+    def encrypt_config(self, config: str, declared_configs: Iterable[str]) -> str:
         """Returns the configuration with its secrets encrypted, so that it can be reported.
 
-        `declared` lists the declared configurations that it may derive from, most likely first. Empty strings are
+        `declared_configs` lists the declared configurations that it may derive from, most likely first. Empty strings are
         ignored. Raises OSError, or SecretUnreadable if the secrets key or the secret field list cannot be read.
         """
-        candidates = list(dict.fromkeys(filter(None, declared)))
+        candidates = list(dict.fromkeys(filter(None, declared_configs)))
         fields = self._secret_fields(candidates) if config else {}
         if not fields or fields.keys().isdisjoint(json.loads(config)):
             return config
-        return _canonical(
+        return _to_canonical_json(
             secret_values.conceal_secrets(
                 _parse_json(config),
                 fields,
@@ -227,22 +228,22 @@ class NodeSecrets:
             )
         )
 
-    def store(self, delivered: StoredSecrets, in_use: Callable[[], Iterable[str]]) -> None:
+    def store(self, delivered_secrets: StoredSecrets, in_use: Callable[[], Iterable[str]]) -> None:
         """Stores secrets delivered to the node. Only the agent calls this method. Raises OSError.
 
         `in_use` returns the current configurations and rollback targets, whose secrets are never evicted.
         """
-        stored = self._read_stored()
-        if delivered.items() <= stored.items():
+        stored_secrets = self._read_stored()
+        if delivered_secrets.items() <= stored_secrets.items():
             return
         used_ids = {
             secret_values.compute_secret_id(text)
             for config in filter(None, in_use())
             for _, text in secret_values.iter_secrets(_parse_json(config))
         }
-        newest_first, remaining_bytes = dict(delivered), MAX_UNUSED_BYTES
-        for secret_id, entry in stored.items():
-            if secret_id not in delivered:
+        newest_first, remaining_bytes = dict(delivered_secrets), MAX_UNUSED_BYTES
+        for secret_id, entry in stored_secrets.items():
+            if secret_id not in delivered_secrets:
                 remaining_bytes -= 0 if secret_id in used_ids else len(json.dumps(entry))
                 if secret_id in used_ids or remaining_bytes >= 0:
                     newest_first[secret_id] = entry
@@ -255,12 +256,12 @@ class NodeSecrets:
     def create_masker(self) -> Callable[[str], str]:
         """Returns a reusable masking function for the current secrets, which are decrypted only once."""
         secret_strings: set[str] = set()
-        stored = self._read_stored()
+        stored_secrets = self._read_stored()
         try:
-            keys = self.keys() if stored else ()
+            keys = self.keys() if stored_secrets else ()
         except SecretUnreadable:
             return (lambda _: WITHHELD) if self.is_in_tpm else str
-        for field_path, text in stored.values():
+        for field_path, text in stored_secrets.values():
             with suppress(SecretUnreadable):
                 secret_strings.update(
                     _printed_forms(secret_values.decrypt_secrets(text, keys, field_path))
@@ -297,14 +298,14 @@ class NodeSecrets:
             if entry[1].startswith(prefixes)
         }
 
-    def _secret_fields(self, declared: Iterable[str]) -> secret_values.SecretFields:
+    def _secret_fields(self, declared_configs: Iterable[str]) -> secret_values.SecretFields:
         """Returns the fields that are secret in these configurations or any earlier configuration.
 
         The list is persisted, so that a value stays secret after it is no longer declared.
         """
         known_fields = self._known_fields()
         fields: secret_values.SecretFields = {}
-        for config in declared:
+        for config in declared_configs:
             if secret_values.PREFIX in config:
                 config_fields = secret_values.fields_with_secrets(_parse_json(config))
                 fields = secret_values.merge_secret_fields(fields, config_fields or {})
@@ -329,8 +330,8 @@ class NodeSecrets:
 
     def key_id(self) -> str:
         """Returns the ID of the node's secrets key, or "" if there is no key yet. Raises SecretUnreadable."""
-        if self.is_in_tpm and (wrapped := self.read_wrapped_keys()):
-            return wrapped.tpm_key_id
+        if self.is_in_tpm and (wrapped_keys := self.read_wrapped_keys()):
+            return wrapped_keys.tpm_key_id
         return (
             secret_values.encryption_key_id(self._read_key().public_key())
             if self._file.exists()
@@ -365,9 +366,9 @@ def _printed_forms(value: Json) -> Iterator[str]:
     """Yields the forms in which a secret may be printed: verbatim, URL-encoded, base64, JSON-escaped and line
     by line.
     """
-    text = value if isinstance(value, str) else _canonical(value)
-    raw = text.encode(errors="replace")
-    yield from (text.strip(), quote(raw, safe=""), base64.b64encode(raw).decode())
+    text = value if isinstance(value, str) else _to_canonical_json(value)
+    secret_bytes = text.encode(errors="replace")
+    yield from (text.strip(), quote(secret_bytes, safe=""), base64.b64encode(secret_bytes).decode())
     yield from (json.dumps(text, ensure_ascii=ascii_only)[1:-1] for ascii_only in (True, False))
     yield from (line for line in map(str.strip, text.splitlines()) if len(line) >= MIN_MASKED_LINE)
 
@@ -377,5 +378,5 @@ def _parse_json(config: str) -> Json:
     return document
 
 
-def _canonical(document: Json) -> str:
+def _to_canonical_json(document: Json) -> str:
     return rfc8785.dumps(document).decode()

@@ -57,7 +57,7 @@ _SQLITE_DISK_ERRORS = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR})
 _PRIMARY_CODE = 0xFF
 _MAX_PAGES = 2**31 - 1
 
-_INCREMENTAL = 2
+_AUTO_VACUUM_INCREMENTAL = 2
 """SQLite's value for incremental auto_vacuum, which lets the file shrink without a full rewrite."""
 
 _SCHEMA = """
@@ -159,10 +159,10 @@ class Database:
         """
         file = self.rows("PRAGMA database_list")[0]["file"]
         with suppress(OSError):  # An in-memory database has no file.
-            disk = os.statvfs(file)
-            if disk.f_blocks:  # A file system without a size limit, such as ramfs, reports 0.
-                free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail
-                limit_bytes = os.stat(file).st_size + free_blocks * disk.f_frsize
+            fs_stats = os.statvfs(file)
+            if fs_stats.f_blocks:  # A file system without a size limit, such as ramfs, reports 0.
+                free_blocks = fs_stats.f_bfree if os.geteuid() == 0 else fs_stats.f_bavail
+                limit_bytes = os.stat(file).st_size + free_blocks * fs_stats.f_frsize
                 pages = min(limit_bytes // self.query_int("PRAGMA page_size"), _MAX_PAGES)
                 self.rows(f"PRAGMA max_page_count = {pages}")
 
@@ -172,8 +172,8 @@ class Database:
 
     def update_node(self, node: str, **columns: object) -> None:
         """Updates columns in a node's row, with the same durability as `write`."""
-        changes = ", ".join(f"{column} = ?" for column in columns)
-        self.write(f"UPDATE node SET {changes} WHERE node = ?", *columns.values(), node)  # noqa: S608 names from our code
+        assignments = ", ".join(f"{column} = ?" for column in columns)
+        self.write(f"UPDATE node SET {assignments} WHERE node = ?", *columns.values(), node)  # noqa: S608 names from our code
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
@@ -325,7 +325,7 @@ def open_database(file: Path, schema: str, content: str) -> Database:
             # Checkpoint first. After a crash SQLite would otherwise append to the old WAL, which fails on a full disk.
             with suppress(sqlite3.OperationalError):
                 connection.execute("PRAGMA wal_checkpoint").fetchall()
-            connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
+            connection.execute(f"PRAGMA auto_vacuum = {_AUTO_VACUUM_INCREMENTAL}")
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
             if not _has_schema(connection):

@@ -24,9 +24,10 @@ def tmpfs_subdirectory(root: Path, directory: Path) -> Path:
 def is_on_tmpfs(path: Path) -> bool:
     """Returns whether a path, or its nearest existing parent, is on tmpfs or ramfs. Raises OSError."""
     device = next(ancestor for ancestor in (path, *path.parents) if ancestor.exists()).stat().st_dev
-    number = f"{os.major(device)}:{os.minor(device)}".encode()
+    major_minor = f"{os.major(device)}:{os.minor(device)}".encode()
     return any(
-        line.split()[2] == number and line.partition(b" - ")[2].startswith((b"tmpfs ", b"ramfs "))
+        line.split()[2] == major_minor
+        and line.partition(b" - ")[2].startswith((b"tmpfs ", b"ramfs "))
         for line in Path("/proc/self/mountinfo").read_bytes().splitlines()
     )
 

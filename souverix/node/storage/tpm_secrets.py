@@ -40,7 +40,7 @@ from souverix.trust.secret_values import (
     hpke_suite,
 )
 
-_INFO = b"souverix.local-keys.v1"
+_HPKE_INFO = b"souverix.local-keys.v1"
 
 #: Prevents two threads from each generating a local key.
 _PREPARE_LOCK = threading.Lock()
@@ -60,12 +60,14 @@ class _WatchedKey(TpmKey):
 @contextlib.contextmanager
 def _detect_tpm_failure(key: TpmKey) -> Iterator[TpmKey]:
     """Raises SecretNotDelivered if the TPM fails, which `cryptography`'s HPKE would report as a corrupt ciphertext."""
-    watched = _WatchedKey(key.tpm, key.wrapped)
+    watched_key = _WatchedKey(key.tpm, key.wrapped)
     try:
-        yield watched
+        yield watched_key
     finally:
-        if watched.failure:
-            raise SecretNotDelivered(f"waiting for the TPM to decrypt secrets: {watched.failure}")
+        if watched_key.failure:
+            raise SecretNotDelivered(
+                f"waiting for the TPM to decrypt secrets: {watched_key.failure}"
+            )
 
 
 class TpmSecrets:
@@ -89,24 +91,26 @@ class TpmSecrets:
         if is_needed:
             # Do this first, so that a node without tmpfs fails before it loses access to its existing secrets.
             tmpfs.create_directory(tmpfs.tmpfs_subdirectory(self._root, self._state_dir))
-        wrapped, key_file = self._secrets.read_wrapped_keys(), self._state_dir / KEY_FILE
+        wrapped_keys, key_file = self._secrets.read_wrapped_keys(), self._state_dir / KEY_FILE
         has_key_file = key_file.exists()
-        if wrapped is None or has_key_file or not self._can_unwrap(wrapped):
-            wrapped = self._wrap(self._keys_to_wrap(wrapped), is_needed=is_needed)
-        if wrapped.root != str(self._root):
-            wrapped = replace(wrapped, root=str(self._root))
-            self._write(wrapped)
+        if wrapped_keys is None or has_key_file or not self._can_unwrap(wrapped_keys):
+            wrapped_keys = self._wrap(self._keys_to_wrap(wrapped_keys), is_needed=is_needed)
+        if wrapped_keys.root != str(self._root):
+            wrapped_keys = replace(wrapped_keys, root=str(self._root))
+            self._write(wrapped_keys)
         # Rename before erasing, so that no reader sees a partly overwritten key, even after a crash.
         if has_key_file:
             key_file.replace(self._state_dir / f".{KEY_FILE}.moved")
             sync_directory(self._state_dir)
         for file in self._state_dir.glob(f".{KEY_FILE}.*"):
             erase(file)
-        if is_needed and not wrapped.tmpfs_file(self._state_dir).exists():
-            write_durably(wrapped.tmpfs_file(self._state_dir), self._unwrap(wrapped), private=True)
+        if is_needed and not wrapped_keys.tmpfs_file(self._state_dir).exists():
+            write_durably(
+                wrapped_keys.tmpfs_file(self._state_dir), self._unwrap(wrapped_keys), private=True
+            )
 
     def reencrypt_for_local_key(
-        self, delivered: StoredSecrets
+        self, delivered_secrets: StoredSecrets
     ) -> tuple[dict[str, tuple[SecretPath, str]], dict[str, Exception]]:
         """Re-encrypts delivered secrets with the local key. Returns the results and the errors, both keyed by ID.
 
@@ -114,21 +118,22 @@ class TpmSecrets:
         """
         try:
             self.prepare(is_needed=True)
-            stored = self._secrets.list_decryptable()
+            stored_secrets = self._secrets.list_decryptable()
         except (OSError, SecretUnreadable) as error:
-            return {}, dict.fromkeys(delivered, error)
+            return {}, dict.fromkeys(delivered_secrets, error)
         results = {
-            secret_id: stored[secret_id]
-            for secret_id in delivered
-            if secret_id in stored and stored[secret_id][0] == delivered[secret_id][0]
+            secret_id: stored_secrets[secret_id]
+            for secret_id in delivered_secrets
+            if secret_id in stored_secrets
+            and stored_secrets[secret_id][0] == delivered_secrets[secret_id][0]
         }
         errors: dict[str, Exception] = {}
-        for secret_id in delivered.keys() - results.keys():
-            field_path, ciphertext = delivered[secret_id]
+        for secret_id in delivered_secrets.keys() - results.keys():
+            field_path, ciphertext = delivered_secrets[secret_id]
             try:
                 results[secret_id] = field_path, self._reencrypt(ciphertext, field_path)
             except SecretNotDelivered as error:
-                return results, dict.fromkeys(delivered.keys() - results.keys(), error)
+                return results, dict.fromkeys(delivered_secrets.keys() - results.keys(), error)
             except SecretUnreadable as error:
                 errors[secret_id] = error
         return results, errors
@@ -144,11 +149,11 @@ class TpmSecrets:
                 f"secret {'.'.join(field_path)} is not a valid JSON value"
             ) from error
 
-    def _can_unwrap(self, wrapped: WrappedKeys) -> bool:
-        return wrapped.tpm_key_id == encryption_key_id(self._key.public_key())
+    def _can_unwrap(self, wrapped_keys: WrappedKeys) -> bool:
+        return wrapped_keys.tpm_key_id == encryption_key_id(self._key.public_key())
 
-    def _keys_to_wrap(self, previous: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
-        current_key, *older_keys = self._local_keys(previous)
+    def _keys_to_wrap(self, previous_keys: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
+        current_key, *older_keys = self._local_keys(previous_keys)
         if (self._state_dir / KEY_FILE).exists():
             # This key has been on disk in plaintext, so keep it for decryption only.
             file_key = self._secrets.keys()[0]
@@ -158,13 +163,13 @@ class TpmSecrets:
             ]
         return (current_key, *older_keys)[:MAX_LOCAL_KEYS]
 
-    def _local_keys(self, previous: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
+    def _local_keys(self, previous_keys: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
         """Returns the existing local keys from tmpfs or the TPM, or generates a new key if they are unavailable."""
-        if previous is not None:
+        if previous_keys is not None:
             with contextlib.suppress(SecretUnreadable):
                 return self._secrets.keys_on_tmpfs()  # Available until the next reboot.
-            if self._can_unwrap(previous):
-                return previous.parse_keys(self._unwrap(previous))
+            if self._can_unwrap(previous_keys):
+                return previous_keys.parse_keys(self._unwrap(previous_keys))
             if self._secrets.has_secrets:
                 EventLog().error(
                     "secrets_lost",
@@ -174,32 +179,37 @@ class TpmSecrets:
 
     def _wrap(self, keys: tuple[X25519PrivateKey, ...], *, is_needed: bool) -> WrappedKeys:
         """Encrypts the local keys with the TPM key and writes them to disk."""
-        public_key, raw = self._key.public_key(), b"".join(key.private_bytes_raw() for key in keys)
-        wrapped = WrappedKeys(
+        public_key, key_bytes = (
+            self._key.public_key(),
+            b"".join(key.private_bytes_raw() for key in keys),
+        )
+        wrapped_keys = WrappedKeys(
             root=str(self._root),
             tpm_key_id=encryption_key_id(public_key),
             local_key_id=encryption_key_id(keys[0].public_key()),
-            ciphertext=hpke_suite(public_key).encrypt(raw, public_key, _INFO).hex(),
+            ciphertext=hpke_suite(public_key).encrypt(key_bytes, public_key, _HPKE_INFO).hex(),
         )
         # Unwrap with the TPM, to prove that this works before the key file is erased.
         if is_needed:
-            write_durably(wrapped.tmpfs_file(self._state_dir), self._unwrap(wrapped), private=True)
-        self._write(wrapped)
-        return wrapped
+            write_durably(
+                wrapped_keys.tmpfs_file(self._state_dir), self._unwrap(wrapped_keys), private=True
+            )
+        self._write(wrapped_keys)
+        return wrapped_keys
 
-    def _unwrap(self, wrapped: WrappedKeys) -> bytes:
+    def _unwrap(self, wrapped_keys: WrappedKeys) -> bytes:
         try:
-            data = bytes.fromhex(wrapped.ciphertext)
+            data = bytes.fromhex(wrapped_keys.ciphertext)
             with _detect_tpm_failure(self._key) as key:
-                raw = bytes(hpke_suite(key.public_key()).decrypt(data, key, _INFO))
-            wrapped.parse_keys(raw)
+                key_bytes = bytes(hpke_suite(key.public_key()).decrypt(data, key, _HPKE_INFO))
+            wrapped_keys.parse_keys(key_bytes)
         except (InvalidTag, ValueError) as error:
             raise SecretUnreadable(
                 f"{self._state_dir / WRAPPED_FILE} is corrupt; delete the file and set the "
                 "node-specific secrets again"
             ) from error
-        return raw
+        return key_bytes
 
-    def _write(self, wrapped: WrappedKeys) -> None:
-        data = json.dumps(asdict(wrapped)).encode()
+    def _write(self, wrapped_keys: WrappedKeys) -> None:
+        data = json.dumps(asdict(wrapped_keys)).encode()
         write_durably(self._state_dir / WRAPPED_FILE, data, private=True)

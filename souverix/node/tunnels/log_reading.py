@@ -32,12 +32,12 @@ async def stream_command_output(
         async for lines in _read_complete_lines(process.stdout):
             text = await asyncio.to_thread(mask, lines.decode(errors="surrogateescape"))
             yield text.encode(errors="surrogateescape")
-        if code := await process.wait():
+        if exit_code := await process.wait():
             # Include the last line only if it is the command's own error message, so that log content never reaches the
             # audit log.
             last_line = text.rstrip().rpartition("\n")[2]
             detail = f": {last_line!a}" if last_line.startswith(f"{command[0]}: ") else ""
-            raise OSError(f"{command[0]} exited with code {code}{detail}")
+            raise OSError(f"{command[0]} exited with code {exit_code}{detail}")
 
     async def ignore(_: bytes) -> None:
         """Discards input, because logs are read-only."""

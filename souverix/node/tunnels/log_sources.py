@@ -20,7 +20,7 @@ OWN_LOG = "souverix"
 """The name of the combined log of the agent, relay and updater service."""
 
 _OWN_UNITS = ("souverix-node", "souverix-relay", "souverix-updates")
-_CONTAINER, _PROJECT = "container:", "compose:"
+_CONTAINER_PREFIX, _PROJECT_PREFIX = "container:", "compose:"
 
 
 def build_log_command(settings: Settings, request: TunnelRequest) -> list[str]:
@@ -55,9 +55,9 @@ def build_log_command(settings: Settings, request: TunnelRequest) -> list[str]:
     command += [f"--lines={lines}" if lines else "--no-tail", *["--follow"] * query.follow]
     if query.HasField("start_time"):
         command.append(f"--since=@{max(query.start_time.seconds, 0)}")
-    if source.startswith(_CONTAINER):
-        return [*command, f"CONTAINER_NAME={source.removeprefix(_CONTAINER)}"]
-    if not source.startswith(_PROJECT):
+    if source.startswith(_CONTAINER_PREFIX):
+        return [*command, f"CONTAINER_NAME={source.removeprefix(_CONTAINER_PREFIX)}"]
+    if not source.startswith(_PROJECT_PREFIX):
         return [*command, *(f"--unit={unit}" for unit in source.split())]
     if containers := _list_project_containers(source, list(sources.values())):
         return [*command, *(f"CONTAINER_NAME={container}" for container in containers)]
@@ -70,11 +70,11 @@ def build_log_command(settings: Settings, request: TunnelRequest) -> list[str]:
 
 def _default_sources(settings: Settings) -> dict[str, str]:
     components = dict(settings.components)
-    declared = UpdaterServiceSettings(
+    service_settings = UpdaterServiceSettings(
         components=settings.components, applications=settings.applications
     )
     for name in settings.applications.list_added():
-        installation = Installation(name, declared)
+        installation = Installation(name, service_settings)
         with suppress(OSError, ValueError):  # The component's status reports this error.
             components.setdefault(name, installation.settings(installation.read().current))
     sources = {OWN_LOG: " ".join(_OWN_UNITS)} | {log: log for log in settings.logs}
@@ -83,9 +83,9 @@ def _default_sources(settings: Settings) -> dict[str, str]:
             case "systemd", {"UNIT": unit} if unit.strip() and "/" not in unit:
                 sources[name] = unit
             case "podman", {"NAME": container}:
-                sources[name] = _CONTAINER + container
+                sources[name] = _CONTAINER_PREFIX + container
             case "compose", _:
-                sources[name] = f"{_PROJECT}souverix-{name}"
+                sources[name] = f"{_PROJECT_PREFIX}souverix-{name}"
     return sources
 
 
@@ -97,6 +97,6 @@ def _list_project_containers(project: str, sources: list[str]) -> list[str]:
     return [
         name
         for name in sorted(output.decode(errors="replace").split())
-        if (_PROJECT + name).startswith(f"{project}-")
-        and not (_PROJECT + name).startswith(other_prefixes)
+        if (_PROJECT_PREFIX + name).startswith(f"{project}-")
+        and not (_PROJECT_PREFIX + name).startswith(other_prefixes)
     ]

@@ -49,8 +49,8 @@ class NodeTunnels:
         if request.id in self._tasks:
             self._tasks[request.id].cancel()
         elif request.WhichOneof("target") and len(self._tasks) < MAX_ATTACHED:
-            work = partial(self._serve, request, len(self._tasks) < MAX_TUNNELS)
-            task = spawn(self._attach(self._settings.node, request.id, work), on_failure=None)
+            handler = partial(self._serve, request, len(self._tasks) < MAX_TUNNELS)
+            task = spawn(self._attach(self._settings.node, request.id, handler), on_failure=None)
             self._tasks[request.id] = task
             task.add_done_callback(lambda _: self._tasks.pop(request.id))
 
@@ -87,9 +87,9 @@ class NodeTunnels:
                 f"{', '.join(sorted(ports)) or 'none'}",
                 StatusCode.NOT_FOUND,
             )
-        with local_socket(connection := socket.socket()) as local:
+        with local_socket(connection := socket.socket()) as local_io:
             await asyncio.get_running_loop().sock_connect(connection, ("127.0.0.1", ports[name]))
-            await Endpoint(upstream, local).run()
+            await Endpoint(upstream, local_io).run()
 
     async def _send_log(self, request: TunnelRequest, upstream: TunnelStream) -> None:
         # Imported lazily, because most agents never stream logs.
@@ -97,5 +97,5 @@ class NodeTunnels:
         from souverix.node.tunnels.log_sources import build_log_command
 
         command = await asyncio.to_thread(build_log_command, self._settings, request)
-        async with stream_command_output(command, self._secrets.mask) as local:
-            await Endpoint(upstream, local).run()
+        async with stream_command_output(command, self._secrets.mask) as local_io:
+            await Endpoint(upstream, local_io).run()

@@ -55,10 +55,10 @@ class ApplicationRunner(UpdaterRunner):
             self.problem = ""
             return Measurement(updater=current.updater)
         self._settings = self._installation.settings(current)
-        measured = super().measure(expected, target, record)
-        if measured is None and target.is_removal:  # A broken application can still be removed.
-            measured = Measurement(health="failed", reason=self.problem)
-        return measured and replace(measured, updater=current.updater)
+        measurement = super().measure(expected, target, record)
+        if measurement is None and target.is_removal:  # A broken application can still be removed.
+            measurement = Measurement(health="failed", reason=self.problem)
+        return measurement and replace(measurement, updater=current.updater)
 
     def change(self, verb: str, desired: Target, update: Update) -> CallResult:
         """Runs an updater command. Raises `ReleaseRejected` if the release manifest is for another application."""
@@ -114,46 +114,54 @@ class ApplicationRunner(UpdaterRunner):
             self._work.erase_secrets()
         return replace(result, output=self._secrets.mask(result.output))
 
-    def _select_setup(self, update: Update, desired: Target) -> ReleaseSetup:
+    def _select_setup(self, update: Update, desired_target: Target) -> ReleaseSetup:
         """Returns the release's updater settings for the next update step, and persists any change. Raises
         ValueError.
         """
         setups = self._installation.read()
-        state, current, staged = update.state, setups.current, setups.staged
-        if state is UpdateState.STAGING and desired.version:
-            setup = self._read_setup(desired, desired.updater or current.updater)
-            is_new = current.updater == PURGED
+        state, current_setup, staged_setup = update.state, setups.current, setups.staged
+        if state is UpdateState.STAGING and desired_target.version:
+            setup = self._read_setup(
+                desired_target, desired_target.updater or current_setup.updater
+            )
+            is_new = current_setup.updater == PURGED
             self._installation.write(ReleaseSetups() if is_new else replace(setups, staged=None))
             return setup
-        if not desired.version or (desired.version == current.version and not update.reinstalls):
-            return current  # Any other setup for this version belongs to different content.
-        if state is UpdateState.APPLYING and staged and staged.version == desired.version:
+        if not desired_target.version or (
+            desired_target.version == current_setup.version and not update.reinstalls
+        ):
+            return current_setup  # Any other setup for this version belongs to different content.
+        if (
+            state is UpdateState.APPLYING
+            and staged_setup
+            and staged_setup.version == desired_target.version
+        ):
             other_setups = (
-                earlier for earlier in setups.earlier if earlier.version != current.version
+                earlier for earlier in setups.earlier if earlier.version != current_setup.version
             )
             self._installation.write(
-                ReleaseSetups(current=staged, earlier=(current, *other_setups)[:2])
+                ReleaseSetups(current=staged_setup, earlier=(current_setup, *other_setups)[:2])
             )
-            return staged
-        if state is UpdateState.ROLLING_BACK and current.updater not in REMOVALS:
+            return staged_setup
+        if state is UpdateState.ROLLING_BACK and current_setup.updater not in REMOVALS:
             for index, earlier_setup in enumerate(setups.earlier):
-                if earlier_setup.version == desired.version:
+                if earlier_setup.version == desired_target.version:
                     self._installation.write(
                         ReleaseSetups(current=earlier_setup, earlier=setups.earlier[index + 1 :])
                     )
                     return earlier_setup
-        return current
+        return current_setup
 
-    def _read_setup(self, desired: Target, updater: str) -> ReleaseSetup:
+    def _read_setup(self, desired_target: Target, updater: str) -> ReleaseSetup:
         """Reads the setup from the manifest of an admitted release. Raises ValueError or `ReleaseRejected`."""
-        if not desired.payload or desired.image_id:
+        if not desired_target.payload or desired_target.image_id:
             raise ValueError(
-                f"version {desired.version} requires an artifact that is a tar archive"
+                f"version {desired_target.version} requires an artifact that is a tar archive"
             )
         # Imported lazily to save memory on nodes without applications.
         from souverix.manifest.archive import read_archive
 
-        with self._work.payload_file(desired).open("rb") as archive:
+        with self._work.payload_file(desired_target).open("rb") as archive:
             manifest = release.manifest if (release := read_archive(archive)) else None
         if manifest is None or (manifest.component, manifest.updater) != (self._name, updater):
             required_fields = f'component = "{self._name}" and updater = "{updater}"'
@@ -161,7 +169,7 @@ class ApplicationRunner(UpdaterRunner):
                 f"the release needs a souverix.toml with {required_fields}"[:MAX_REASON_CHARS]
             )
         setup = ReleaseSetup(
-            version=desired.version,
+            version=desired_target.version,
             updater=updater,
             environment=manifest.environment,
             before_change=manifest.before_change,
@@ -209,17 +217,21 @@ class Applications:
             self._problem = str(error)
 
     def _refresh(self, components: dict[str, Component]) -> None:
-        configured, requested = (
+        configured_components, requested_names = (
             self._service_settings.components,
             list_applications(self._state_dir),
         )
-        candidates = dict.fromkeys((*self._service_settings.applications.list_added(), *requested))
-        names = [name for name in candidates if name not in configured][:MAX_APPLICATIONS]
-        for name in components.keys() - {*configured, *names}:
+        candidates = dict.fromkeys(
+            (*self._service_settings.applications.list_added(), *requested_names)
+        )
+        names = [name for name in candidates if name not in configured_components][
+            :MAX_APPLICATIONS
+        ]
+        for name in components.keys() - {*configured_components, *names}:
             components.pop(name).step()  # The final step erases the work directory.
         for name in names:
             # The agent lost its state; make it report the application again.
-            if name not in requested:
+            if name not in requested_names:
                 agent_files = AgentFiles(self._state_dir, COMPONENTS_DIRECTORY, name)
                 agent_files.create()
                 agent_files.write(APPLICATION_FILE, b"")

@@ -24,15 +24,15 @@ def is_update_needed(
 
     `gate_inputs` is a digest of the current release verification inputs. A rejected release is retried when it changes.
     """
-    measured, soaking = record.measured, record.soaking
-    if target.is_empty or measured is None:
+    measurement, soaking_update = record.measured, record.soaking
+    if target.is_empty or measurement is None:
         return False
-    if measured.matches(target) and not (target.is_restart or measured.needs_content(target)):
+    if measurement.matches(target) and not (target.is_restart or measurement.needs_content(target)):
         return False
-    if soaking is not None and soaking.target.is_same_change(target):
+    if soaking_update is not None and soaking_update.target.is_same_change(target):
         # A release that is modified while soaking fails its soak instead of being repaired.
-        is_done = bool(target.command) and soaking.target.key == target.key
-        if is_done or measured.has_config(target):
+        is_done = bool(target.command) and soaking_update.target.key == target.key
+        if is_done or measurement.has_config(target):
             return False
     last_update = record.find_last_update(target)
     if last_update is None:
@@ -64,30 +64,30 @@ def is_reverted_repeatedly(target: Target, record: ComponentRecord, now_us: int)
 
 def new_update(target: Target, record: ComponentRecord, now_us: int) -> Update:
     """Creates an update from the measured state to `target`."""
-    measured = record.measured or Measurement()
+    measurement = record.measured or Measurement()
     installed_targets = (
         update.target
         for update in record.updates
         if update.has_passed_verification
         and update.target.payload
-        and update.target.version == measured.version
-        and measured.digest in ("", update.target.installed_digest)
+        and update.target.version == measurement.version
+        and measurement.digest in ("", update.target.installed_digest)
     )
-    source = next(installed_targets, Target())
-    previous = Target(
-        version=measured.version,
-        payload=source.payload,
-        release=source.release,
-        config=measured.config,
-        generation=measured.files.generation if measured.files else "",
-        updater=REMOVED if measured.updater in REMOVALS else "",
+    installed_target = next(installed_targets, Target())
+    previous_target = Target(
+        version=measurement.version,
+        payload=installed_target.payload,
+        release=installed_target.release,
+        config=measurement.config,
+        generation=measurement.files.generation if measurement.files else "",
+        updater=REMOVED if measurement.updater in REMOVALS else "",
     )
     return Update(
         target=target,
-        previous=previous,
-        previous_digest=measured.digest,
-        reinstalls=measured.version == target.version and measured.needs_content(target),
-        was_unhealthy=measured.health in ("degraded", "failed") and not previous.is_empty,
+        previous=previous_target,
+        previous_digest=measurement.digest,
+        reinstalls=measurement.version == target.version and measurement.needs_content(target),
+        was_unhealthy=measurement.health in ("degraded", "failed") and not previous_target.is_empty,
         start_us=now_us,
         change_us=now_us,
     )
@@ -108,34 +108,36 @@ def advance_update(update: Update, outcome: StateOutcome, now_us: int) -> Update
 
 def describe_difference(measured: Measurement, update: Update) -> str:
     """Describes how the component differs from the state that its update expects, or returns an empty string."""
-    desired = update.target
+    desired_target = update.target
     if update.state is UpdateState.ROLLING_BACK:
         # The rollback target may already have been corrupt, and its digest may be unknown.
-        desired = replace(update.previous, payload=update.previous_digest, release=None)
+        desired_target = replace(update.previous, payload=update.previous_digest, release=None)
         files = measured.files and replace(measured.files, is_stale=False)
         measured = replace(measured, damage="", files=files)
         if update.is_first_config and measured.config == update.target.config:
             return "the new configuration is still in place"
     if update.state is UpdateState.SOAKING:
         # Another configuration may have been requested since.
-        desired = replace(desired, config="")
+        desired_target = replace(desired_target, config="")
         measured = replace(measured, files=None)
-    if not is_updater_satisfied(desired.updater, measured.updater):
+    if not is_updater_satisfied(desired_target.updater, measured.updater):
         return (
             "the component is still installed"
-            if desired.is_removal
+            if desired_target.is_removal
             else "the component is not installed"
         )
-    if desired.version not in ("", measured.version):
-        return f"installed version is {measured.version or 'none'}, expected {desired.version}"
-    if not measured.has_release(desired):
+    if desired_target.version not in ("", measured.version):
+        return (
+            f"installed version is {measured.version or 'none'}, expected {desired_target.version}"
+        )
+    if not measured.has_release(desired_target):
         return (
             measured.damage
-            or f"installed digest is {measured.digest}, expected {desired.installed_digest}"
+            or f"installed digest is {measured.digest}, expected {desired_target.installed_digest}"
         )
-    if not measured.matches(desired):
+    if not measured.matches(desired_target):
         file_difference = (
-            measured.files.describe_difference(desired.labels) if measured.files else ""
+            measured.files.describe_difference(desired_target.labels) if measured.files else ""
         )
         return file_difference or "the desired configuration is not in effect"
     # The component only has to be as healthy as before. A rollback accepts degraded health, because it has no
@@ -178,9 +180,9 @@ def find_downgrade_blocker(target: Target, record: ComponentRecord) -> str:
     )
 
 
-def content_variables(verb: str, desired: Target, update: Update | None) -> dict[str, str]:
+def content_variables(verb: str, desired_target: Target, update: Update | None) -> dict[str, str]:
     """Returns the environment variables that give an updater the expected digest and forbid or allow downloads."""
-    digest, is_required = desired.installed_digest, desired.requires_content
+    digest, is_required = desired_target.installed_digest, desired_target.requires_content
     if update is not None:
         digest = update.previous_digest if verb == "rollback" else digest
         is_required = is_required or update.target.requires_content

@@ -155,10 +155,12 @@ class Component:
             if not self._agent_files.exists():  # The node was wiped.
                 self._work.erase()
                 return DISK_RETRY_S
-            changed = self._reload_target() | self._gate.refresh()
+            inputs_changed = self._reload_target() | self._gate.refresh()
             if not self._restore_secrets():
                 return CHECK_INTERVAL_S
-            if self._monotonic_s() >= self._next_step_s or (changed and not self._is_changing):
+            if self._monotonic_s() >= self._next_step_s or (
+                inputs_changed and not self._is_changing
+            ):
                 self._next_step_s = self._monotonic_s() + self._reconcile(self.record.update)
             if self._soaking_update is not None:
                 self._soak(self._soaking_update)
@@ -186,8 +188,10 @@ class Component:
         """Restores secret files after a reboot, and returns whether they are available. Waiting resets the timeouts."""
         runner, record = self._runner, self.record
         if error := runner.open_secrets(self._target or Target(), record):
-            degraded = replace(record.measured or Measurement(), health="degraded", reason=error)
-            self._write(replace(record, measured=degraded))
+            degraded_measurement = replace(
+                record.measured or Measurement(), health="degraded", reason=error
+            )
+            self._write(replace(record, measured=degraded_measurement))
         if error or (runner.is_restart_due and runner.restart_with_secrets(record)):
             self._state_start_s = self._next_step_s = self._monotonic_s()
             self._soak_monitor, self.is_verb_done = (
@@ -215,8 +219,8 @@ class Component:
             return self._advance_state(failed_update, StateOutcome.FAILED)
         if update.state is UpdateState.ROLLING_BACK and not self.is_verb_done:
             if blocker := find_rollback_blocker(update):
-                annotated = replace(update, reason=f"{update.reason}; {blocker}")
-                return self._advance_state(annotated, StateOutcome.FAILED)
+                annotated_update = replace(update, reason=f"{update.reason}; {blocker}")
+                return self._advance_state(annotated_update, StateOutcome.FAILED)
             if not group.can_roll_back:
                 self._state_start_s = self._monotonic_s()
                 return CHECK_INTERVAL_S
@@ -231,15 +235,15 @@ class Component:
 
     def _start_update_if_needed(self, target: Target) -> float:
         """Inspects the component and starts an update if needed."""
-        measured = self._adopt(target, self._measure(target))
+        measurement = self._adopt(target, self._measure(target))
         if self.record.soaking is None:  # During a soak, this would discard the rollback target.
-            self._gate.verify_installed(target, measured)
-        record = replace(self.record, measured=measured, compared_with=target.key)
-        if target.attempt and measured is not None:
+            self._gate.verify_installed(target, measurement)
+        record = replace(self.record, measured=measurement, compared_with=target.key)
+        if target.attempt and measurement is not None:
             record = replace(record, compared_attempt=target.attempt)
         if not is_update_needed(target, record, self._gate.input_digest(target), self._wall_us()):
             self._write(
-                replace(record, soaking=attach_soak_to_target(record.soaking, target, measured))
+                replace(record, soaking=attach_soak_to_target(record.soaking, target, measurement))
             )
             return self._settings.inspect_interval_s
         # Use a single write, so that the agent never sees the comparison without the resulting update.
@@ -300,12 +304,12 @@ class Component:
 
     def _adopt(self, target: Target, measured: Measurement | None) -> Measurement | None:
         """Checks once per target whether pre-installed software matches the target's payload, without restarting it."""
-        attempt = (target.key, self._gate.input_digest(target))
-        if measured is None or not measured.is_adoptable or self._last_adoption == attempt:
+        attempt_key = (target.key, self._gate.input_digest(target))
+        if measured is None or not measured.is_adoptable or self._last_adoption == attempt_key:
             return measured
         if not (target.payload and measured.has_release(target)):
             return measured
-        self._last_adoption = attempt
+        self._last_adoption = attempt_key
         if not self._gate.is_signed(target):
             return measured
         self._runner.adopt(target)
@@ -323,65 +327,69 @@ class Component:
             message = f"{summary}; check whether it restarts the updater service"
             reason = "; ".join(filter(None, (update.reason, message)))
             return self._advance_state(replace(update, reason=reason), StateOutcome.FAILED)
-        desired = update.previous if update.state is UpdateState.ROLLING_BACK else update.target
+        desired_target = (
+            update.previous if update.state is UpdateState.ROLLING_BACK else update.target
+        )
         if update.target.is_restart and update.state is UpdateState.APPLYING:
-            desired = replace(desired, version="", payload="", release=None, config="")
-        is_installed = update.previous.version == desired.version and not update.reinstalls
+            desired_target = replace(
+                desired_target, version="", payload="", release=None, config=""
+            )
+        is_installed = update.previous.version == desired_target.version and not update.reinstalls
         if update.state is UpdateState.STAGING and is_installed:
-            desired = replace(desired, version="", payload="", release=None)
+            desired_target = replace(desired_target, version="", payload="", release=None)
         try:
-            desired = self._gate.admit(
+            desired_target = self._gate.admit(
                 update,
-                desired,
+                desired_target,
                 lambda: self._measure(update.target),
                 is_soaking=self.record.soaking is not None,
             )
-            payload_failure = self._runner.provide_payload(update.state, desired)
-            result = payload_failure or self._runner.change(verb, desired, update)
+            payload_failure = self._runner.provide_payload(update.state, desired_target)
+            result = payload_failure or self._runner.change(verb, desired_target, update)
         except ReleaseRejected as rejection:
             return self._reject_release(update, str(rejection))
         except VerificationUnavailable as error:
             result = CallResult(EXIT_TEMPFAIL, str(error))
         except PayloadUnusable as payload_error:
-            if not desired.command:
+            if not desired_target.command:
                 # The agent downloads the payload again as soon as a controller is reachable.
-                self._work.discard_download(desired)
-                return self._retry_later(update, desired, str(payload_error))
+                self._work.discard_download(desired_target)
+                return self._retry_later(update, desired_target, str(payload_error))
             result = CallResult(EXIT_REJECTED, str(payload_error))
         if update.state is UpdateState.STAGING:
             update = replace(update, label_names=self._runner.label_names)
         # An updater that was killed by a signal, for example by the OOM killer, does not indicate a bad version.
         is_retryable = result.exit_code == EXIT_TEMPFAIL or result.exit_code < 0
-        may_wait_long = result.exit_code == EXIT_TEMPFAIL and not desired.command
+        may_wait_long = result.exit_code == EXIT_TEMPFAIL and not desired_target.command
         retry_timeout_s = MAX_TEMPFAIL_S if may_wait_long else SHORT_TEMPFAIL_S
         if is_retryable and self._monotonic_s() - self._state_start_s <= retry_timeout_s:
-            return self._retry_later(update, desired, result.reason)
-        failed = result.exit_code != 0
-        reason = f"{verb}: {result.reason}" if failed else ""
-        if update.state is UpdateState.STAGING and not failed:
-            if desired.version:
+            return self._retry_later(update, desired_target, result.reason)
+        has_failed = result.exit_code != 0
+        reason = f"{verb}: {result.reason}" if has_failed else ""
+        if update.state is UpdateState.STAGING and not has_failed:
+            if desired_target.version:
                 self._gate.mark_staged()
             self.is_verb_done = True
             self._write(replace(self.record, update=replace(update, reason="")))
             return 0.0
         if update.state in (UpdateState.STAGING, UpdateState.COMMITTING):
-            outcome = StateOutcome.FAILED if failed else StateOutcome.DONE
+            outcome = StateOutcome.FAILED if has_failed else StateOutcome.DONE
             return self._advance_state(replace(update, reason=reason), outcome)
         # The verb may have changed the component regardless of its exit code, so an inspection decides the outcome.
         self.is_verb_done = True
         if update.state is UpdateState.APPLYING:
-            measured = self._measure(update.target)
-            is_applied = measured is not None and measured.matches(update.target)
+            measurement = self._measure(update.target)
+            is_applied = measurement is not None and measurement.matches(update.target)
             # An inspection can override a failed exit code only if the change is observable. A restart is not, and
             # rendered files prove nothing because this process wrote them.
             changes_config = update.target.config not in ("", update.previous.config)
             is_visible = (update.changes_release or changes_config) and not update.target.is_restart
             is_proven = is_applied and is_visible
-            outcome = StateOutcome.FAILED if failed and not is_proven else StateOutcome.DONE
+            outcome = StateOutcome.FAILED if has_failed and not is_proven else StateOutcome.DONE
             self._advance_state(replace(update, reason=reason), outcome)
-        elif failed:
-            annotated = replace(update, reason=f"{update.reason}; {reason}")
-            self._write(replace(self.record, update=annotated))
+        elif has_failed:
+            annotated_update = replace(update, reason=f"{update.reason}; {reason}")
+            self._write(replace(self.record, update=annotated_update))
         return 0.0
 
     def _reject_release(self, update: Update, reason: str) -> float:
@@ -397,23 +405,29 @@ class Component:
         )
         return self._advance_state(rejected_update, StateOutcome.FAILED)
 
-    def _retry_later(self, update: Update, desired: Target, reason: str) -> float:
+    def _retry_later(self, update: Update, desired_target: Target, reason: str) -> float:
         """Records why an updater command was postponed and inspects the component. Returns the retry delay in
         seconds.
         """
-        waiting = replace(update, reason=reason)
-        self._write(replace(self.record, measured=self._measure(desired), update=waiting))
+        deferred_update = replace(update, reason=reason)
+        self._write(
+            replace(self.record, measured=self._measure(desired_target), update=deferred_update)
+        )
         return TEMPFAIL_RETRY_S
 
     def _verify_change(self, update: Update) -> float:
         """Inspects the component after a change, and leaves the state once it is stable or has timed out."""
-        desired = update.previous if update.state is UpdateState.ROLLING_BACK else update.target
-        measured, now_s = self._measure(desired), self._monotonic_s()
-        self._write(replace(self.record, measured=measured))
-        problem = (
-            self._runner.problem if measured is None else describe_difference(measured, update)
+        desired_target = (
+            update.previous if update.state is UpdateState.ROLLING_BACK else update.target
         )
-        if measured is not None and not problem:
+        measurement, now_s = self._measure(desired_target), self._monotonic_s()
+        self._write(replace(self.record, measured=measurement))
+        problem = (
+            self._runner.problem
+            if measurement is None
+            else describe_difference(measurement, update)
+        )
+        if measurement is not None and not problem:
             self._healthy_since_s = (
                 now_s if self._healthy_since_s is None else self._healthy_since_s
             )
@@ -431,8 +445,8 @@ class Component:
             return self._advance_state(replace(update, reason=reason), StateOutcome.FAILED)
         return CHECK_INTERVAL_S
 
-    def _measure(self, expected: Target) -> Measurement | None:
-        return self._runner.measure(expected, self._target or Target(), self.record)
+    def _measure(self, expected_target: Target) -> Measurement | None:
+        return self._runner.measure(expected_target, self._target or Target(), self.record)
 
     # Soaking.
 
@@ -458,15 +472,17 @@ class Component:
             # This component may depend on the member that is restarting, so the soak starts when all members are up.
             self._soak_monitor = SoakMonitor(self._settings, self._monotonic_s() + CHECK_INTERVAL_S)
         elif self._monotonic_s() >= self._soak_monitor.next_s:
-            measured, now_s = self._measure(update.target), self._monotonic_s()
+            measurement, now_s = self._measure(update.target), self._monotonic_s()
             problem = (
-                self._runner.problem if measured is None else describe_difference(measured, update)
+                self._runner.problem
+                if measurement is None
+                else describe_difference(measurement, update)
             )
             if problem:
                 self._soak_monitor.record_failure(now_s)
             else:
                 update = self._soak_monitor.record_success(update, now_s)
-            self._write(replace(self.record, measured=measured, soaking=update))
+            self._write(replace(self.record, measured=measurement, soaking=update))
             if self._soak_monitor.has_failed:
                 self._advance_state(replace(update, reason=problem), StateOutcome.FAILED)
             elif not problem and update.soaked_s >= update.target.soak_s and group.has_soaked:

@@ -48,20 +48,24 @@ class FileChecker:
         """Describes the first corrupt file, or returns an empty string. Raises ValueError if the check itself fails."""
         if self._monotonic_s() - self._read_all_s >= READ_ALL_INTERVAL_S:
             self._read_all_s, self._intact, self._changed = self._monotonic_s(), set(), None
-        intact: set[int] = set()
+        intact_fingerprints: set[int] = set()
         try:
             with open(files.path, "rb") as lines:
                 entries = (line.removesuffix(b"\n") for line in lines if not line.startswith(b"#"))
                 root = os.fsencode(files.root)
                 return next(
-                    filter(None, (self._check_entry(root, entry, intact) for entry in entries)), ""
+                    filter(
+                        None,
+                        (self._check_entry(root, entry, intact_fingerprints) for entry in entries),
+                    ),
+                    "",
                 )
         except OSError as error:
             raise ValueError(f"failed to check the installed files: {error}") from error
         finally:
-            self._intact = intact
+            self._intact = intact_fingerprints
 
-    def _check_entry(self, root: bytes, entry: bytes, intact: set[int]) -> str:
+    def _check_entry(self, root: bytes, entry: bytes, intact_fingerprints: set[int]) -> str:
         """Describes the problem with one entry's file, or returns an empty string. Raises OSError."""
         match = _ENTRY.fullmatch(entry)
         if match is None:
@@ -71,7 +75,9 @@ class FileChecker:
             name = re.sub(rb"\\.", lambda escape: _ESCAPES.get(escape[0], escape[0]), name)
         name, _, link_target = name.partition(b"//")
         try:
-            problem = self._check_file(b"%s/%s" % (root, name), kind, link_target, intact)
+            problem = self._check_file(
+                b"%s/%s" % (root, name), kind, link_target, intact_fingerprints
+            )
         except (FileNotFoundError, NotADirectoryError):
             problem = "is missing"
         except OSError as error:
@@ -80,22 +86,26 @@ class FileChecker:
             problem = f"cannot be read: {error.strerror}"
         return problem and f"{name.removeprefix(b'./').decode(errors='replace')} {problem}"
 
-    def _check_file(self, path: bytes, kind: bytes, link_target: bytes, intact: set[int]) -> str:
-        inode = os.lstat(path)
+    def _check_file(
+        self, path: bytes, kind: bytes, link_target: bytes, intact_fingerprints: set[int]
+    ) -> str:
+        file_stat = os.lstat(path)
         if kind == b"link":
-            is_same = stat.S_ISLNK(inode.st_mode) and os.readlink(path) == link_target
+            is_same = stat.S_ISLNK(file_stat.st_mode) and os.readlink(path) == link_target
             return "" if is_same else "is not the expected symlink"
-        if not stat.S_ISREG(inode.st_mode):
+        if not stat.S_ISREG(file_stat.st_mode):
             return "is not a regular file"
         if kind == b"executable":
-            return "" if inode.st_mode & 0o111 else "is not executable"
-        fingerprint = hash((kind, inode.st_dev, inode.st_ino, inode.st_size, inode.st_ctime_ns))
+            return "" if file_stat.st_mode & 0o111 else "is not executable"
+        fingerprint = hash(
+            (kind, file_stat.st_dev, file_stat.st_ino, file_stat.st_size, file_stat.st_ctime_ns)
+        )
         if fingerprint == self._changed or (
             fingerprint not in self._intact and _hash_file(path) != kind
         ):
             self._changed = fingerprint
             return "was changed"
-        intact.add(fingerprint)
+        intact_fingerprints.add(fingerprint)
         return ""
 
 

@@ -122,9 +122,9 @@ def pack(files: AgentFiles, digest: str, manifest_digest: str, image_id: str, pa
         "index.json": {"schemaVersion": 2, "manifests": [entry]},
     }
     # Include the PID, because a packer orphaned by a killed updater service may still be writing.
-    temporary = path.with_suffix(f".{os.getpid()}")
+    temp_path = path.with_suffix(f".{os.getpid()}")
     try:
-        with temporary.open("wb") as file:
+        with temp_path.open("wb") as file:
             with tarfile.TarFile(fileobj=file, mode="w", copybufsize=COPY_BYTES) as archive:
                 for name, document in documents.items():
                     data = json.dumps(document).encode()
@@ -133,9 +133,9 @@ def pack(files: AgentFiles, digest: str, manifest_digest: str, image_id: str, pa
                     blobs.copy(blob, archive)
             file.flush()
             os.fsync(file.fileno())
-        temporary.replace(path)
+        temp_path.replace(path)
     finally:
-        temporary.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
 
 
 def _tar_entry(name: str, size_bytes: int) -> tarfile.TarInfo:

@@ -135,8 +135,8 @@ class Installation:
                 ) or other_directory.is_relative_to(directory):
                     yield f"{self._directory} overlaps with {path}, which is used by {name}"
 
-    def remove(self, work: Path, *, purge: bool) -> CallResult:
-        """Runs the updater's `remove` in `work` and deletes the installed files. If `purge`, also deletes the data."""
+    def remove(self, work_dir: Path, *, purge: bool) -> CallResult:
+        """Runs the updater's `remove` in `work_dir` and deletes the installed files. If `purge`, also deletes the data."""
         setups = self.read()
         if setups.current.updater == PURGED:
             return CallResult(0, "")
@@ -147,14 +147,14 @@ class Installation:
             settings = self.settings(last_setups[0])
             environment = settings.environment | {
                 "SOUVERIX_COMPONENT": self._name,
-                "SOUVERIX_DIR": str(work),
+                "SOUVERIX_DIR": str(work_dir),
                 "SOUVERIX_PURGE": "1" * purge,
             }
             result = run_updater(
                 settings.program,
                 "remove",
                 environment,
-                work,
+                work_dir,
                 settings.verb_timeout_s,
                 in_memory=True,
             )
@@ -178,8 +178,8 @@ def purge_all(service_settings: UpdaterServiceSettings) -> None:
     problems = []
     for name in service_settings.applications.list_added():
         try:
-            with tempfile.TemporaryDirectory() as work:
-                result = Installation(name, service_settings).remove(Path(work), purge=True)
+            with tempfile.TemporaryDirectory() as work_dir:
+                result = Installation(name, service_settings).remove(Path(work_dir), purge=True)
             if result.exit_code:
                 problems.append(f"{name}: {result.reason}")
         except (OSError, ValueError) as error:

@@ -19,15 +19,15 @@ def pins_file_path(settings_file: Path) -> Path:
     return settings_file.with_suffix(".pins.toml")
 
 
-def find_unsafe_permissions(file: Path, user: int = 0) -> str:
-    """Describes how anyone except root and `user` could modify or remove a file, or returns "". Raises OSError."""
-    resolved = file.resolve()
-    for path in (resolved, *resolved.parents, *file.absolute().parents):
-        status = path.stat()
-        if status.st_uid not in (0, user):
+def find_unsafe_permissions(file: Path, uid: int = 0) -> str:
+    """Describes how anyone except root and `uid` could modify or remove a file, or returns "". Raises OSError."""
+    resolved_path = file.resolve()
+    for path in (resolved_path, *resolved_path.parents, *file.absolute().parents):
+        file_stat = path.stat()
+        if file_stat.st_uid not in (0, uid):
             return f"{path} is not owned by root"
-        is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
-        if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not is_sticky:
+        is_sticky = stat.S_ISDIR(file_stat.st_mode) and file_stat.st_mode & stat.S_ISVTX
+        if file_stat.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not is_sticky:
             return f"{path} is writable by group or others"
     return ""
 

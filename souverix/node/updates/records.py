@@ -328,7 +328,7 @@ class Update:
     def summary(self) -> Update:
         """Returns a compact copy for the history, without configurations and signatures."""
         labels = select_labels(self.label_names, self.target.labels) or None
-        target, previous = (
+        target, previous_target = (
             replace(self.target, labels=labels, irreversible_versions={}),
             self.previous,
         )
@@ -336,7 +336,7 @@ class Update:
         return replace(
             self,
             target=replace(target, config=target.config_hash, release=release, persistent=None),
-            previous=replace(previous, config=previous.config_hash, release=None),
+            previous=replace(previous_target, config=previous_target.config_hash, release=None),
         )
 
 
@@ -464,7 +464,9 @@ def add_to_history(history: tuple[Update, ...], update: Update) -> tuple[Update,
     retained_targets = retained_releases(history)
 
     def compact(target: Target) -> Target:
-        if target.release is None or any(target is retained for retained in retained_targets):
+        if target.release is None or any(
+            target is retained_target for retained_target in retained_targets
+        ):
             return target
         return replace(target, release=replace(target.release, payloads=()))
 
@@ -499,9 +501,9 @@ def parse_record(content: bytes, kind: type[T], file: Path) -> T:
     return from_table(kind, _without_unknown_fields(kind, table), f"{file}: ")
 
 
-def _without_unknown_fields(hint: Any, value: Any) -> Any:
-    """Returns parsed JSON without the fields that the type `hint` does not declare, at any depth."""
-    kind, items, _ = split_annotation(hint)
+def _without_unknown_fields(type_hint: Any, value: Any) -> Any:
+    """Returns parsed JSON without the fields that the type `type_hint` does not declare, at any depth."""
+    kind, item_types, _ = split_annotation(type_hint)
     if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
         return {
             name: _without_unknown_fields(field_type, value[name])
@@ -509,5 +511,5 @@ def _without_unknown_fields(hint: Any, value: Any) -> Any:
             if name in value
         }
     if kind is tuple and isinstance(value, list):
-        return [_without_unknown_fields(items[0], item) for item in value]
+        return [_without_unknown_fields(item_types[0], item) for item in value]
     return value

@@ -143,18 +143,18 @@ class UpdaterRunner:
             directory = Directory(config_file.parent.resolve(), secret_directory.path)
             secret_directory.move_to_tmpfs(directory, config_file.name, needs_restart=needs_restart)
 
-    def _flag_secrets_on_disk(self, measured: Measurement, file: Path | None) -> Measurement:
+    def _flag_secrets_on_disk(self, measurement: Measurement, file: Path | None) -> Measurement:
         """Adds the `secrets_on_disk` value if a custom updater stores secrets on the disk of a TPM-backed node."""
         if self._work.secret_directory and file and not is_on_tmpfs(file):
-            return replace(measured, values=measured.values | {"secrets_on_disk": str(file)})
-        return measured
+            return replace(measurement, values=measurement.values | {"secrets_on_disk": str(file)})
+        return measurement
 
     def measure(
         self, expected: Target, target: Target, record: ComponentRecord
     ) -> Measurement | None:
         """Inspects the component, whose expected state is `expected`. Returns None and sets `problem` on failure."""
         result = self._run_verb("inspect", target, record.update, INSPECT_TIMEOUT_S)
-        measured, problem = None, result.reason
+        measurement, problem = None, result.reason
         if result.exit_code == 0:
             try:
                 inspection = self._parse_inspection(result)
@@ -164,7 +164,7 @@ class UpdaterRunner:
                 self._move_secrets(secret_file, files)
                 if files:
                     inspection = files.measure(inspection, result.release_directory, record)
-                measured = self._flag_secrets_on_disk(
+                measurement = self._flag_secrets_on_disk(
                     replace(inspection, config=config), secret_file
                 )
                 problem = ""
@@ -173,7 +173,7 @@ class UpdaterRunner:
         if problem and problem != self.problem:
             self._log.warning("inspect_failed", reason=problem)
         self.problem = problem
-        return measured
+        return measurement
 
     def _parse_inspection(self, result: CallResult) -> Measurement:
         masker = cache(self._secrets.create_masker)  # Most inspections have no text to mask.
@@ -182,19 +182,19 @@ class UpdaterRunner:
         )
 
     def _encrypt_secrets(
-        self, measured: Measurement, expected: Target, record: ComponentRecord
+        self, measurement: Measurement, expected_target: Target, record: ComponentRecord
     ) -> Measurement:
         """Encrypts the secret values in a measured configuration before it is stored and reported.
 
-        Unchanged secrets reuse the ciphertexts in `expected`, so that equal configurations compare equal. Raises
+        Unchanged secrets reuse the ciphertexts in `expected_target`, so that equal configurations compare equal. Raises
         SecretUnreadable.
         """
         last_measured = record.measured
-        known_configs = [expected.config, last_measured.config if last_measured else ""]
+        known_configs = [expected_target.config, last_measured.config if last_measured else ""]
         for update in filter(None, (record.update, record.soaking)):
             known_configs += [update.target.config, update.previous.config]
         return replace(
-            measured, config=self._secrets.encrypt_config(measured.config, known_configs)
+            measurement, config=self._secrets.encrypt_config(measurement.config, known_configs)
         )
 
     def provide_payload(self, state: UpdateState, desired: Target) -> CallResult | None:
@@ -260,9 +260,11 @@ class UpdaterRunner:
         self._agent_files.remove(RUNNING_FILE)
         return result
 
-    def _config_files(self, release: Path | None = None, config: str = "") -> ConfigFiles | None:
+    def _config_files(
+        self, release_dir: Path | None = None, config: str = ""
+    ) -> ConfigFiles | None:
         """Returns the rendered files, or None if the component never had templates or a manifest. Raises ValueError."""
-        has_manifest = release is not None and os.path.lexists(release / MANIFEST_FILE)
+        has_manifest = release_dir is not None and os.path.lexists(release_dir / MANIFEST_FILE)
         if not (has_manifest or f'"{FILES_KEY}":' in config or self._work.generations.exists()):
             return None
         # Imported lazily to save memory on nodes that do not use templates.
@@ -271,19 +273,23 @@ class UpdaterRunner:
         return ConfigFiles(self._settings, self._work.generations, self._work.secret_directory)
 
     def _stage_files(
-        self, desired: Target, update: Update, release: Path | None, extra_env: Mapping[str, str]
+        self,
+        desired_target: Target,
+        update: Update,
+        release_dir: Path | None,
+        extra_env: Mapping[str, str],
     ) -> CallResult:
         """Renders the configuration files for the staged or active release. Raises ValueError or SecretUnreadable."""
-        config = desired.config or update.previous.config
-        files = self._config_files(release, config)
+        config = desired_target.config or update.previous.config
+        files = self._config_files(release_dir, config)
         if files is None:
             return CallResult(0, "")
-        if not desired.version:
-            inspected = self._run_verb("inspect", desired, update, INSPECT_TIMEOUT_S)
-            if inspected.exit_code:
-                return replace(inspected, exit_code=EXIT_TEMPFAIL)
-            release = inspected.release_directory
-            if release and (damage := self._parse_inspection(inspected).damage):
+        if not desired_target.version:
+            inspect_result = self._run_verb("inspect", desired_target, update, INSPECT_TIMEOUT_S)
+            if inspect_result.exit_code:
+                return replace(inspect_result, exit_code=EXIT_TEMPFAIL)
+            release_dir = inspect_result.release_directory
+            if release_dir and (damage := self._parse_inspection(inspect_result).damage):
                 raise ValueError(
                     f"the installed release is corrupt and must be reinstalled: {damage}"
                 )
@@ -297,20 +303,22 @@ class UpdaterRunner:
             return replace(script_result, output=self._secrets.mask(script_result.output))
 
         config = self._secrets.decrypt_config(config)
-        result = files.stage(desired, update, release, config, run, is_pinned=self._gate.is_pinned)
+        result = files.stage(
+            desired_target, update, release_dir, config, run, is_pinned=self._gate.is_pinned
+        )
         self.label_names = files.label_names
         return result
 
     def _write_files(
-        self, desired: Target, update: Update, extra_env: dict[str, str]
+        self, desired_target: Target, update: Update, extra_env: dict[str, str]
     ) -> CallResult:
         """Writes the configuration files for `apply` or `rollback`, and adds the related variables to `extra_env`."""
         try:
             if files := self._config_files():
                 if update.state is UpdateState.APPLYING:
-                    extra_env |= files.apply(desired)
+                    extra_env |= files.apply(desired_target)
                 elif update.state is UpdateState.ROLLING_BACK and not update.target.is_restart:
-                    files.restore(desired.generation)
+                    files.restore(desired_target.generation)
                 extra_env["SOUVERIX_CONFIG_PRIVATE"] = "1" if files.is_private else "0"
         except (OSError, ValueError) as error:
             return error_to_result(error)
@@ -360,24 +368,26 @@ class UpdaterRunner:
     def _run_verb(
         self,
         verb: str,
-        desired: Target,
+        desired_target: Target,
         update: Update | None,
         timeout_s: float,
         extra_env: Mapping[str, str] = NO_VARIABLES,
     ) -> CallResult:
         """Runs one updater command (`verb`), passing the desired state in environment variables."""
         directory = self._work.updater_directory()
-        payload = self._work.payload_file(desired) if desired.payload else ""
+        payload = self._work.payload_file(desired_target) if desired_target.payload else ""
         environment = {
             **self._settings.environment,
             "SOUVERIX_COMPONENT": self._name,
-            "SOUVERIX_VERSION": desired.version,
+            "SOUVERIX_VERSION": desired_target.version,
             "SOUVERIX_PAYLOAD": str(payload),
-            "SOUVERIX_IMAGE_ID": desired.image_id,
-            "SOUVERIX_CONFIG": str(self._work.config_file) if desired.config else "",
+            "SOUVERIX_IMAGE_ID": desired_target.image_id,
+            "SOUVERIX_CONFIG": str(self._work.config_file) if desired_target.config else "",
             "SOUVERIX_DIR": str(directory),
             "SOUVERIX_UPDATERS": str(BUILTIN_UPDATERS_DIR),
-            **content_variables(verb, desired, self._gate.with_trusted_digest(update, desired)),
+            **content_variables(
+                verb, desired_target, self._gate.with_trusted_digest(update, desired_target)
+            ),
             **extra_env,
         }
         if secret_directory := self._work.secret_directory:

@@ -221,8 +221,8 @@ def kill_orphans(run_id: str) -> None:
     Otherwise two runs of the same updater could write the same files concurrently.
     """
     marker = f"{RUN_VARIABLE}={run_id}".encode()
-    while orphans := [pid for pid in _process_ids() if marker in _read_environment(pid)]:
-        for pid in orphans:
+    while orphan_pids := [pid for pid in _process_ids() if marker in _read_environment(pid)]:
+        for pid in orphan_pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(POLL_S)
@@ -278,7 +278,7 @@ def parse_inspection(
     if damage and fields.get("file_changes") == "allowed":
         digest, damage = "", ""
     damage = damage or mask(fields.get("damage", "").strip())
-    measured = Measurement(
+    measurement = Measurement(
         version=fields.get("version", "").strip()[:MAX_REASON_CHARS],
         digest=digest if _DIGEST.fullmatch(digest) and not damage else "",
         damage=damage[-MAX_REASON_CHARS:],
@@ -290,13 +290,15 @@ def parse_inspection(
     config_file = fields.get("config_file", "")
     data = _read_config_file(Path(config_file)) if config_file else None
     if data is None:
-        return measured
+        return measurement
     try:
         if len(data) > MAX_CONFIG_BYTES:
             raise ValueError(f"the file is larger than {MAX_CONFIG_BYTES} bytes")
-        return replace(measured, config=canonical_object(data))
+        return replace(measurement, config=canonical_object(data))
     except ValueError as error:
-        return replace(measured, health="failed", reason=mask(f"{config_file} is corrupt: {error}"))
+        return replace(
+            measurement, health="failed", reason=mask(f"{config_file} is corrupt: {error}")
+        )
 
 
 def _read_config_file(file: Path) -> bytes | None:

@@ -115,9 +115,9 @@ class ReleaseGate:
         pins_file: Path | None,
         state_dir: Path,
         work_dir: Path,
-        reported: Verification | None,
+        last_verification: Verification | None,
     ) -> None:
-        """`reported` is the last verification status from before this process started."""
+        """`last_verification` is the last verification status from before this process started."""
         self._component = component
         #: If true, the component counts as pinned whenever the node has pins, even if they do not list it.
         self.is_application = False
@@ -132,7 +132,9 @@ class ReleaseGate:
         self._pins = EffectivePins()
         self._key_digests: tuple[str, ...] = ()
         #: The latest rejection, cleared when a release is accepted.
-        self.rejection: ReleaseRejection | None = reported.refusal if reported else None
+        self.rejection: ReleaseRejection | None = (
+            last_verification.refusal if last_verification else None
+        )
         self._versions: object = None
         #: When to retry after a verifier failure.
         self._retry_s = math.inf
@@ -166,7 +168,7 @@ class ReleaseGate:
     def admit(
         self,
         update: Update,
-        desired: Target,
+        desired_target: Target,
         measure: Callable[[], Measurement | None],
         *,
         is_soaking: bool = False,
@@ -189,32 +191,33 @@ class ReleaseGate:
         if update.state is UpdateState.STAGING:
             if not is_soaking:
                 self.finish()
-            if desired.version:
-                return self._admit_for_staging(update, desired, measure)
+            if desired_target.version:
+                return self._admit_for_staging(update, desired_target, measure)
         if not self._pins.is_pinned:
-            return desired
+            return desired_target
         change = self._ledger.change
         if change is None:
-            return _without_release(desired)
+            return _without_release(desired_target)
         if update.state is UpdateState.ROLLING_BACK:
-            return self._admit_rollback(desired, change)
-        if not (change.is_staged and change.proof.matches(desired)):
-            return _without_release(desired)
+            return self._admit_rollback(desired_target, change)
+        if not (change.is_staged and change.proof.matches(desired_target)):
+            return _without_release(desired_target)
         self._write(replace(self._ledger, change=replace(change, is_applied=True)))
-        return _with_required_content(desired)
+        return _with_required_content(desired_target)
 
     def mark_staged(self) -> None:
         """Records that the updater has staged the admitted release. Raises OSError."""
         if change := self._ledger.change:
             self._write(replace(self._ledger, change=replace(change, is_staged=True)))
 
-    def with_trusted_digest(self, update: Update | None, desired: Target) -> Update | None:
+    def with_trusted_digest(self, update: Update | None, desired_target: Target) -> Update | None:
         """Returns the update with its rollback digest taken from the ledger instead of the untrusted record."""
         if update is None or not self._pins.is_pinned:
             return update
         change = self._ledger.change
         return replace(
-            update, previous_digest=change.previous_digest if change and desired.version else ""
+            update,
+            previous_digest=change.previous_digest if change and desired_target.version else "",
         )
 
     def is_signed(self, target: Target) -> bool:
@@ -273,50 +276,56 @@ class ReleaseGate:
         )
 
     def _admit_for_staging(
-        self, update: Update, desired: Target, measure: Callable[[], Measurement | None]
+        self, update: Update, desired_target: Target, measure: Callable[[], Measurement | None]
     ) -> Target:
         """Verifies a release's signature and records the rollback target before the release is staged."""
-        response = self._verify(desired)
+        response = self._verify(desired_target)
         if not response.pins.is_pinned:
             # Record the change anyway, so that the update can still apply or roll back if pins are added meanwhile.
             change = _PendingChange(
-                proof=ReleaseProof.from_target(desired),
+                proof=ReleaseProof.from_target(desired_target),
                 previous_version=update.previous.version,
                 previous_digest=update.previous_digest,
             )
             self._write(replace(self._ledger.finalize(), change=change))
-            return desired
+            return desired_target
         if response.proof is None:
             reason = response.refusal or f"failed to load the signer pins: {response.pins.problem}"
             raise ReleaseRejected(reason[:MAX_REASON_CHARS])
-        measured = measure()
-        if measured is None:
+        measurement = measure()
+        if measurement is None:
             raise VerificationUnavailable(
                 "failed to inspect the component, so the rollback target is unknown"
             )
         change = _PendingChange(
-            proof=response.proof, previous_version=measured.version, previous_digest=measured.digest
+            proof=response.proof,
+            previous_version=measurement.version,
+            previous_digest=measurement.digest,
         )
         self._write(replace(self._ledger.finalize(), change=change))
         self.rejection = None
-        return _with_required_content(desired)
+        return _with_required_content(desired_target)
 
-    def _admit_rollback(self, desired: Target, change: _PendingChange) -> Target:
+    def _admit_rollback(self, desired_target: Target, change: _PendingChange) -> Target:
         """Returns the rollback target, stripped of any version or artifact that did not run before the update."""
         # The first installation is being undone.
-        if desired.is_removal and not change.previous_version:
+        if desired_target.is_removal and not change.previous_version:
             self._write(replace(self._ledger, change=replace(change, is_applied=False)))
-        if not desired.version or desired.version != change.previous_version:
-            return _without_release(desired)
+        if not desired_target.version or desired_target.version != change.previous_version:
+            return _without_release(desired_target)
         self._write(replace(self._ledger, change=replace(change, is_applied=False)))
-        is_verified = any(proof.matches(desired) for proof in self._ledger.recent)
+        is_verified = any(proof.matches(desired_target) for proof in self._ledger.recent)
         if change.previous_digest:
             # An unsigned manifest could list different layers for the same image ID.
-            is_content_trusted = is_verified or not desired.image_id
-            has_run = is_content_trusted and desired.installed_digest == change.previous_digest
+            is_content_trusted = is_verified or not desired_target.image_id
+            has_run = (
+                is_content_trusted and desired_target.installed_digest == change.previous_digest
+            )
         else:
             has_run = is_verified
-        trusted_target = desired if has_run else replace(desired, payload="", release=None)
+        trusted_target = (
+            desired_target if has_run else replace(desired_target, payload="", release=None)
+        )
         return _with_required_content(trusted_target)
 
     def _verify(self, target: Target | None) -> VerifierResponse:
@@ -337,14 +346,14 @@ class ReleaseGate:
             with contextlib.suppress(OSError, ValueError):
                 self._load_state()
             return VerifierResponse(pins=EffectivePins())
-        accepted = self._load_state()
+        accepted_successions = self._load_state()
         if self._is_service and (problem := find_unsafe_permissions(file, os.geteuid())):
             raise ValueError(problem)
         ledger = self._ledger.finalize()
         request = VerifierRequest(
             component=self._component,
             pins=file.read_text("utf-8"),
-            accepted=accepted,
+            accepted=accepted_successions,
             offered=self._read_offered_successions(),
             target=target and replace(target, config="", persistent=None),
             highest_counter=ledger.highest_counter,
@@ -352,10 +361,13 @@ class ReleaseGate:
         )
         response = _run_verifier(request)
         if new_successions := [
-            succession for succession in response.followed if succession not in accepted
+            succession for succession in response.followed if succession not in accepted_successions
         ]:
             try:
-                self._store(self._accepted_file, encode_successions((*accepted, *new_successions)))
+                self._store(
+                    self._accepted_file,
+                    encode_successions((*accepted_successions, *new_successions)),
+                )
             except OSError as error:
                 raise VerificationUnavailable(
                     f"failed to store a signer pin update: {error.strerror}"
@@ -370,16 +382,16 @@ class ReleaseGate:
         ValueError.
         """
         ledger = _Ledger()
-        accepted: tuple[str, ...] = ()
+        accepted_successions: tuple[str, ...] = ()
         try:
             with contextlib.suppress(FileNotFoundError):
                 ledger = from_table(_Ledger, json.loads(self._ledger_file.read_bytes()))
             self._ledger = ledger
             with contextlib.suppress(FileNotFoundError):
-                accepted = parse_successions(self._accepted_file.read_bytes())
+                accepted_successions = parse_successions(self._accepted_file.read_bytes())
         except (ValueError, TypeError) as error:
             raise ValueError(f"a file in {self._directory} is corrupt: {error}") from error
-        return accepted
+        return accepted_successions
 
     def _read_offered_successions(self) -> tuple[str, ...]:
         """Returns the unverified signer key rotation documents that the controller sent."""
@@ -427,14 +439,14 @@ def _run_verifier(request: VerifierRequest) -> VerifierResponse:
 def _file_version(file: Path) -> tuple[int, int] | None:
     """Returns a value that changes with a file's content, owner or mode; None if there is no file. Raises OSError."""
     with contextlib.suppress(FileNotFoundError):
-        status = file.lstat()
-        return status.st_ino, status.st_ctime_ns
+        file_stat = file.lstat()
+        return file_stat.st_ino, file_stat.st_ctime_ns
     return None
 
 
-def _without_release(desired: Target) -> Target:
-    return replace(desired, version="", payload="", release=Release(content_required=True))
+def _without_release(target: Target) -> Target:
+    return replace(target, version="", payload="", release=Release(content_required=True))
 
 
-def _with_required_content(desired: Target) -> Target:
-    return replace(desired, release=replace(desired.release or Release(), content_required=True))
+def _with_required_content(target: Target) -> Target:
+    return replace(target, release=replace(target.release or Release(), content_required=True))

@@ -62,7 +62,7 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
     except ValueError as error:
         return VerifierResponse(pins=EffectivePins(is_pinned=True, problem=str(error)))
     successions = (*request.accepted, *request.offered[:MAX_SUCCESSIONS])
-    pins, followed = apply_successions(
+    pins, applied_successions = apply_successions(
         owner_pins, (succession.encode(errors="replace") for succession in successions)
     )
     effective_pins = EffectivePins(
@@ -74,7 +74,7 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
     keys = {name: _key_digest(key) for name, key in pins.keys_for(request.component).items()}
     result = VerifierResponse(
         pins=effective_pins,
-        followed=tuple(succession.decode() for succession in followed),
+        followed=tuple(succession.decode() for succession in applied_successions),
         key_digests=tuple(keys.values()),
     )
     if request.target is None or not effective_pins.is_pinned:
@@ -88,8 +88,8 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
 
 
 def _key_digest(key: PublicKey) -> str:
-    encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return hashlib.sha256(encoded).hexdigest()
+    key_der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(key_der).hexdigest()
 
 
 def _require_signed_release(target: Target, hardware_model: str) -> Release:
@@ -164,9 +164,9 @@ def _verify_signatures(
 
 
 def _decode_documents(release: Release) -> Iterator[bytes]:
-    for encoded in release.signatures[:MAX_DOCUMENTS]:
+    for encoded_document in release.signatures[:MAX_DOCUMENTS]:
         with contextlib.suppress(ValueError):
-            yield base64.b64decode(encoded)
+            yield base64.b64decode(encoded_document)
 
 
 def _find_statements(
@@ -190,9 +190,11 @@ def _signs_digest(document: bytes, digest: str, key: PublicKey) -> bool:
     with contextlib.suppress(ValueError):
         match read_json(document, max_bytes=MAX_ENVELOPE_BYTES, max_values=MAX_VALUES):
             case {"messageSignature": {"signature": str(signature)}}:
-                hashed = bytes.fromhex(digest.removeprefix("sha256:"))
-                raw = base64.b64decode(signature)
-                return is_valid_signature(key, raw, hashed, Prehashed(hashes.SHA256()))
+                digest_bytes = bytes.fromhex(digest.removeprefix("sha256:"))
+                signature_bytes = base64.b64decode(signature)
+                return is_valid_signature(
+                    key, signature_bytes, digest_bytes, Prehashed(hashes.SHA256())
+                )
     return is_cosign_signed_by(document, digest, key)
 
 

@@ -48,17 +48,19 @@ class ImageRejected(PayloadUnusable):
 class WorkDirectory:
     """One component's work directory. `path` may be the same directory as `shared`, which the agent writes."""
 
-    def __init__(self, path: Path, shared: AgentFiles, secrets_directory: str = "") -> None:
-        self._path, self._agent_files = path, shared
-        self._state_dir = shared.state_dir
-        self._is_separate = path != shared.path
-        self._downloads = shared.subdirectory(PAYLOADS_DIRECTORY)
+    def __init__(self, path: Path, agent_files: AgentFiles, secrets_directory: str = "") -> None:
+        self._path, self._agent_files = path, agent_files
+        self._state_dir = agent_files.state_dir
+        self._is_separate = path != agent_files.path
+        self._downloads = agent_files.subdirectory(PAYLOADS_DIRECTORY)
         self.config_file = path / "config.json"
         #: Exists once the component has had templates or a manifest (`config_files`).
         self.generations = path / "generations"
-        root = tmpfs.resolve_tmpfs_root(shared.state_dir, secrets_directory)
+        root = tmpfs.resolve_tmpfs_root(agent_files.state_dir, secrets_directory)
         root = Path(f"{root}-updates") if self._is_separate else root
-        self._on_tmpfs = tmpfs.tmpfs_subdirectory(root, shared.state_dir) / f"{path.name}.component"
+        self._on_tmpfs = (
+            tmpfs.tmpfs_subdirectory(root, agent_files.state_dir) / f"{path.name}.component"
+        )
         #: The encrypted copy of the secret files. Exists once the component has had secrets on a TPM-backed node.
         self.secrets_copy = path / "secret-files.json"
         #: Set by `open_secrets`.
@@ -176,16 +178,16 @@ class WorkDirectory:
 
     def _copy(self, source: BinaryIO, digest: str, file: Path) -> None:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary = file.with_name("draft")
+        temp_path = file.with_name("draft")
         try:
-            with temporary.open("w+b") as copy:
-                shutil.copyfileobj(source, copy)
-                copy.seek(0)
-                _verify_digest(copy, digest)
-                os.fsync(copy.fileno())
-            temporary.replace(file)
+            with temp_path.open("w+b") as temp_file:
+                shutil.copyfileobj(source, temp_file)
+                temp_file.seek(0)
+                _verify_digest(temp_file, digest)
+                os.fsync(temp_file.fileno())
+            temp_path.replace(file)
         finally:
-            temporary.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
 
 
 def migrate_updater_files(components: AgentFiles, names: Iterable[str], work_dir: Path) -> None:
@@ -194,18 +196,18 @@ def migrate_updater_files(components: AgentFiles, names: Iterable[str], work_dir
     These files exist if the agent ran the updaters before the standalone service was enabled. They include the active
     configuration and the rollback target; without them, components would be restarted.
     """
-    destination, temporary = work_dir / COMPONENTS_DIRECTORY, work_dir / "draft"
+    destination, temp_dir = work_dir / COMPONENTS_DIRECTORY, work_dir / "draft"
     if destination.exists():
         return
-    erase(temporary)
-    temporary.mkdir(mode=0o700)
+    erase(temp_dir)
+    temp_dir.mkdir(mode=0o700)
     for name in names:
         source = components.subdirectory(name).subdirectory(UPDATER_DIRECTORY)
         if source.exists():
-            source.copy_to(temporary / name / UPDATER_DIRECTORY)
-    if any(temporary.iterdir()):
+            source.copy_to(temp_dir / name / UPDATER_DIRECTORY)
+    if any(temp_dir.iterdir()):
         os.sync()
-    temporary.rename(destination)
+    temp_dir.rename(destination)
 
 
 def _image_digests(target: Target) -> tuple[str, str, str]:

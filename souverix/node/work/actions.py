@@ -74,9 +74,9 @@ async def _refresh_inventory(
     workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
 ) -> Output:
     reporter = workers.applier.reporter
-    observed = await reporter.report_inventory(force=True)
+    observation = await reporter.report_inventory(force=True)
     reporter.report_actual_state(force=True)
-    inventory = observed.inventory
+    inventory = observation.inventory
     return {
         "hostname": inventory.hostname,
         "os": f"{inventory.os.name} {inventory.os.version}".strip(),
@@ -87,7 +87,7 @@ async def _refresh_inventory(
         "memory_bytes": inventory.memory_bytes,
         "storage_bytes": sum(filesystem.capacity_bytes for filesystem in inventory.filesystems),
         "gpus": len(inventory.gpus),
-        "packages": observed.package_count,
+        "packages": observation.package_count,
         "observe_time": inventory.observe_time.ToJsonString(),
     }
 
@@ -122,9 +122,9 @@ async def _restart(workers: Workers, action: action_pb2.ResolvedAction, receive_
 async def _collect_logs(
     workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
 ) -> Output:
-    collected = await asyncio.to_thread(workers.logs.collect)
+    collected_logs = await asyncio.to_thread(workers.logs.collect)
     await workers.applier.reporter.report_inventory()
-    reference = collected.reference
+    reference = collected_logs.reference
     return {
         "value": reference.name,
         "digest": reference.digest,

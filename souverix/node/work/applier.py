@@ -95,8 +95,8 @@ class Applier:
     @property
     def desired_state_digest(self) -> bytes:
         """The digest of the last received desired state. Empty if there is none or it must be sent again."""
-        desired = None if self.secrets.has_decryption_errors else self._desired
-        return b"" if desired is None else desired_state_digest(desired)
+        desired_state = None if self.secrets.has_decryption_errors else self._desired
+        return b"" if desired_state is None else desired_state_digest(desired_state)
 
     @property
     def is_working(self) -> bool:
@@ -145,17 +145,19 @@ class Applier:
                 f"this node has no component {name[:63]!r} (available: {available_names})"
             )
         async with self._lock:
-            current = self._components.target(name)
-            base = current if self._components.matches(name, current) else Target()
-            restart = replace(base.without_rollout(), command=f"{RESTART_PREFIX}{command}")
+            current_target = self._components.target(name)
+            base_target = (
+                current_target if self._components.matches(name, current_target) else Target()
+            )
+            restart = replace(base_target.without_rollout(), command=f"{RESTART_PREFIX}{command}")
             update = await self._update(name, restart)
         if update is None:
             raise UpdateFailed(f"the updater service did not restart {name}")
 
-    def receive(self, desired: action_pb2.ResolvedConfig) -> None:
+    def receive(self, desired_state: action_pb2.ResolvedConfig) -> None:
         """Sets the desired state to enforce. An empty message stops enforcement."""
-        if desired != self._desired:
-            self._desired = desired
+        if desired_state != self._desired:
+            self._desired = desired_state
             self._received.set()
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -168,8 +170,8 @@ class Applier:
                 try:
                     async with self._lock:
                         # A download can take hours, so cancel it when the desired state changes.
-                        replaced = wait_for_any(stop, self._received, timeout_s=None)
-                        await first_done(self._reconcile(self._desired), replaced)
+                        interruption = wait_for_any(stop, self._received, timeout_s=None)
+                        await first_done(self._reconcile(self._desired), interruption)
                 except AgentError as error:
                     cause = str(error)
                     self._log.error("desired_state_not_applied", cause=cause)
@@ -179,13 +181,13 @@ class Applier:
                 last_cause = cause
             await wait_for_any(stop, self._received, timeout_s=RECONCILE_INTERVAL_S)
 
-    async def _reconcile(self, desired: action_pb2.ResolvedConfig) -> None:
+    async def _reconcile(self, desired_state: action_pb2.ResolvedConfig) -> None:
         """Updates the components that differ from the desired state."""
-        await self.secrets.receive(desired)
-        rejection = self._admit_applications(desired)
-        targets = self._build_targets(desired)
+        await self.secrets.receive(desired_state)
+        rejection = self._admit_applications(desired_state)
+        targets = self._build_targets(desired_state)
         empty_targets = dict.fromkeys(self._components.names, Target())
-        with self._applying(desired, targets):
+        with self._applying(desired_state, targets):
             await self._change_all(empty_targets | targets, self._set_target)
         if rejection:
             raise UpdateFailed(rejection)
@@ -292,18 +294,18 @@ class Applier:
         return may_create or name in self.reporter.unmanaged_names()
 
     async def _set_target(self, name: str, target: Target) -> None:
-        current = self._components.target(name)
+        current_target = self._components.target(name)
         try:
             target = self._without_blocked_version(name, target)
             self._require_secrets(name, target)
         except UpdateFailed:
-            if not current.is_empty:
+            if not current_target.is_empty:
                 self._components.set_target(name, Target())
             raise
-        if target != current or self._components.needs_download(name, target):
+        if target != current_target or self._components.needs_download(name, target):
             target = await self._download_payloads(name, target)
         self._components.pending_updates.pop(name, None)
-        if target != current:
+        if target != current_target:
             self._components.set_target(name, target)
 
     def _check_secrets(self, config: str) -> None:
@@ -407,8 +409,11 @@ class Applier:
                     stalled_s + (now_s - last_check_s) * self._is_linked(),
                     now_s,
                 )
-                missing = self._components.missing_payloads(name, target)
-                progress = -len(missing), sum(stored_bytes(digest, directory) for digest in missing)
+                missing_digests = self._components.missing_payloads(name, target)
+                progress = (
+                    -len(missing_digests),
+                    sum(stored_bytes(digest, directory) for digest in missing_digests),
+                )
                 if progress > best_progress:
                     best_progress, backoff_s, stalled_s, last_progress_s = progress, 0.5, 0.0, now_s
                 has_timed_out = stalled_s > MAX_STALL_S or now_s - last_progress_s > MAX_OUTAGE_S
@@ -441,10 +446,10 @@ class Applier:
         return target
 
     def _build_output(
-        self, request: action_pb2.ResolvedConfig, applied: Mapping[str, Target]
+        self, request: action_pb2.ResolvedConfig, applied_targets: Mapping[str, Target]
     ) -> Output:
         components: Output = {}
-        for name, target in applied.items():
+        for name, target in applied_targets.items():
             version = target.version if name in self._components.names else ""
             values = {"version": version, "config_hash": target.config_hash}
             components[name] = {key: value for key, value in values.items() if value}
@@ -452,13 +457,13 @@ class Applier:
         output: Output = {"apply_time": apply_time, "components": components}
         if request.policy:
             output |= {"policy": request.policy, "policy_version": request.policy_version}
-        ignored = sorted(
+        ignored_names = sorted(
             name
             for name, component in request.components.items()
-            if not (component.updater or name in applied)
+            if not (component.updater or name in applied_targets)
         )
-        if ignored:
-            output["ignored_components"] = [*ignored]
+        if ignored_names:
+            output["ignored_components"] = [*ignored_names]
         return output
 
 

@@ -158,16 +158,16 @@ class Attestations:
         """Returns an attestation register with the digest of each component's configuration, sorted by
         component name.
         """
-        managed = await self.components.configurations()
+        managed_configs = await self.components.configurations()
         parts = [
             RegisterPart(name, NOT_INSPECTED) if config is None else measure_text(name, config)
-            for name, config in managed.items()
+            for name, config in managed_configs.items()
             if config != ""
         ]
         parts += [
             RegisterPart(name, _digest_bytes(self.configuration.config_hash(name)) or UNREADABLE)
             for name in self.configuration.names
-            if name not in managed
+            if name not in managed_configs
         ]
         return Register("configuration", tuple(sorted(parts, key=lambda part: part.name)))
 

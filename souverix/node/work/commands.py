@@ -93,8 +93,10 @@ class Commands:
                 self.ledger.requeue(entry.command_id)
                 self._log.info("command_requeued", command=entry.command_id)
                 continue
-            failed = command_pb2.DELIVERY_STATE_FAILED
-            result = build_result(entry.command_id, failed, self._clock.wall_us(), INTERRUPTED)
+            failed_state = command_pb2.DELIVERY_STATE_FAILED
+            result = build_result(
+                entry.command_id, failed_state, self._clock.wall_us(), INTERRUPTED
+            )
             self.ledger.finish(EntryState.RUNNING, result)
             self._log.warning("command_interrupted", command=entry.command_id)
 
@@ -214,13 +216,13 @@ class Commands:
     ) -> Output | None:
         """Runs a command and returns its output, or None if the agent is stopping and the grace period has expired."""
         work = asyncio.create_task(handler.run(self.workers, entry.action, entry.receive_us))
-        stopped = asyncio.create_task(stop.wait())
+        stop_task = asyncio.create_task(stop.wait())
         try:
-            await asyncio.wait((work, stopped), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((work, stop_task), return_when=asyncio.FIRST_COMPLETED)
             await asyncio.wait((work,), timeout=STOP_GRACE_S)
             return await work if work.done() else None
         finally:
-            stopped.cancel()
+            stop_task.cancel()
             work.cancel()
 
     async def _store_result(self, result: nodelink_pb2.CommandResult, stop: asyncio.Event) -> None:
@@ -239,21 +241,21 @@ class Commands:
         """Writes buffered commands to the ledger in order. Returns an error message, or an empty string on success."""
         now_us = self._clock.wall_us()
         try:
-            for command_id, arrival in list(self._unrecorded.items()):
-                self._record(arrival, now_us)
+            for command_id, received_command in list(self._unrecorded.items()):
+                self._record(received_command, now_us)
                 del self._unrecorded[command_id]
         except DiskUnwritable as error:
             self._unrecorded = {
-                command_id: arrival
-                for command_id, arrival in self._unrecorded.items()
-                if (arrival.expire_us or 0) > now_us
+                command_id: received_command
+                for command_id, received_command in self._unrecorded.items()
+                if (received_command.expire_us or 0) > now_us
             }
             return str(error)
         return ""
 
-    def _record(self, arrival: _ReceivedCommand, now_us: int) -> None:
+    def _record(self, received_command: _ReceivedCommand, now_us: int) -> None:
         """Records a command as pending or rejected. Raises DiskUnwritable on a disk error or if the ledger is full."""
-        frame = arrival.frame
+        frame = received_command.frame
         if self.ledger.has_command(frame.command_id):
             return
         self.ledger.purge(now_us)
@@ -261,7 +263,7 @@ class Commands:
             raise DiskUnwritable("the command ledger is full of unexpired commands")
         if frame.traceparent and len(self._traces) < MAX_UNFINISHED_COMMANDS:
             self._traces[frame.command_id] = parse(frame.traceparent)
-        if arrival.expire_us is None:
+        if received_command.expire_us is None:
             self._reject(frame, now_us, "a command requires a valid send_time and expire_time")
         elif self.ledger.count_unfinished() >= MAX_UNFINISHED_COMMANDS:
             self._reject(
@@ -270,7 +272,7 @@ class Commands:
                 f"too many pending commands on the node (limit {MAX_UNFINISHED_COMMANDS}); retry later",
             )
         else:
-            self.ledger.record(frame, arrival.receive_us, arrival.expire_us)
+            self.ledger.record(frame, received_command.receive_us, received_command.expire_us)
             self._log.info("command_accepted", command=frame.command_id, attempt=frame.attempt)
 
     def _record_cancels(self) -> None:

@@ -113,15 +113,15 @@ class Components:
             return None
         if name in self._configured_names:
             return replace(target, updater="")
-        measured, allowed_updaters = self._record(name).measured, self.applications.updaters
-        if measured is None or measured.updater in REMOVALS:
+        measurement, allowed_updaters = self._record(name).measured, self.applications.updaters
+        if measurement is None or measurement.updater in REMOVALS:
             is_accepted = target.updater in (*allowed_updaters, *REMOVALS) or not (
-                measured or target.updater
+                measurement or target.updater
             )
             return target if allowed_updaters and is_accepted else None
         return (
             target
-            if target.updater in (measured.updater, *REMOVALS)
+            if target.updater in (measurement.updater, *REMOVALS)
             else replace(target, updater="")
         )
 
@@ -167,13 +167,13 @@ class Components:
 
     def needs_content(self, name: str, target: Target) -> bool:
         """Returns whether the target's payload may have to be installed, either as an update or as a repair."""
-        measured = self._record(name).measured
-        return measured is None or measured.needs_content(target)
+        measurement = self._record(name).measured
+        return measurement is None or measurement.needs_content(target)
 
     def matches(self, name: str, target: Target) -> bool:
         """Returns whether a component matches a target, ignoring its rendered files."""
-        measured = self._record(name).measured
-        return measured is not None and replace(measured, files=None).matches(target)
+        measurement = self._record(name).measured
+        return measurement is not None and replace(measurement, files=None).matches(target)
 
     def all_match_targets(self) -> bool:
         """Returns whether every component that has a target matches it."""
@@ -182,8 +182,10 @@ class Components:
 
     def config_hash(self, name: str) -> str:
         """Returns the hash of a component's configuration, or an empty string if none is known."""
-        measured = self._record(name).measured
-        return sha256_digest(measured.config.encode()) if measured and measured.config else ""
+        measurement = self._record(name).measured
+        return (
+            sha256_digest(measurement.config.encode()) if measurement and measurement.config else ""
+        )
 
     async def configurations(self) -> dict[str, str | None]:
         """Returns each component's last inspected configuration in canonical JSON, or an empty string if it has none.
@@ -455,30 +457,30 @@ def _collect_values(records: Mapping[str, ComponentRecord]) -> dict[tuple[str, s
 
 
 def _fill_component_state(component: node_pb2.ComponentState, record: ComponentRecord) -> None:
-    measured = record.measured
-    if measured is None:
+    measurement = record.measured
+    if measurement is None:
         detail = f": {record.problem}" if record.problem else " yet"
         component.health, component.health_reason = (
             _UNKNOWN,
             f"the component cannot be inspected{detail}",
         )
     else:
-        component.version, component.digest = measured.version, measured.digest
-        component.damage = measured.damage
-        component.updater = measured.updater
-        component.health = _HEALTH.get(measured.health, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
-        component.health_reason = measured.reason
-        component.values.update(measured.values)
-        if files := measured.files:
+        component.version, component.digest = measurement.version, measurement.digest
+        component.damage = measurement.damage
+        component.updater = measurement.updater
+        component.health = _HEALTH.get(measurement.health, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
+        component.health_reason = measurement.reason
+        component.values.update(measurement.values)
+        if files := measurement.files:
             component.files.paths.extend(files.paths)
             component.files.changed_paths.extend(
                 files.paths if files.is_stale else files.changed_paths
             )
             component.files.label_names.extend(files.label_names)
             component.files.labels.update(files.labels)
-        if measured.config:
-            component.configuration.CopyFrom(document_to_struct(json.loads(measured.config)))
-            component.config_hash = sha256_digest(measured.config.encode())
+        if measurement.config:
+            component.configuration.CopyFrom(document_to_struct(json.loads(measurement.config)))
+            component.config_hash = sha256_digest(measurement.config.encode())
     if record.verification is not None:
         component.verification.CopyFrom(verification_message(record.verification))
     for update in record.updates[:MAX_REPORTED_UPDATES]:

@@ -135,8 +135,8 @@ class LocalEvents:
         if outage is None or self._clock.monotonic_s() - outage.start_s < LONG_OUTAGE_S:
             return False
         values = {"since": timestamp(outage.start_us).ToJsonString()}
-        if dropped := self._backlog.superseded - outage.dropped:
-            values["dropped_reports"] = str(dropped)
+        if dropped_count := self._backlog.superseded - outage.dropped:
+            values["dropped_reports"] = str(dropped_count)
         text = f"the node was disconnected from its controller: {outage.cause}"
         self.emit("absence_ended", text, values, WARNING)
         return True

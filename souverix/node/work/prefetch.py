@@ -61,8 +61,8 @@ class Prefetcher:
             elif self._components.upcoming:
                 try:
                     async with self._fetching:
-                        interrupted = wait_for_any(stop, self._interrupted, timeout_s=None)
-                        await first_done(self._fetch_all(), interrupted)
+                        interruption = wait_for_any(stop, self._interrupted, timeout_s=None)
+                        await first_done(self._fetch_all(), interruption)
                     backoff_s = INITIAL_BACKOFF_S
                 except (PayloadError, OSError, AgentError) as error:
                     self._log.warning("upcoming_content_not_fetched", cause=error)

@@ -112,8 +112,8 @@ class ReceivedSecrets:
         """Stores a request's secrets locally, so that a rollback needs no controller. Raises StateUnavailable."""
         received_secrets: dict[str, tuple[SecretPath, str]] = {}
         self._missing, self._errors = {}, {}
-        declared = declared_secrets(request)
-        for field_path, text in declared:
+        secret_entries = declared_secrets(request)
+        for field_path, text in secret_entries:
             secret_id = compute_secret_id(text)
             node_ciphertext = request.secrets.get(secret_id) if parse_key_name(text) else text
             if node_ciphertext and secret_id not in request.withheld_secrets:
@@ -132,7 +132,7 @@ class ReceivedSecrets:
                 raise StateUnavailable(str(error)) from error
             self._missing |= {
                 ciphertext: str(errors[compute_secret_id(ciphertext)])
-                for _, ciphertext in declared
+                for _, ciphertext in secret_entries
                 if compute_secret_id(ciphertext) in errors
             }
             self._errors = errors
@@ -143,8 +143,10 @@ class ReceivedSecrets:
 
     def find_missing_reason(self, config: str) -> str:
         """Returns why a secret in a JSON configuration is missing, or an empty string if all are available."""
-        declared = iter_secrets(json.loads(config)) if config and self._missing else ()
-        return next((self._missing[text] for _, text in declared if text in self._missing), "")
+        config_secrets = iter_secrets(json.loads(config)) if config and self._missing else ()
+        return next(
+            (self._missing[text] for _, text in config_secrets if text in self._missing), ""
+        )
 
     def _tpm(self) -> TpmSecrets | None:
         keys = self._credentials().tpm_keys if self._credentials else None

@@ -84,24 +84,24 @@ def needs_report(fingerprint: str, last_fingerprint: str, max_age_s: float) -> b
     """Returns whether the state changed significantly since `last_fingerprint`, or the last report is too old."""
     if not last_fingerprint:
         return True
-    current, previous = json.loads(fingerprint), json.loads(last_fingerprint)
+    current_values, previous_values = json.loads(fingerprint), json.loads(last_fingerprint)
     return (
-        current["digest"] != previous["digest"]
+        current_values["digest"] != previous_values["digest"]
         # Use the absolute value, because the clock may have moved backwards.
-        or abs(current["report_s"] - previous["report_s"]) >= max_age_s
+        or abs(current_values["report_s"] - previous_values["report_s"]) >= max_age_s
         or any(
-            _is_significant_change(quantity, current[name], previous.get(name))
+            _is_significant_change(quantity, current_values[name], previous_values.get(name))
             for name, quantity in _QUANTITIES.items()
         )
     )
 
 
 def _is_significant_change(
-    quantity: _Quantity, current: float | None, previous: float | None
+    quantity: _Quantity, current_value: float | None, previous_value: float | None
 ) -> bool:
-    if current is None or previous is None:
-        return current is not previous
-    change = abs(current - previous)
+    if current_value is None or previous_value is None:
+        return current_value is not previous_value
+    change = abs(current_value - previous_value)
     return change > 0 and change >= max(
-        quantity.min_change, quantity.min_ratio * max(current, previous)
+        quantity.min_change, quantity.min_ratio * max(current_value, previous_value)
     )

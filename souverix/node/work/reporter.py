@@ -110,21 +110,24 @@ class Reporter:
 
     async def report_inventory(self, *, force: bool = False) -> ObservedInventory:
         """Inspects the host, and reports its inventory if it changed or `force` is set. Raises StateUnavailable."""
-        observed = await asyncio.to_thread(self._observe)
-        self._health = evaluate_health(observed.inventory)
-        digest = change_digest(observed.inventory)
+        observation = await asyncio.to_thread(self._observe)
+        self._health = evaluate_health(observation.inventory)
+        digest = change_digest(observation.inventory)
         if force or digest != self.identity.reported_inventory():
-            self._append(nodelink_pb2.Report(inventory=observed.inventory), observed.chunks)
-            self._report_firmware(observed.inventory.firmware_version)
-            self.identity.store_reported_inventory(digest, observed.inventory.firmware_version)
-        return observed
+            self._append(nodelink_pb2.Report(inventory=observation.inventory), observation.chunks)
+            self._report_firmware(observation.inventory.firmware_version)
+            self.identity.store_reported_inventory(digest, observation.inventory.firmware_version)
+        return observation
 
     def _observe(self) -> ObservedInventory:
-        observed, logs = collect_inventory(self.host, self.clock.wall_us()), self.collected_logs()
+        observation, logs = (
+            collect_inventory(self.host, self.clock.wall_us()),
+            self.collected_logs(),
+        )
         if logs is not None:
-            observed.inventory.blobs.append(logs.reference)
-            observed.chunks.update(logs.chunks)
-        return observed
+            observation.inventory.blobs.append(logs.reference)
+            observation.chunks.update(logs.chunks)
+        return observation
 
     def _report_firmware(self, version: str) -> None:
         previous_version = self.identity.reported_firmware()
@@ -179,14 +182,14 @@ class Reporter:
             if name not in self.configuration.names:
                 continue
             try:
-                stored = self.configuration.read(name)
+                stored_config = self.configuration.read(name)
             except StateUnavailable as error:
                 state.runtime.health = node_pb2.RUNTIME_HEALTH_DEGRADED
                 state.runtime.health_reason = str(error)
                 self._log.error("configuration_unreadable", cause=error)
             else:
-                component.configuration.CopyFrom(document_to_struct(stored.document))
-                component.config_hash = stored.digest
+                component.configuration.CopyFrom(document_to_struct(stored_config.document))
+                component.config_hash = stored_config.digest
 
     def _truncate(self, state: node_pb2.ActualState) -> None:
         """Shrinks an oversized report: drops the largest configurations but not their hashes, then measured values."""
@@ -205,7 +208,9 @@ class Reporter:
 
     def _append(self, report: nodelink_pb2.Report, chunks: Mapping[str, bytes]) -> None:
         report.time.CopyFrom(timestamp(self.clock.wall_us()))
-        dropped = self.backlog.append(report, chunks)
-        if dropped:
-            self._log.warning("backlog_full", superseded=dropped, waiting=self.backlog.waiting)
+        dropped_count = self.backlog.append(report, chunks)
+        if dropped_count:
+            self._log.warning(
+                "backlog_full", superseded=dropped_count, waiting=self.backlog.waiting
+            )
         self.on_append()

@@ -22,8 +22,8 @@ MAX_OUTPUT_BYTES = 4096
 class Scripts:
     """One node's scripts. `allowed` maps script names to paths."""
 
-    def __init__(self, allowed: Mapping[str, str], state_dir: Path) -> None:
-        self._allowed = allowed
+    def __init__(self, allowed_scripts: Mapping[str, str], state_dir: Path) -> None:
+        self._allowed = allowed_scripts
         self._runner = HookRunner(state_dir / DIRECTORY)
 
     async def run(self, name: str) -> dict[str, Json]:

@@ -24,14 +24,14 @@ async def supervise_updater(settings_file: Path, state_dir: Path, stop: asyncio.
         process = await asyncio.create_subprocess_exec(
             *command, *arguments, stdin=asyncio.subprocess.PIPE, start_new_session=True
         )
-        exited = asyncio.create_task(process.wait())
-        stopped = asyncio.create_task(stop.wait())
-        await asyncio.wait((exited, stopped), return_when=asyncio.FIRST_COMPLETED)
-        stopped.cancel()
-        if exited.done():
+        exit_task = asyncio.create_task(process.wait())
+        stop_task = asyncio.create_task(stop.wait())
+        await asyncio.wait((exit_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
+        stop_task.cancel()
+        if exit_task.done():
             EventLog().error("updater_exited", exit_code=process.returncode)
             await wait_for_any(stop, timeout_s=RESTART_S)
         elif process.stdin is not None:
             process.stdin.close()  # The agent may keep running for a long time to wipe the node.
-            await asyncio.wait((exited,), timeout=STOP_GRACE_S)
-        exited.cancel()
+            await asyncio.wait((exit_task,), timeout=STOP_GRACE_S)
+        exit_task.cancel()

@@ -160,10 +160,10 @@ async def wipe(settings: Settings, stop: asyncio.Event) -> None:
 def _is_enrolled_again(order: StoredWipeOrder) -> bool:
     confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
     try:
-        current = parse_pem(Path(order.certificate).read_bytes())[0]
+        current_certificate = parse_pem(Path(order.certificate).read_bytes())[0]
     except (OSError, TrustError):  # The certificate was deleted or partially overwritten.
         return False
-    return to_der(current) != confirmation.certificate
+    return to_der(current_certificate) != confirmation.certificate
 
 
 async def _wipe(settings: Settings, state_dir: Path, order: StoredWipeOrder) -> None:
@@ -182,8 +182,10 @@ async def _wipe(settings: Settings, state_dir: Path, order: StoredWipeOrder) -> 
             await asyncio.to_thread(
                 purge_all, UpdaterServiceSettings(applications=settings.applications)
             )
-        elif remaining := settings.applications.list_added():
-            raise OSError(f"the updater service has not purged {', '.join(remaining)} yet")
+        elif remaining_applications := settings.applications.list_added():
+            raise OSError(
+                f"the updater service has not purged {', '.join(remaining_applications)} yet"
+            )
 
     async def delete_data() -> None:
         if confirmation.data_wiped:

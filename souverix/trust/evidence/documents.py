@@ -74,20 +74,20 @@ def _check_format(data: bytes) -> None:
         raise BadDocument(
             "DOCUMENT_NO_UNICODE", "the document is encoded as UTF-16; convert it to UTF-8"
         )
-    start = data[:MAX_LEADING].lstrip()
-    if not start:
+    leading_bytes = data[:MAX_LEADING].lstrip()
+    if not leading_bytes:
         raise BadDocument("DOCUMENT_NO_JSON", "the document is empty")
-    if start.startswith(b"<"):
+    if leading_bytes.startswith(b"<"):
         raise BadDocument("DOCUMENT_NO_JSON", "the document is XML; only JSON is supported")
 
 
 def _check_limits(data: bytes, max_values: int) -> None:
-    depth = values = 0
+    depth = value_count = 0
     for match in _TOKENS.finditer(data):
         token = match[0]
         if token in (b"{", b"["):
             depth += 1
-            values += 1
+            value_count += 1
             if depth > MAX_DEPTH:
                 raise BadDocument(
                     "DOCUMENT_TOO_DEEP", f"the document is nested deeper than {MAX_DEPTH} levels"
@@ -95,8 +95,8 @@ def _check_limits(data: bytes, max_values: int) -> None:
         elif token in (b"}", b"]"):
             depth -= 1
         elif token == b",":
-            values += 1
-        if values > max_values:
+            value_count += 1
+        if value_count > max_values:
             raise BadDocument(
                 "DOCUMENT_TOO_FULL", f"the document contains more than {max_values} values"
             )

@@ -108,30 +108,30 @@ def simple_signing_document(payload: bytes, base64_signature: str) -> bytes:
 
 def read_envelope(document: bytes, max_bytes: int = MAX_ENVELOPE_BYTES) -> Envelope:
     """Parses a JSON DSSE envelope, a Sigstore bundle or a cosign 2 signature. Raises `BadDocument`."""
-    parsed = read_json(document, max_bytes=max_bytes, max_values=MAX_VALUES)
-    if not isinstance(parsed, dict):
+    envelope_json = read_json(document, max_bytes=max_bytes, max_values=MAX_VALUES)
+    if not isinstance(envelope_json, dict):
         raise BadDocument("ENVELOPE_MALFORMED", "the envelope must be a JSON object")
-    if "Base64Signature" in parsed:
+    if "Base64Signature" in envelope_json:
         return Envelope(
             None,
-            _decode_base64(parsed.get("Payload")),
-            (_decode_base64(parsed["Base64Signature"]),),
+            _decode_base64(envelope_json.get("Payload")),
+            (_decode_base64(envelope_json["Base64Signature"]),),
         )
     certificates: tuple[bytes, ...] = ()
-    if "dsseEnvelope" in parsed:
-        certificates = tuple(_bundle_certificates(parsed.get("verificationMaterial")))
-        parsed = parsed["dsseEnvelope"]
-        if not isinstance(parsed, dict):
+    if "dsseEnvelope" in envelope_json:
+        certificates = tuple(_bundle_certificates(envelope_json.get("verificationMaterial")))
+        envelope_json = envelope_json["dsseEnvelope"]
+        if not isinstance(envelope_json, dict):
             raise BadDocument(
                 "ENVELOPE_MALFORMED", "the bundle's dsseEnvelope must be a JSON object"
             )
-    elif "messageSignature" in parsed:
+    elif "messageSignature" in envelope_json:
         raise BadDocument(
             "ENVELOPE_MALFORMED",
             "this Sigstore bundle contains a message signature instead of a statement; attach it as "
             "the artifact's payload signature",
         )
-    payload_type, signatures = parsed.get("payloadType"), parsed.get("signatures")
+    payload_type, signatures = envelope_json.get("payloadType"), envelope_json.get("signatures")
     if not isinstance(payload_type, str) or not isinstance(signatures, list):
         raise BadDocument(
             "ENVELOPE_MALFORMED", "the envelope must have a payloadType and signatures"
@@ -145,7 +145,7 @@ def read_envelope(document: bytes, max_bytes: int = MAX_ENVELOPE_BYTES) -> Envel
     ]
     return Envelope(
         payload_type,
-        _decode_base64(parsed.get("payload")),
+        _decode_base64(envelope_json.get("payload")),
         tuple(_decode_base64(signature) for signature in encoded_signatures),
         certificates,
     )
@@ -179,11 +179,16 @@ def read_statement(envelope: Envelope) -> Statement:
 
 def parse_statement(payload: bytes) -> Statement:
     """Parses an in-toto statement. Raises `BadDocument`."""
-    parsed = read_json(payload, max_bytes=MAX_ATTESTATION_BYTES, max_values=MAX_STATEMENT_VALUES)
-    if not isinstance(parsed, dict) or parsed.get("_type") not in STATEMENT_TYPES:
+    statement_json = read_json(
+        payload, max_bytes=MAX_ATTESTATION_BYTES, max_values=MAX_STATEMENT_VALUES
+    )
+    if not isinstance(statement_json, dict) or statement_json.get("_type") not in STATEMENT_TYPES:
         raise BadDocument("STATEMENT_UNKNOWN", "the payload is not an in-toto v1 or v0.1 statement")
-    predicate_type, predicate = parsed.get("predicateType"), parsed.get("predicate", {})
-    subjects = parsed.get("subject")
+    predicate_type, predicate = (
+        statement_json.get("predicateType"),
+        statement_json.get("predicate", {}),
+    )
+    subjects = statement_json.get("subject")
     if not isinstance(predicate_type, str) or not isinstance(predicate, dict):
         raise BadDocument(
             "STATEMENT_MALFORMED", "the statement must have a predicateType and a predicate"
@@ -252,8 +257,8 @@ def _decode_base64(text: Any) -> bytes:
     if not isinstance(text, str):
         raise BadDocument("ENVELOPE_MALFORMED", "the payload and signatures must be base64 strings")
     try:
-        standard = "".join(text.split()).replace("-", "+").replace("_", "/")
-        return base64.b64decode(standard + "=" * (-len(standard) % 4), validate=True)
+        standard_base64 = "".join(text.split()).replace("-", "+").replace("_", "/")
+        return base64.b64decode(standard_base64 + "=" * (-len(standard_base64) % 4), validate=True)
     except (binascii.Error, ValueError) as error:
         raise BadDocument(
             "ENVELOPE_MALFORMED", "the payload or a signature is not valid base64"

@@ -137,10 +137,10 @@ def read_pins(text: bytes) -> Pins:
             raise ValueError(
                 f"signers.{name} has no signing permissions: set components or signs_pins"
             )
-    count = sum(signer.signs_pins for signer in pins.signers.values())
-    if pins.threshold > max(1, count):
+    pin_signer_count = sum(signer.signs_pins for signer in pins.signers.values())
+    if pins.threshold > max(1, pin_signer_count):
         raise ValueError(
-            f"threshold is {pins.threshold}, but the number of signers with signs_pins is {count}"
+            f"threshold is {pins.threshold}, but the number of signers with signs_pins is {pin_signer_count}"
         )
     return pins
 

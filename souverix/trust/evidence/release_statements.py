@@ -55,7 +55,7 @@ def sign_release(release: ReleaseStatement, digest: str, key: PrivateKey) -> byt
 
 
 def sign_envelope(
-    payload_type: str, payload: bytes, key: PrivateKey, others: Sequence[bytes] = ()
+    payload_type: str, payload: bytes, key: PrivateKey, other_signatures: Sequence[bytes] = ()
 ) -> bytes:
     """Signs a payload and returns a JSON DSSE envelope.
 
@@ -75,7 +75,7 @@ def sign_envelope(
     envelope = {
         "payload": _encode_base64(payload),
         "payloadType": payload_type,
-        "signatures": [{"sig": _encode_base64(entry)} for entry in (*others, signature)],
+        "signatures": [{"sig": _encode_base64(entry)} for entry in (*other_signatures, signature)],
     }
     return json.dumps(envelope, separators=(",", ":")).encode()
 

@@ -25,7 +25,7 @@ from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmCommandError,
 from souverix.tpm.keys import NodeKeys
 from souverix.tpm.structures import (
     CERTIFICATION,
-    FIXED,
+    FIXED_KEY_ATTRIBUTES,
     Attest,
     Attribute,
     KeyKind,
@@ -99,7 +99,9 @@ def test_three_power_losses_lock_out_a_default_key_but_not_node_keys(
 ) -> None:
     swtpm = new_tpm(endorsement_keys=("p256", "p384"))
     ours = NodeKeys.create(swtpm.tpm)
-    monkeypatch.setattr(templates, "_NODE_KEY_ATTRIBUTES", FIXED | Attribute.USER_WITH_AUTH)
+    monkeypatch.setattr(
+        templates, "_NODE_KEY_ATTRIBUTES", FIXED_KEY_ATTRIBUTES | Attribute.USER_WITH_AUTH
+    )
     usual = swtpm.tpm.create(KeyKind.SIGNING)
     for _ in range(3):
         swtpm.tpm.sign(usual, NONCE)

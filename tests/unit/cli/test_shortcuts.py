@@ -10,7 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from souverix.cli.output.output import escape_unprintable
-from souverix.cli.output.table import NOTHING
+from souverix.cli.output.table import EMPTY_CELL
 from souverix.cli.output.yaml_writer import dump_with_pyyaml, dump_yaml
 from souverix.cli.results import format_row, format_rows
 from souverix.v1 import node_pb2
@@ -79,7 +79,7 @@ def test_batch_row_formatting_matches_single_row_formatting(nodes: list[node_pb2
     def shown(rows: Any) -> Any:
         return [
             [
-                escape_unprintable(c) or NOTHING if isinstance(c, str) else (c.plain, c.style)
+                escape_unprintable(c) or EMPTY_CELL if isinstance(c, str) else (c.plain, c.style)
                 for c in row
             ]
             for row in rows

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from souverix.tpm.credentials import make_credential
 from souverix.tpm.structures import (
     ECDSA,
-    FIXED,
+    FIXED_KEY_ATTRIBUTES,
     HASH_IDS,
     QUOTE,
     Attribute,
@@ -104,6 +104,8 @@ def test_duplicate_selection_cannot_hide_a_pcr_bank() -> None:
 @pytest.mark.parametrize("kind", KeyKind)
 def test_every_required_key_attribute_is_checked(kind: KeyKind) -> None:
     public = PUBLICS[kind].require_kind(kind)
-    for attribute in FIXED | Attribute.RESTRICTED | Attribute.SIGN | Attribute.DECRYPT:
+    for attribute in (
+        FIXED_KEY_ATTRIBUTES | Attribute.RESTRICTED | Attribute.SIGN | Attribute.DECRYPT
+    ):
         with pytest.raises(StructureError):
             replace(public, attributes=public.attributes ^ attribute).require_kind(kind)

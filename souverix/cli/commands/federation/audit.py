@@ -344,9 +344,9 @@ def verify(
 
 
 def _check_gaps(
-    session: Session, gaps: Sequence[audit_pb2.AuditGap], accepted: Collection[str]
+    session: Session, gaps: Sequence[audit_pb2.AuditGap], accepted_gap_ids: Collection[str]
 ) -> None:
-    """Prints the unaudited writes in each gap. Raises `AuditLogIncomplete` unless every gap ID is in `accepted`."""
+    """Prints the unaudited writes in each gap. Raises `AuditLogIncomplete` unless every gap ID is in `accepted_gap_ids`."""
     if session.output.is_table:
         for gap in gaps:
             session.output.line(
@@ -354,8 +354,8 @@ def _check_gaps(
                 f" from {format_time(gap.start_time)} to {format_time(gap.end_time)}"
             )
             show_table(session, UNAUDITED_WRITE_COLUMNS, gap.writes, "no writes")
-    if unaccepted := sorted({gap.id for gap in gaps}.difference(accepted)):
-        flags = " ".join(f"--accept-gap {gap_id}" for gap_id in unaccepted)
+    if unaccepted_gap_ids := sorted({gap.id for gap in gaps}.difference(accepted_gap_ids)):
+        flags = " ".join(f"--accept-gap {gap_id}" for gap_id in unaccepted_gap_ids)
         raise AuditLogIncomplete(
             "the audit log is incomplete: a restore recovered writes without their audit entries",
             f"check that the restore was authorized and review the writes, then verify with {flags}",

@@ -36,16 +36,18 @@ AUTONOMY_FLAGS = {
 
 def format_autonomy(record: authority_pb2.AuthorityRecord) -> str:
     """Formats the autonomy flags, which determine the changes that a disconnected controller may make."""
-    granted = [flag for flag, field in AUTONOMY_FLAGS.items() if getattr(record.autonomy, field)]
-    return ", ".join(granted) or "none"
+    granted_flags = [
+        flag for flag, field in AUTONOMY_FLAGS.items() if getattr(record.autonomy, field)
+    ]
+    return ", ".join(granted_flags) or "none"
 
 
 def parse_autonomy(text: str) -> authority_pb2.Autonomy:
     """Parses "full", "none", or a comma-separated list such as "isolated,policies". Raises BadInput."""
     flags = {"full": list(AUTONOMY_FLAGS), "none": []}.get(text, text.split(","))
-    if unknown := [flag for flag in flags if flag not in AUTONOMY_FLAGS]:
+    if unknown_flags := [flag for flag in flags if flag not in AUTONOMY_FLAGS]:
         raise BadInput(
-            f"unknown autonomy flag {unknown[0]!r}",
+            f"unknown autonomy flag {unknown_flags[0]!r}",
             f"use full, none, or any combination of {','.join(AUTONOMY_FLAGS)}",
         )
     return authority_pb2.Autonomy(**{AUTONOMY_FLAGS[flag]: True for flag in flags})
@@ -279,10 +281,10 @@ def _wait_for_transfer(session: Session, domain: str, timeout_s: float) -> domai
     """Waits until no transfer is in progress, and returns the domain. Raises WaitedTooLong."""
     deadline_s = time.monotonic() + timeout_s
     while True:
-        _, current = DOMAINS.fetch(session, f"domains/{domain}")
-        record = current.authority.record
+        _, current_domain = DOMAINS.fetch(session, f"domains/{domain}")
+        record = current_domain.authority.record
         if not record.next_master:
-            transferred_domain: domain_pb2.Domain = current
+            transferred_domain: domain_pb2.Domain = current_domain
             return transferred_domain
         if time.monotonic() >= deadline_s:
             raise WaitedTooLong(

@@ -137,9 +137,11 @@ def _fetch_report(
             if reply.HasField("node"):
                 nodes.append(reply.node)
             elif reply.HasField("progress"):
-                reported = reply.progress
+                progress_report = reply.progress
                 progress.update(
-                    task, total=reported.nodes_total or None, completed=reported.nodes_done
+                    task,
+                    total=progress_report.nodes_total or None,
+                    completed=progress_report.nodes_done,
                 )
             elif reply.HasField("summary"):
                 return sorted(nodes, key=lambda node: (node.domain, node.node)), reply.summary
@@ -169,8 +171,8 @@ def _parse_month_range(month: str | None) -> tuple[Timestamp, Timestamp]:
 
 def _month_start(year: int, month: int) -> datetime:
     """Returns the first day of a month. Month 0 is the previous December, and month 13 is the next January."""
-    years, month = divmod(month - 1, 12)
-    return datetime(year + years, month + 1, 1, tzinfo=UTC)
+    extra_years, month = divmod(month - 1, 12)
+    return datetime(year + extra_years, month + 1, 1, tzinfo=UTC)
 
 
 def _iter_csv_rows(
@@ -179,11 +181,19 @@ def _iter_csv_rows(
     for node in nodes:
         totals = AvailabilityTotals()
         totals.add(node)
-        times = (
+        durations_s = (
             round(duration_s, 3) for duration_s in (totals.up_s, totals.down_s, totals.unknown_s)
         )
-        complete = "no" if node.earlier_events_missing else "yes"
-        yield month, node.domain, node.node, totals.percent, *times, node.outages, complete
+        completeness_text = "no" if node.earlier_events_missing else "yes"
+        yield (
+            month,
+            node.domain,
+            node.node,
+            totals.percent,
+            *durations_s,
+            node.outages,
+            completeness_text,
+        )
 
 
 def _present_report(

@@ -59,9 +59,9 @@ group = Verbs(
 def parse_public_key(text: str) -> bytes:
     """Parses a hex-encoded raw public key. Raises BadInput."""
     with suppress(ValueError):
-        raw = bytes.fromhex(text)
-        if len(raw) == KEY_BYTES:
-            return raw
+        key_bytes = bytes.fromhex(text)
+        if len(key_bytes) == KEY_BYTES:
+            return key_bytes
     raise BadInput(
         f"invalid public key {text[:80]!r}",
         "use the 64 hexadecimal digits printed by `souverix-controller keygen` or `bundle new-key`",
@@ -155,12 +155,12 @@ def fetch_export(
                     completed=progress_report.events,
                     total=progress_report.events_total or None,
                 )
-                size = progress_report.payload_bytes_total
+                total_payload_bytes = progress_report.payload_bytes_total
                 progress.update(
                     payload_task,
                     completed=progress_report.payload_bytes,
-                    total=size,
-                    visible=size > 0,
+                    total=total_payload_bytes,
+                    visible=total_payload_bytes > 0,
                 )
             elif reply.HasField("volume"):
                 remaining_bytes, path = (
@@ -414,9 +414,9 @@ def _show_import(session: Session, path: Path, result: controller_pb2.ImportResu
         parts += [f"missing {description}" for description in _describe_missing_data(result)]
     session.output.line(*parts)
     for payload in result.payloads:
-        amount = f"{decimal(payload.stored_bytes)} of {decimal(payload.size_bytes)} stored"
+        progress_text = f"{decimal(payload.stored_bytes)} of {decimal(payload.size_bytes)} stored"
         kind = "advisories" if payload.digest in result.feed_packs else "payload"
-        session.output.note(f"{kind} {payload.digest}: {amount}")
+        session.output.note(f"{kind} {payload.digest}: {progress_text}")
 
 
 def _describe_missing_data(result: controller_pb2.ImportResult) -> list[str]:

@@ -107,8 +107,8 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
     session.output.line(
         f"  set {manifest.set_id}, volume {manifest.volume} of {manifest.volumes}, counter {manifest.counter}"
     )
-    created, expiry = format_time(manifest.create_time), format_time(manifest.expire_time)
-    session.output.line(f"  created {created}, can be imported until {expiry}")
+    creation_time, expiry = format_time(manifest.create_time), format_time(manifest.expire_time)
+    session.output.line(f"  created {creation_time}, can be imported until {expiry}")
     encryption_status = (
         f"encrypted to key {manifest.encryption.recipient_key_id}"
         if manifest.HasField("encryption")
@@ -133,8 +133,8 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
 
 def format_root_chain(manifest: bundle_pb2.Manifest) -> str:
     """Formats a manifest's root key chain."""
-    first, *later = root_keys(manifest.root_chain)
-    return f"root keys: {first} (signed the bootstrap record), succeeded by {', '.join(later)}"
+    initial_key, *successor_keys = root_keys(manifest.root_chain)
+    return f"root keys: {initial_key} (signed the bootstrap record), succeeded by {', '.join(successor_keys)}"
 
 
 @group.command("verify", short_help="Verify bundles offline using the exporter's key.")

@@ -60,8 +60,8 @@ _LOCAL_EMERGENCIES = "+local-emergencies"
 
 def parse_freeze(text: str) -> domain_pb2.ChangeFreeze:
     """Parses a freeze such as "2026-12-20/2027-01-02 holidays". Raises BadInput."""
-    times, _, reason = text.strip().partition(" ")
-    start, slash, end = times.partition("/")
+    time_range, _, reason = text.strip().partition(" ")
+    start, slash, end = time_range.partition("/")
     allows_emergencies = reason.partition(" ")[0] == _LOCAL_EMERGENCIES
     if allows_emergencies:
         reason = reason.partition(" ")[2]

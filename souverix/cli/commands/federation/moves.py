@@ -33,9 +33,13 @@ COLUMNS: Columns = {
 
 def _describe_pending_work(move: move_pb2.Move) -> list[str]:
     """Lists the node migrations and retirement confirmations that are still pending after a domain move."""
-    unconfirmed = move.open_writers and f"{', '.join(move.open_writers)} to confirm the retirement"
+    pending_confirmations = (
+        move.open_writers and f"{', '.join(move.open_writers)} to confirm the retirement"
+    )
     return [
-        description for description in (_describe_pending_nodes(move), unconfirmed) if description
+        description
+        for description in (_describe_pending_nodes(move), pending_confirmations)
+        if description
     ]
 
 

@@ -26,7 +26,7 @@ from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.federation.moves import move
 from souverix.cli.commands.federation.recovery import confirm_membership
 from souverix.cli.output.output import as_document, styled
-from souverix.cli.output.table import NOTHING, Key, Minor
+from souverix.cli.output.table import EMPTY_CELL, Key, Minor
 from souverix.cli.output.times import duration_seconds, format_time, parse_duration
 from souverix.cli.requests import send
 from souverix.cli.results import (
@@ -127,17 +127,17 @@ _NO_LAG = "nothing to send"
 
 def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
     """Formats the replication lag, with the backlog by kind: "3.75h behind, 120 events (113 messages, 7 config)"."""
-    behind_s, events = duration_seconds(lag.behind), count_backlog(lag)
-    if not behind_s and not events:
+    behind_s, event_count = duration_seconds(lag.behind), count_backlog(lag)
+    if not behind_s and not event_count:
         return _NO_LAG
-    kinds = ", ".join(
+    backlog_breakdown = ", ".join(
         format_count(count, "message")
         if field.name == "messages"
         else f"{count} {field.name.removesuffix('_updates')}"
         for field, count in lag.backlog.ListFields()
     )
-    text = f"{format_duration(behind_s)} behind, {format_count(events, 'event')}"
-    text += f" ({kinds})" if events > lag.backlog.messages else ""
+    text = f"{format_duration(behind_s)} behind, {format_count(event_count, 'event')}"
+    text += f" ({backlog_breakdown})" if event_count > lag.backlog.messages else ""
     if lag.HasField("estimated_duration"):
         text += f", about {format_duration(duration_seconds(lag.estimated_duration))} to catch up"
     return text
@@ -170,8 +170,8 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
     authority = [
         (domain.id, "bold"),
         (enum_field_name(record, "level") or "level unknown", "cyan"),
-        (f"master-of-record {record.master_of_record or NOTHING}", ""),
-        (f"term {'.'.join(map(str, domain.authority.term_path)) or NOTHING}", ""),
+        (f"master-of-record {record.master_of_record or EMPTY_CELL}", ""),
+        (f"term {'.'.join(map(str, domain.authority.term_path)) or EMPTY_CELL}", ""),
     ]
     details = [(f"autonomy: {format_autonomy(record)}", "dim")]
     if record.next_master:
@@ -270,7 +270,7 @@ def status(session: Session, domain: str) -> None:
     session.output.line(
         styled(controller_status.controller, "bold"),
         f"domain {controller_status.domain}",
-        f"replica {controller_status.replica or NOTHING}",
+        f"replica {controller_status.replica or EMPTY_CELL}",
         role,
         f"version {controller_status.version or '-'}",
     )

@@ -61,14 +61,14 @@ def get_blob(session: Session, source: str, name: str | None, path: str, replace
     )
 
 
-def _find_node_blob_digest(session: Session, id: str, name: str | None) -> str:
-    _, node = NODES.fetch(session, f"nodes/{id.removeprefix('nodes/')}")
+def _find_node_blob_digest(session: Session, node_id: str, name: str | None) -> str:
+    _, node = NODES.fetch(session, f"nodes/{node_id.removeprefix('nodes/')}")
     blobs = node.inventory.blobs
     matches = [blob for blob in blobs if name in (None, blob.name)]
     if len(matches) != 1:
         names = ", ".join(blob.name for blob in blobs) or "none"
         raise BadInput(
-            f"node {id} has {len(matches)} blobs{f' called {name}' if name else ''}",
+            f"node {node_id} has {len(matches)} blobs{f' called {name}' if name else ''}",
             f"select a blob with --name; available blobs: {names}",
         )
     return str(matches[0].digest)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -82,8 +83,12 @@ def _format_counts(counts_by_state: Mapping[str, int]) -> str:
 
 def _format_result(delivery: command_pb2.Delivery) -> str:
     """Formats a node's error message, or its output as "key=value" pairs."""
-    outputs = sorted(normalize_numbers(dict(delivery.output)).items())
-    text = ", ".join(f"{key}={value}" for key, value in outputs if value not in ("", None))
+    outputs = sorted(normalize_numbers(as_document(delivery.output)).items())
+    text = ", ".join(
+        f"{key}={json.dumps(value, sort_keys=True) if isinstance(value, dict | list) else value}"
+        for key, value in outputs
+        if value not in ("", None)
+    )
     return delivery.error_message or text
 
 
@@ -156,10 +161,10 @@ def _check_wait_conditions(client: Client, name: str, conditions: Sequence[str])
 
     Satisfied conditions are confirmed against up-to-date data, unless all results are already final.
     """
-    unmet = check_fields(COMMANDS, client, name, conditions)
+    unmet_conditions = check_fields(COMMANDS, client, name, conditions)
     command = client.call(command_pb2.GetCommandRequest(name=name)).command
-    if unmet:
-        return format_delivery_delay(command.waits[0]) if command.waits else unmet
+    if unmet_conditions:
+        return format_delivery_delay(command.waits[0]) if command.waits else unmet_conditions
     is_final = command.done and not command.deliveries.indeterminate
     with Client(replace(client.context, current=not is_final)) as confirming_client:
         return check_fields(COMMANDS, confirming_client, name, conditions)
@@ -293,15 +298,15 @@ def _wait_for_command(session: Session, command: command_pb2.Command, timeout_s:
                 completed=state_counts.total(),
                 description=_format_counts(state_counts) or command.id,
             )
-    latest = _present_command(
+    latest_command = _present_command(
         session, command.name, only_failed=command.target_count > MAX_NODES_WITHOUT_PROMPT
     )
-    if not latest.done:
+    if not latest_command.done:
         raise WaitedTooLong(
             f"command {command.id} did not finish within {format_duration(timeout_s)}",
             f"the command is still in progress; to watch it, run: souverixctl get command {command.id} -w",
         )
-    _require_success(latest)
+    _require_success(latest_command)
 
 
 def _require_success(command: command_pb2.Command) -> None:
@@ -612,8 +617,10 @@ def print_delivery_delays(session: Session, command: command_pb2.Command) -> Non
                 "`souverixctl federation status`, and use a longer --ttl if the outage may continue"
             )
     if len(delays) > MAX_DELAYS_SHOWN:
-        omitted = format_count(len(delays) - MAX_DELAYS_SHOWN, "more delay")
-        session.output.note(f"{omitted} not shown; see: souverixctl describe command {command.id}")
+        omitted_text = format_count(len(delays) - MAX_DELAYS_SHOWN, "more delay")
+        session.output.note(
+            f"{omitted_text} not shown; see: souverixctl describe command {command.id}"
+        )
 
 
 def estimate_completion_s(command: command_pb2.Command) -> float:

@@ -165,10 +165,10 @@ def _print_counts(
         "not covered by any feed": counts.unknown_no_feed,
     }
     text = ", ".join(f"{number} {label}" for label, number in unknown_counts.items() if number)
-    suppressed = f", {counts.suppressed} suppressed" if counts.suppressed else ""
+    suppressed_suffix = f", {counts.suppressed} suppressed" if counts.suppressed else ""
     session.output.line(
         f"{counts.affected} of {format_count(counts.nodes, 'node')} affected, {counts.not_affected} "
-        f"unaffected{suppressed}; unknown: {text or 'none'}"
+        f"unaffected{suppressed_suffix}; unknown: {text or 'none'}"
     )
     if count_unknown_nodes(counts) and not option_values["include_unknown"]:
         session.output.note(

@@ -189,8 +189,8 @@ def _show_domains(
     print_data_age(session, domains)
 
 
-def _show_node(session: Session, id: str, watch: bool, selection: Mapping[str, Any]) -> None:
-    reply, node = NODES.fetch(session, f"nodes/{id}", as_of_time=selection["as_of_time"])
+def _show_node(session: Session, node_id: str, watch: bool, selection: Mapping[str, Any]) -> None:
+    reply, node = NODES.fetch(session, f"nodes/{node_id}", as_of_time=selection["as_of_time"])
     listing.reject_selector(selection)
 
     def show_tables() -> None:
@@ -242,9 +242,9 @@ def create_waiver(session: Session, **option_values: Any) -> None:
     souverixctl create waiver a1-gw-1 components.sip.configuration.log --any-value --reason "debugging" --duration 12h
     """
     reply = send(session, node_pb2.WaiveDriftRequest(), option_values)
-    until = format_time(option_values["expire_time"])
+    expiry = format_time(option_values["expire_time"])
     present_write(
-        session, reply, f"{option_values['field']} on {reply.node.id} waived until {until}"
+        session, reply, f"{option_values['field']} on {reply.node.id} waived until {expiry}"
     )
 
 
@@ -287,8 +287,8 @@ def build_field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
     rows += [[name, "", "", "", status_cell("UNKNOWN")] for name in drift.unknown_fields]
     for waived_drift in drift.waived:
         waiver = waived_drift.waiver
-        end = format_time(waiver.expire_time)
-        note = f"waived until {end} by {waiver.principal}: {waiver.reason}"
+        expiry = format_time(waiver.expire_time)
+        note = f"waived until {expiry} by {waiver.principal}: {waiver.reason}"
         rows.append(
             _build_field_row(
                 getattr(waived_drift, str(waived_drift.WhichOneof("difference"))), note
@@ -344,5 +344,5 @@ def _format_policy_age(difference: drift_pb2.PolicyDrift) -> str:
 
 
 def _format_value(value: Value) -> str:
-    decoded = normalize_numbers(MessageToDict(value))
-    return decoded if isinstance(decoded, str) else json.dumps(decoded, ensure_ascii=False)
+    json_value = normalize_numbers(MessageToDict(value))
+    return json_value if isinstance(json_value, str) else json.dumps(json_value, ensure_ascii=False)

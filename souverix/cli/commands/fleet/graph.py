@@ -262,8 +262,8 @@ def get_paths(session: Session, start: str, end: str, **option_values: Any) -> N
     reply = send(session, graph_pb2.FindPathsRequest(), {**option_values, **ends})
 
     def show_paths() -> None:
-        for number, path in enumerate(reply.paths, 1):
-            session.output.line(styled(f"{number}.", "bold"), styled(ends["from"]))
+        for path_number, path in enumerate(reply.paths, 1):
+            session.output.line(styled(f"{path_number}.", "bold"), styled(ends["from"]))
             for edge in path.edges:
                 session.output.line(
                     "  ",
@@ -278,8 +278,8 @@ def get_paths(session: Session, start: str, end: str, **option_values: Any) -> N
 
     if session.output.rows_only:
         rows = [
-            [str(number), *format_row(EDGE_COLUMNS, edge)]
-            for number, path in enumerate(reply.paths, 1)
+            [str(path_number), *format_row(EDGE_COLUMNS, edge)]
+            for path_number, path in enumerate(reply.paths, 1)
             for edge in path.edges
         ]
         session.output.table(("PATH", *EDGE_COLUMNS), rows, "no path")
@@ -346,14 +346,16 @@ class _GraphView:
         if kind == "vertex" or kind == "edge":
             item = getattr(response, kind)
             key = _item_key(item)
-            before = self._items.get(key)
+            previous_item = self._items.get(key)
             self._items[key] = item
             self._unconfirmed.discard(key)
-            if self._drawn and before != item:
-                yield Text("~ " if before else "+ ").append_text(_format_item(item, before))
+            if self._drawn and previous_item != item:
+                yield Text("~ " if previous_item else "+ ").append_text(
+                    _format_item(item, previous_item)
+                )
         elif kind == "bookmark":
-            for removed in sorted(self._unconfirmed, key=str):
-                yield from self._drop(removed)
+            for removed_key in sorted(self._unconfirmed, key=str):
+                yield from self._drop(removed_key)
             self._unconfirmed.clear()
             self.is_first_bookmark, self._drawn = not self._drawn, True
         elif kind is not None:
@@ -361,11 +363,11 @@ class _GraphView:
 
     def _drop(self, key: GraphItemKey) -> Iterator[Text]:
         """Removes a vertex or edge from the local graph, and yields a line that reports the removal."""
-        removed = self._items.pop(key, None)
-        if removed is not None:
-            if isinstance(removed, graph_pb2.Edge):
-                removed.ClearField("health")
-            yield Text("- ").append_text(_format_item(removed))
+        removed_item = self._items.pop(key, None)
+        if removed_item is not None:
+            if isinstance(removed_item, graph_pb2.Edge):
+                removed_item.ClearField("health")
+            yield Text("- ").append_text(_format_item(removed_item))
 
 
 def _item_key(item: Any) -> GraphItemKey:
@@ -374,5 +376,9 @@ def _item_key(item: Any) -> GraphItemKey:
     return (edge_source(item), item.to, item.type, item.relationship)
 
 
-def _format_item(item: Any, before: Any = None) -> Text:
-    return format_vertex(item) if isinstance(item, graph_pb2.Vertex) else format_edge(item, before)
+def _format_item(item: Any, previous_item: Any = None) -> Text:
+    return (
+        format_vertex(item)
+        if isinstance(item, graph_pb2.Vertex)
+        else format_edge(item, previous_item)
+    )

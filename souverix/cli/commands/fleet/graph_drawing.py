@@ -22,8 +22,8 @@ _DOT_STYLES = {"CONTAINS": "dotted", "MEMBER": "dotted", "TRUST": "dotted", "BYP
 
 def edge_source(edge: graph_pb2.Edge) -> str:
     """Returns an edge's source vertex. The field needs `getattr`, because `from` is a Python keyword."""
-    start: str = getattr(edge, "from")
-    return start
+    source: str = getattr(edge, "from")
+    return source
 
 
 def vertex_labels(vertex: graph_pb2.Vertex) -> list[str]:
@@ -95,14 +95,14 @@ def _find_parent_edges(
     """Maps each vertex to the first edge that connects it to a vertex one step closer to the root."""
     parent_edges: dict[str, graph_pb2.Edge] = {}
     for edge in edges:
-        for near, far in ((edge_source(edge), edge.to), (edge.to, edge_source(edge))):
-            near_vertex, far_vertex = vertices.get(near), vertices.get(far)
+        for near_name, far_name in ((edge_source(edge), edge.to), (edge.to, edge_source(edge))):
+            near_vertex, far_vertex = vertices.get(near_name), vertices.get(far_name)
             if (
                 near_vertex is not None
                 and far_vertex is not None
                 and near_vertex.distance == far_vertex.distance - 1
             ):
-                parent_edges.setdefault(far, edge)
+                parent_edges.setdefault(far_name, edge)
     return parent_edges
 
 
@@ -123,11 +123,11 @@ def _format_edge_arrow(edge: graph_pb2.Edge, *, outwards: bool) -> Text:
     )
 
 
-def format_edge(edge: graph_pb2.Edge, before: graph_pb2.Edge | None = None) -> Text:
-    """Formats an edge with its endpoints and health, showing the transition if the health differs from `before`."""
+def format_edge(edge: graph_pb2.Edge, previous_edge: graph_pb2.Edge | None = None) -> Text:
+    """Formats an edge with its endpoints and health, showing the transition if the health differs from `previous_edge`."""
     text = Text(f"{escape_unprintable(edge_source(edge))} → {escape_unprintable(edge.to)}  ")
     text.append(enum_field_name(edge, "type").lower(), style="cyan")
-    old_health = edge_health(before) if before is not None else ""
+    old_health = edge_health(previous_edge) if previous_edge is not None else ""
     if old_health and old_health != edge_health(edge):
         text.append(f" {old_health} →", style="dim")
     return _append_health(text, edge)
@@ -168,5 +168,5 @@ def render_dot(
 def quote_dot_string(text: str) -> str:
     """Quotes text for DOT. Quotation marks are escaped, so that names from the fleet cannot break the syntax."""
     lines = [escape_unprintable(line) for line in text.split("\n")]
-    escaped = [line.replace("\\", "\\\\").replace('"', '\\"') for line in lines]
-    return '"' + "\\n".join(escaped) + '"'
+    escaped_lines = [line.replace("\\", "\\\\").replace('"', '\\"') for line in lines]
+    return '"' + "\\n".join(escaped_lines) + '"'

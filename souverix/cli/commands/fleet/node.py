@@ -122,9 +122,16 @@ def _format_last_update(component: node_pb2.ComponentState) -> str:
     """Formats a component's latest update, such as "2.0.1 ROLLED_BACK 5m ago: health check failed"."""
     if not component.updates:
         return ""
-    newest = component.updates[0]
-    parts = (newest.version, enum_field_name(newest, "state"), age(newest, "update_time"), "ago")
-    return " ".join(filter(None, parts)) + (f": {newest.reason}" if newest.reason else "")
+    latest_update = component.updates[0]
+    parts = (
+        latest_update.version,
+        enum_field_name(latest_update, "state"),
+        age(latest_update, "update_time"),
+        "ago",
+    )
+    return " ".join(filter(None, parts)) + (
+        f": {latest_update.reason}" if latest_update.reason else ""
+    )
 
 
 ROLLOUT_STEP_COLUMNS: Columns = {
@@ -224,12 +231,12 @@ def describe_node(
     session.output.line(f"last known good: {_format_last_known_good(node)}")
     blocker = node.effective_desired_state.change_blocker
     if blocker.reasons:
-        end = (
+        end_time_suffix = (
             f"; changes are allowed from {format_time(blocker.end_time)}"
             if blocker.end_time.seconds
             else ""
         )
-        session.output.line(f"changes are blocked: {'; '.join(blocker.reasons)}{end}")
+        session.output.line(f"changes are blocked: {'; '.join(blocker.reasons)}{end_time_suffix}")
     for restriction in node.restricted_data:
         session.output.line(
             f"{enum_field_name(restriction, 'kind').lower()} are restricted to {restriction.domain} "
@@ -253,7 +260,7 @@ def describe_node(
 def _show_summary(session: Session, node: node_pb2.Node) -> None:
     """Shows a node's status, one topic per line."""
     actual = node.actual_state
-    lines: dict[str, list[Cell]] = {
+    cells_by_topic: dict[str, list[Cell]] = {
         "node": [node.id, flags_cell(node)],
         "domain": [node.domain],
         "labels": [labels(node) or "none"],
@@ -267,29 +274,29 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
         "trust score": [format_trust_score(node)],
         "as of": [f"{age(node, 'as_of_time')} ago" if node.HasField("as_of_time") else ""],
     }
-    width = max(map(len, lines)) + 1
-    for topic, cells in lines.items():
+    width = max(map(len, cells_by_topic)) + 1
+    for topic, cells in cells_by_topic.items():
         session.output.line(
             f"{topic}:".ljust(width), *([value for value in cells if value] or ["unknown"])
         )
 
 
 def _compare_versions(node: node_pb2.Node) -> list[_ComponentComparison]:
-    desired = declared_versions(node.effective_desired_state.desired_state)
-    return _pair_by_component(desired, reported_versions(node.actual_state))
+    desired_versions = declared_versions(node.effective_desired_state.desired_state)
+    return _pair_by_component(desired_versions, reported_versions(node.actual_state))
 
 
 def _compare_configurations(node: node_pb2.Node) -> list[_ComponentComparison]:
-    desired = {
+    desired_hashes = {
         name: _short_hash(sha256_digest(rfc8785.dumps(struct_to_document(spec.configuration))))
         for name, spec in node.effective_desired_state.desired_state.components.items()
         if spec.HasField("configuration")
     }
-    actual = {
+    actual_hashes = {
         component.name: _short_hash(component.config_hash)
         for component in node.actual_state.components
     }
-    return _pair_by_component(desired, actual)
+    return _pair_by_component(desired_hashes, actual_hashes)
 
 
 def _pair_by_component(

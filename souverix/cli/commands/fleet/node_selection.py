@@ -40,9 +40,9 @@ def is_bulk_selection(name: str, option_values: Mapping[str, Any]) -> bool:
 def change_selected_nodes(
     session: Session,
     option_values: Mapping[str, Any],
-    change: Callable[[str, Mapping[str, Any]], object],
+    change_node: Callable[[str, Mapping[str, Any]], object],
 ) -> None:
-    """Lists the selected nodes, asks for confirmation, and calls `change` with each node's name and the options.
+    """Lists the selected nodes, asks for confirmation, and calls `change_node` with each node's name and the options.
 
     Raises `ClientError` if any node could not be changed. Errors from the confirmation prompt propagate.
     """
@@ -63,7 +63,7 @@ def change_selected_nodes(
     with output.progress() as progress:
         for node in progress.track(nodes, description="nodes"):
             try:
-                change(node.name, {**option_values, "request_id": None})
+                change_node(node.name, {**option_values, "request_id": None})
             except ApiError as error:
                 failures = unknown_outcomes if error.outcome_unknown else rejections
                 failures[node.id] = str(error)
@@ -84,8 +84,8 @@ def change_selected_nodes(
         ):
             if failures:
                 output.table(("NODE", heading), list(failures.items()), "")
-    changed = format_count(len(nodes) - len(rejections) - len(unknown_outcomes), "node")
-    output.note("nothing was changed" if is_dry_run else f"{changed} changed")
+    changed_count_text = format_count(len(nodes) - len(rejections) - len(unknown_outcomes), "node")
+    output.note("nothing was changed" if is_dry_run else f"{changed_count_text} changed")
     if unknown_outcomes:
         raise ClientError(
             f"the outcome is unknown for {len(unknown_outcomes)} of {format_count(len(nodes), 'node')}",

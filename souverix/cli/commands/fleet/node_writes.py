@@ -107,9 +107,11 @@ def set_desired_state(
         set_paths = apply_options(updated_node.desired_state, option_values)
         if edits:
             if not replace:
-                _, current = NODES.fetch(session, name, read_mask=_DESIRED_STATE_MASK)
-                updated_node.desired_state.components.MergeFrom(current.desired_state.components)
-                updated_node.etag = etag or current.etag
+                _, current_node = NODES.fetch(session, name, read_mask=_DESIRED_STATE_MASK)
+                updated_node.desired_state.components.MergeFrom(
+                    current_node.desired_state.components
+                )
+                updated_node.etag = etag or current_node.etag
             edits.apply_to(
                 updated_node.desired_state,
                 lambda: node_component_names(NODES.fetch(session, name)[1]),

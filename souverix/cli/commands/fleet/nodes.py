@@ -204,13 +204,13 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     request = node_pb2.ListNodesRequest()
     if name:
         request.domain = NODES.fetch(session, name, read_mask=PLACEMENT_MASK)[1].domain
-    show = partial(
+    show_nodes = partial(
         listing.send_list, session, request, option_values, NODES.columns, "no nodes", name
     )
     if not option_values["watch"]:
         uses_basic_view = session.output.format in (Format.TABLE, Format.NAME)
         request.view = node_pb2.NODE_VIEW_BASIC if uses_basic_view else node_pb2.NODE_VIEW_FULL
-    print_data_age(session, _fetch_without_stale_policies(session, request, show))
+    print_data_age(session, _fetch_without_stale_policies(session, request, show_nodes))
 
 
 #: The maximum number of groups that --count-by can request.
@@ -273,9 +273,13 @@ def _fetch_without_stale_policies(
 @selection_options
 @options.change_options
 def _label_nodes(session: Session, arguments: Sequence[str], **option_values: Any) -> None:
-    first, *rest = arguments
-    name = "" if "=" in first or first.endswith("-") else options.full_name("nodes/*", first)
-    changes = parse_label_changes(rest if name else arguments)
+    first_argument, *other_arguments = arguments
+    name = (
+        ""
+        if "=" in first_argument or first_argument.endswith("-")
+        else options.full_name("nodes/*", first_argument)
+    )
+    changes = parse_label_changes(other_arguments if name else arguments)
 
     def write(node: str, option_values: Mapping[str, Any]) -> Any:
         return write_labels(session, NODES, node, changes, option_values)

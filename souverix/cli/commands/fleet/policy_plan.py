@@ -17,26 +17,26 @@ MAX_DOMAINS = 10
 
 def preview_write(
     session: Session,
-    before: policy_pb2.Policy | None,
-    after: policy_pb2.Policy | None,
+    old_policy: policy_pb2.Policy | None,
+    new_policy: policy_pb2.Policy | None,
     is_dry_run: bool,
 ) -> None:
     """Previews a policy write. Prints the full plan if `is_dry_run`, and only blockers and warnings otherwise.
 
-    `before` is None when creating the policy, and `after` is None when deleting it. Raises ApiError.
+    `old_policy` is None when creating the policy, and `new_policy` is None when deleting it. Raises ApiError.
     """
-    policy = after or before
+    policy = new_policy or old_policy
     if policy is None:
         return
     shows_warnings = is_dry_run or policy.spec.HasField("strategy")
     # Also preview if a component has a version but no updater. Nodes silently ignore such a component if its name is
     # mistyped, so only the preview reveals the typo.
-    components = after.spec.components.values() if after else ()
+    components = new_policy.spec.components.values() if new_policy else ()
     if shows_warnings or any(
         component.target_version and not component.updater for component in components
     ):
         request = policy_pb2.PreviewPolicyRequest(
-            name=policy.name, spec=after.spec if after else None
+            name=policy.name, spec=new_policy.spec if new_policy else None
         )
         preview = session.connection.call(request)
         problems = [*preview.blockers, *(preview.warnings if shows_warnings else ())]
@@ -68,9 +68,9 @@ def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
         yield f"warning: the plan includes {format_count(unexamined_count, 'unexamined node')}; see `diff --thorough`"
     for effect in preview.effects:
         if source := effect.overridden_by:
-            sources = {"node": "a node override", "supply": "the supply policy"}
-            winner = sources.get(source) or f"policy {options.short_name(source)}"
-            yield f"overridden: {effect.field} on {format_count(effect.node_count, 'node')}, by {winner}"
+            source_labels = {"node": "a node override", "supply": "the supply policy"}
+            overriding_source = source_labels.get(source) or f"policy {options.short_name(source)}"
+            yield f"overridden: {effect.field} on {format_count(effect.node_count, 'node')}, by {overriding_source}"
     for change in preview.vulnerability_changes:
         heading = f"vulnerabilities, {describe_update(change)}"
         if change.to_version:
@@ -106,18 +106,18 @@ def _format_rollout_plan(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]
         return
     nodes = format_count(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
     yield f"plan: {verb} {nodes} in about {format_whole_duration(duration_seconds(plan.estimated_duration))}"
-    for number, wave in enumerate(plan.waves, 1):
+    for wave_number, wave in enumerate(plan.waves, 1):
         name = f" ({wave.name})" if wave.name else ""
-        yield f"  wave {number}{name}: {_describe_nodes(wave)}"
+        yield f"  wave {wave_number}{name}: {_describe_nodes(wave)}"
     if len(plan.domains) > 1:
         yield from (
             f"  in {domain.name}: {_describe_nodes(domain)}"
             for domain in plan.domains[:MAX_DOMAINS]
         )
-    if omitted := plan.domains[MAX_DOMAINS:]:
-        yield f"  and in {format_count(len(omitted), 'more domain')}"
+    if omitted_domains := plan.domains[MAX_DOMAINS:]:
+        yield f"  and in {format_count(len(omitted_domains), 'more domain')}"
 
 
 def _describe_nodes(nodes: plan_pb2.PlannedNodes) -> str:
-    total = format_count(nodes.ready + nodes.deferred, "node")
-    return f"{total}, {nodes.deferred} offline" if nodes.deferred else total
+    total_text = format_count(nodes.ready + nodes.deferred, "node")
+    return f"{total_text}, {nodes.deferred} deferred" if nodes.deferred else total_text

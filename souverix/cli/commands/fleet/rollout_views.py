@@ -26,7 +26,7 @@ WAVE_COLUMNS = {
     "FAILED": "failed",
     "SILENT": "silent",
     "STUCK": "stuck",
-    "OFFLINE": "deferred",
+    "DEFERRED": "deferred",
     "OVERRIDDEN": "overridden",
     "BLOCKED": "blocked",
 }
@@ -43,7 +43,7 @@ NODE_COLUMNS: Columns = {
     "NODE": "node",
     "DOMAIN": "domain",
     "WAVE": "wave",
-    "STATE": lambda node: "OFFLINE" if node.state == "deferred" else node.state.upper(),
+    "STATE": lambda node: node.state.upper(),
     "REASON": "reason",
 }
 
@@ -112,9 +112,14 @@ def show_rollout_details(
     if report.nodes:
         output.line()
         show_table(session, NODE_COLUMNS, report.nodes)
-    omitted = {"domain": len(report.domains) - limit, "node": report.node_count - len(report.nodes)}
+    omitted_counts = {
+        "domain": len(report.domains) - limit,
+        "node": report.node_count - len(report.nodes),
+    }
     if omitted_parts := [
-        format_count(number, f"more {noun}") for noun, number in omitted.items() if number > 0
+        format_count(number, f"more {noun}")
+        for noun, number in omitted_counts.items()
+        if number > 0
     ]:
         output.note(f"{' and '.join(omitted_parts)} not shown; raise --limit")
     for note in (*report.warnings, *disconnected_domain_warnings(report.domains)):
@@ -149,7 +154,7 @@ def _format_wave_name(strategy: rollout_pb2.RolloutStrategy, index: int) -> str:
 
 def _draw_progress_bar(counts: rollout_pb2.RolloutWaveCounts) -> str:
     """Draws a progress bar for a wave, such as "█████░░░░░ 50%"."""
-    updated, total = count_updated_nodes(counts), count_wave_nodes(counts)
-    filled = BAR_WIDTH * updated // total if total else 0
-    percent_suffix = f" {100 * updated // total}%" if total else ""
-    return f"{'█' * filled}{'░' * (BAR_WIDTH - filled)}{percent_suffix}"
+    updated_count, total_count = count_updated_nodes(counts), count_wave_nodes(counts)
+    filled_width = BAR_WIDTH * updated_count // total_count if total_count else 0
+    percent_suffix = f" {100 * updated_count // total_count}%" if total_count else ""
+    return f"{'█' * filled_width}{'░' * (BAR_WIDTH - filled_width)}{percent_suffix}"

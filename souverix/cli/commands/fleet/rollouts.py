@@ -93,8 +93,8 @@ _job_option = option("--job", "Treat the name as a job rather than a policy.", "
 
 
 def _rollout_name(name: str, targets_job: bool) -> str:
-    _, domain, _, id = name.split("/")
-    return f"domains/{domain}/jobs/{id}" if targets_job else name
+    _, domain, _, resource_id = name.split("/")
+    return f"domains/{domain}/jobs/{resource_id}" if targets_job else name
 
 
 @group.command("status")
@@ -138,13 +138,13 @@ def _watch_rollout(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb
     name = rollout.name
     request = rollout_pb2.WatchRolloutsRequest(domain=rollout.share_domain or rollout.domain)
     for reply in session.connection.watch(request):
-        latest = reply.changed
+        latest_rollout = reply.changed
         # Fetch the rollout again, because the watch does not report rollouts inherited from an upstream domain. The
         # watch also drops a completed rollout if its policy was deleted or has no rollout strategy.
         if reply.bookmark or reply.deleted == name:
-            _, latest = ROLLOUTS.fetch(session, name)
-        if latest.name == name and latest != rollout:
-            rollout = latest
+            _, latest_rollout = ROLLOUTS.fetch(session, name)
+        if latest_rollout.name == name and latest_rollout != rollout:
+            rollout = latest_rollout
             if session.output.is_table:
                 show_rollout(session, rollout)
             if is_rollout_idle(rollout):
@@ -276,22 +276,26 @@ def undo(session: Session, name: str, **option_values: Any) -> None:
     revisions = session.connection.fetch_all(
         policy_pb2.ListPolicyRevisionsRequest(name=name)
     ).revisions
-    restored = _find_revision(name, revisions, request.revision)
-    session.output.note(f"revision to restore: {restored.id}")
-    before = policy_pb2.Policy(name=name, spec=revisions[0].spec)
+    target_revision = _find_revision(name, revisions, request.revision)
+    session.output.note(f"revision to restore: {target_revision.id}")
+    current_policy = policy_pb2.Policy(name=name, spec=revisions[0].spec)
     with suppress(ApiError):  # The policy may have been deleted.
-        _, before = POLICIES.fetch(session, name)
-    after = (
-        None if restored.deleted else _build_undo_policy(before, restored.spec, request.skip_waves)
+        _, current_policy = POLICIES.fetch(session, name)
+    restored_policy = (
+        None
+        if target_revision.deleted
+        else _build_undo_policy(current_policy, target_revision.spec, request.skip_waves)
     )
-    POLICIES.confirm_write(session, request, name, lambda: (before, after), option_values)
+    POLICIES.confirm_write(
+        session, request, name, lambda: (current_policy, restored_policy), option_values
+    )
     reply = session.connection.call(request)
     present_write(
         session,
         reply,
         f"policy {options.short_name(name)} rolled back as revision {reply.revision}",
     )
-    if warning := format_ownership_warning(before):
+    if warning := format_ownership_warning(current_policy):
         session.output.warn(warning)
 
 
@@ -318,10 +322,10 @@ def _build_undo_policy(
     policy: policy_pb2.Policy, content: policy_pb2.PolicySpec, skips_waves: bool
 ) -> policy_pb2.Policy:
     """Builds the policy to preview for an undo, combining `content` with the current strategy and constraints."""
-    planned = policy_pb2.Policy(name=policy.name, spec=content)
+    undo_policy = policy_pb2.Policy(name=policy.name, spec=content)
     FieldMask(paths=["strategy", "constraints"]).MergeMessage(
-        policy.spec, planned.spec, replace_message_field=True
+        policy.spec, undo_policy.spec, replace_message_field=True
     )
-    if skips_waves and planned.spec.strategy.waves:
-        planned.spec.strategy.ClearField("waves")
-    return planned
+    if skips_waves and undo_policy.spec.strategy.waves:
+        undo_policy.spec.strategy.ClearField("waves")
+    return undo_policy

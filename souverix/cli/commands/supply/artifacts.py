@@ -284,8 +284,8 @@ def create_artifact(
     """
     if [option_values["digest"], payload, platform_files or None].count(None) != 2:
         raise BadInput("exactly one of --digest, --payload and --platform is required")
-    _, domain, _, id = name.split("/")
-    request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id)
+    _, domain, _, artifact_id = name.split("/")
+    request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=artifact_id)
     spec = request.spec
     apply_options(spec, option_values)
     for document in documents:
@@ -325,7 +325,7 @@ def create_artifact(
         )
         spec.digest = sha256_digest(platform_index.encode())
     present_verdict(
-        session, send(session, request, option_values), f"artifact {domain}/{id} created"
+        session, send(session, request, option_values), f"artifact {domain}/{artifact_id} created"
     )
 
 
@@ -382,14 +382,14 @@ def upload_content(session: Session, name: str, files: Sequence[str]) -> None:
     souverixctl create content region-a/gw-2 gw.deb gw.cdx.json
     """
     artifact = session.connection.call(artifact_pb2.GetArtifactRequest(name=name)).artifact
-    uploaded = [file for file in files if _upload_if_referenced(session, artifact, file)]
-    if not uploaded:
+    uploaded_files = [file for file in files if _upload_if_referenced(session, artifact, file)]
+    if not uploaded_files:
         raise BadInput(
             f"none of the files belongs to artifact {scoped_id(artifact)}",
             f"compare their SHA-256 digests with `souverixctl describe artifact {scoped_id(artifact)}`",
         )
     for file in files:
-        outcome = "uploaded" if file in uploaded else "skipped, not part of the artifact"
+        outcome = "uploaded" if file in uploaded_files else "skipped, not part of the artifact"
         session.output.note(f"{file}: {outcome}")
 
 
@@ -554,7 +554,7 @@ def compute_expected_measurements(
     files: Sequence[str], agent_dir: Path | None, registers: Sequence[str]
 ) -> attestation_pb2.ExpectedMeasurements:
     """Computes measurements from the --expect-file, --expect-agent and --expect-register values. Raises BadInput."""
-    expected = attestation_pb2.ExpectedMeasurements()
+    measurements = attestation_pb2.ExpectedMeasurements()
     for text in files:
         path, equals, file = text.partition("=")
         if not (path.startswith("/") and equals):
@@ -565,7 +565,7 @@ def compute_expected_measurements(
         digest = measure_file(Path(file), path).digest
         if digest == UNREADABLE:
             raise BadInput(f"{file} cannot be read, or is too large to be measured by agents")
-        expected.files.add(name=path, digest=f"sha256:{digest.hex()}")
+        measurements.files.add(name=path, digest=f"sha256:{digest.hex()}")
     if agent_dir is not None:
         agent_measurement = measure_agent_code(agent_dir)
         if not (agent_dir / "souverix" / "node").is_dir():
@@ -573,7 +573,7 @@ def compute_expected_measurements(
                 f"{agent_dir} does not contain the agent's Python packages",
                 "specify the directory that contains `souverix`, such as site-packages",
             )
-        expected.registers.add(
+        measurements.registers.add(
             register=agent_measurement.name, value=f"sha256:{agent_measurement.value.hex()}"
         )
     for text in registers:
@@ -583,8 +583,8 @@ def compute_expected_measurements(
                 f"invalid --expect-register {text!r}: expected REGISTER=DIGEST",
                 "use a value such as kernel=sha256:…",
             )
-        expected.registers.add(register=register, value=value)
-    return expected
+        measurements.registers.add(register=register, value=value)
+    return measurements
 
 
 def measure_efi_binary(text: str) -> attestation_pb2.MeasuredPart:

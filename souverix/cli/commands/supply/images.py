@@ -193,16 +193,19 @@ class _ImageImporter:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
             return None
-        old, new = artifact.spec, self._spec
-        if (old.component, old.version) != (new.component, new.version):
+        existing_spec, new_spec = artifact.spec, self._spec
+        if (existing_spec.component, existing_spec.version) != (
+            new_spec.component,
+            new_spec.version,
+        ):
             raise BadInput(
-                f"artifact {self._name} already exists for {old.component} {old.version}",
+                f"artifact {self._name} already exists for {existing_spec.component} {existing_spec.version}",
                 "choose a different --id",
             )
-        if old.digest != new.digest:
+        if existing_spec.digest != new_spec.digest:
             raise BadInput(
-                f"{old.component} {old.version} is permanently bound to {old.digest}, but the "
-                f"reference resolves to {new.digest}",
+                f"{existing_spec.component} {existing_spec.version} is permanently bound to {existing_spec.digest}, but the "
+                f"reference resolves to {new_spec.digest}",
                 "if the tag was moved intentionally, import the image with a new --component-version",
             )
         return artifact
@@ -323,10 +326,10 @@ class _ImageImporter:
         ]
         with tempfile.TemporaryDirectory(prefix="souverixctl-") as directory:
             path = Path(directory) / "blob"
-            for number, blob in enumerate(missing_blobs, 1):
+            for blob_number, blob in enumerate(missing_blobs, 1):
                 with session.output.progress() as progress:
                     task = progress.add_task(
-                        f"reading {number} of {len(missing_blobs)}", total=blob.size_bytes
+                        f"reading {blob_number} of {len(missing_blobs)}", total=blob.size_bytes
                     )
                     self._reader.save(blob, path, partial(progress.advance, task))
                 upload_file(session, str(path), self._domain)

@@ -104,13 +104,13 @@ def create_vex_document(
     \b
     souverixctl create vex-document global/gateway-2026-03 vex.json --signature vex.sig
     """
-    _, domain, _, id = name.split("/")
+    _, domain, _, document_id = name.split("/")
     spec = vex_pb2.VexDocumentSpec(
         content=gzip.compress(content, mtime=0),
         signature=extract_signature(signature or b""),
         certificates=certificates,
     )
-    request = vex_pb2.CreateVexDocumentRequest(domain=domain, document_id=id, spec=spec)
+    request = vex_pb2.CreateVexDocumentRequest(domain=domain, document_id=document_id, spec=spec)
     VEX_DOCUMENTS.present_write(
         session, send(session, request, option_values), name, "created", option_values
     )

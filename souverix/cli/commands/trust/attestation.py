@@ -114,20 +114,20 @@ def set_baseline(session: Session, name: str, digest: str | None, **option_value
     \b
     souverixctl set baseline a1-gw-1 --reason "release 2.1.3"
     """
-    id = options.short_name(name)
+    node_id = options.short_name(name)
     measurements_digest = (
         digest or _fetch_attestation(session, name).attestation.attestation.measurements_digest
     )
     if not measurements_digest:
         raise BadInput(
-            f"no attestation recorded for node {id}",
-            f"request an attestation with `souverixctl create attestation {id} --wait`",
+            f"no attestation recorded for node {node_id}",
+            f"request an attestation with `souverixctl create attestation {node_id} --wait`",
         )
     request = attestation_pb2.AcceptMeasurementsRequest(
         name=name, measurements_digest=measurements_digest
     )
     reply = send(session, request, option_values)
-    present_write(session, reply, f"measurements {measurements_digest} of node {id} accepted")
+    present_write(session, reply, f"measurements {measurements_digest} of node {node_id} accepted")
 
 
 POLICIES = Resource(
@@ -251,11 +251,11 @@ def _wait_for_attestation(session: Session, name: str, requested_ns: int, timeou
         if entry.HasField("trigger_time") and entry.trigger_time.ToNanoseconds() >= requested_ns:
             break
         if time.monotonic() >= deadline_s:
-            id = options.short_name(name)
+            node_id = options.short_name(name)
             raise WaitedTooLong(
-                f"node {id} did not attest within {timeout_s:g} s",
+                f"node {node_id} did not attest within {timeout_s:g} s",
                 "the request is still pending; check the result later with `souverixctl describe "
-                f"attestation {id}`",
+                f"attestation {node_id}`",
             )
         time.sleep(POLL_INTERVAL_S)
     present(session, reply, lambda: _show_attestation(session, reply.attestation))
@@ -301,8 +301,8 @@ def _format_tpm_evidence(attestation: attestation_pb2.Attestation) -> Iterator[s
     yield f"  boot log       {enum_field_name(boot, 'log_state')}: {boot.message}"
     secure_boot = enum_field_name(boot, "secure_boot").lower() if boot.secure_boot else "unknown"
     yield f"  secure boot    {secure_boot}"
-    for number, digest in enumerate(boot.programs, 1):
-        yield f"  EFI program {number:<2} {digest}"
+    for program_number, digest in enumerate(boot.programs, 1):
+        yield f"  EFI program {program_number:<2} {digest}"
     if tpm.kernel_artifact:
         yield f"  kernel         declared by {tpm.kernel_artifact}"
 
@@ -337,11 +337,11 @@ def _show_attestation(session: Session, attestation: attestation_pb2.Attestation
         output.line(
             "Self-reported by the node's software (can be forged with root access to the node):"
         )
-    pinned = {pin.register: pin.value for pin in attestation.baseline.registers}
+    baseline_values = {pin.register: pin.value for pin in attestation.baseline.registers}
     registers: Columns = {
         "REGISTER": "register",
         "MEASURED": "value",
-        "PINNED": lambda register: pinned.get(register.register, ""),
+        "PINNED": lambda register: baseline_values.get(register.register, ""),
     }
     show_table(session, registers, entry.registers, "no measurements")
     if attestation.baseline.updates:

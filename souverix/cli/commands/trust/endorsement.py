@@ -106,8 +106,8 @@ def import_keys(
     for batch, reply in zip(batches, replies, strict=True):
         key_list.problems |= {batch[index].number: text for index, text in reply.problems.items()}
     if key_list.problems:
-        for number, text in sorted(key_list.problems.items())[:MAX_ERRORS_SHOWN]:
-            session.output.warn(f"line {number}: {text}")
+        for line_number, text in sorted(key_list.problems.items())[:MAX_ERRORS_SHOWN]:
+            session.output.warn(f"line {line_number}: {text}")
         raise BadInput(
             f"{file} has {format_count(len(key_list.problems), 'invalid line')}; nothing was imported",
             "fix or remove the lines listed above and run the command again",
@@ -131,8 +131,8 @@ def import_keys(
     text = (
         f"{format_count(changed_count, 'endorsement key')} {outcome}, {unchanged_count} unchanged"
     )
-    total = endorsement_pb2.ImportEndorsementKeysResponse(changed_count=changed_count)
-    present(session, total, lambda: session.output.line(text))
+    combined_response = endorsement_pb2.ImportEndorsementKeysResponse(changed_count=changed_count)
+    present(session, combined_response, lambda: session.output.line(text))
 
 
 @verbs.get.command("join-command")
@@ -159,13 +159,13 @@ def show_join_command(session: Session, domain: str) -> None:
     present(session, reply, lambda: session.output.line(command))
 
 
-def _split_into_batches(lines: list[EndorsementKeyRow]) -> Iterator[list[EndorsementKeyRow]]:
+def _split_into_batches(rows: list[EndorsementKeyRow]) -> Iterator[list[EndorsementKeyRow]]:
     by_domain: dict[str, list[EndorsementKeyRow]] = {}
-    for line in lines:
+    for line in rows:
         by_domain.setdefault(line.domain, []).append(line)
-    for domain_lines in by_domain.values():
-        for start in range(0, len(domain_lines), MAX_BATCH_ENTRIES):
-            yield domain_lines[start : start + MAX_BATCH_ENTRIES]
+    for domain_rows in by_domain.values():
+        for start in range(0, len(domain_rows), MAX_BATCH_ENTRIES):
+            yield domain_rows[start : start + MAX_BATCH_ENTRIES]
 
 
 def _send_batches(

@@ -72,17 +72,18 @@ def join(session: Session, token: str, from_file: str) -> None:
     is_name_taken = name in contexts.contexts and contexts.contexts[name].get("tls") != str(
         directory
     )
-    existing = files.read() if files.certificate.exists() else None
+    existing_credentials = files.read() if files.certificate.exists() else None
     token_identity = (join_token.details.name, tuple(join_token.details.path))
     if is_name_taken or (
-        existing is not None and (existing.identity.name, existing.path) != token_identity
+        existing_credentials is not None
+        and (existing_credentials.identity.name, existing_credentials.path) != token_identity
     ):
         raise _context_in_use_error(name)
     create_private_directory(directory)
     key = load_or_create_pending_key(directory)
-    issued = asyncio.run(_request_certificate(join_token, key, name, existing))
-    write_roots(directory, issued.roots)
-    write_identity(directory, to_pem(key), issued.certificates)
+    issued_chain = asyncio.run(_request_certificate(join_token, key, name, existing_credentials))
+    write_roots(directory, issued_chain.roots)
+    write_identity(directory, to_pem(key), issued_chain.certificates)
     credentials = files.read()
     fields = {
         "server": ",".join(join_token.details.addresses),
@@ -104,18 +105,23 @@ def _context_in_use_error(context: str) -> BadInput:
 
 
 async def _request_certificate(
-    token: Token, key: TlsKey, context: str, existing: Credentials | None
+    token: Token, key: TlsKey, context: str, existing_credentials: Credentials | None
 ) -> IssuedChain:
     async def send_request(controller: VerifiedController, stub: Any) -> IssuedChain:
         # Compare trust domains rather than roots, because the root may have been rotated since the last sign-in.
         trust_domain = certificate_identity(controller.roots[0]).trust_domain
-        if existing is not None and existing.identity.trust_domain != trust_domain:
+        if (
+            existing_credentials is not None
+            and existing_credentials.identity.trust_domain != trust_domain
+        ):
             raise _context_in_use_error(context)
         request = join_pb2.JoinUserRequest(token=token.secret, request=new_csr(key))
-        issued = (await call_join_method(controller.route, stub.JoinUser, request)).issued
+        issued_certificate = (
+            await call_join_method(controller.route, stub.JoinUser, request)
+        ).issued
         name = token.details.name
         return verify_issued_certificate(
-            issued, controller.roots, key, (Kind.USER,), controller.path, name
+            issued_certificate, controller.roots, key, (Kind.USER,), controller.path, name
         )
 
     return await call_token_issuer(token, send_request, RETRY_WINDOW_S)

@@ -442,8 +442,8 @@ def _show_certificates(output: Output, documents: Sequence[dict[str, object]]) -
     if not output.is_table:
         output.document({"certificates": [_format_timestamps(document) for document in documents]})
         return
-    for number, document in enumerate(documents):
-        if number:
+    for index, document in enumerate(documents):
+        if index:
             output.line()
         for label, value in _format_timestamps(document).items():
             output.line(styled(f"{label.replace('_', ' ')}:", "bold"), _format_field(label, value))

@@ -309,15 +309,17 @@ def _advance_rotation(
     )
 
 
-def _find_federation_contexts(current: Context) -> list[Context]:
-    """Returns one context for each local certificate that belongs to the same federation as `current`."""
-    file, contexts_by_tls_dir = ContextsFile.read(), {current.tls: current}
+def _find_federation_contexts(current_context: Context) -> list[Context]:
+    """Returns one context for each local certificate that belongs to the same federation as `current_context`."""
+    file, contexts_by_tls_dir = ContextsFile.read(), {current_context.tls: current_context}
     with suppress(TrustError):
-        trust_domain = TrustFiles.in_directory(Path(current.tls)).read().identity.trust_domain
+        trust_domain = (
+            TrustFiles.in_directory(Path(current_context.tls)).read().identity.trust_domain
+        )
         for fields in map(file.get_fields, file.contexts):
             if fields.get("tls") and fields.get("server_name", "").endswith(f".{trust_domain}"):
                 contexts_by_tls_dir.setdefault(
-                    fields["tls"], Context(**{"retry_for_s": current.retry_for_s, **fields})
+                    fields["tls"], Context(**{"retry_for_s": current_context.retry_for_s, **fields})
                 )
     return list(contexts_by_tls_dir.values())
 

@@ -240,9 +240,11 @@ def publish_pins(session: Session, file: Path, domain: str, **option_values: Any
 
     def add_succession() -> Any:
         _, policy = POLICIES.fetch(session, name)
-        changed = artifact_pb2.SupplyPolicy(name=name, etag=policy.etag)
-        changed.spec.pin_successions.extend(dict.fromkeys([*policy.spec.pin_successions, document]))
-        return POLICIES.update(session, changed, ["spec.pin_successions"], option_values)
+        updated_policy = artifact_pb2.SupplyPolicy(name=name, etag=policy.etag)
+        updated_policy.spec.pin_successions.extend(
+            dict.fromkeys([*policy.spec.pin_successions, document])
+        )
+        return POLICIES.update(session, updated_policy, ["spec.pin_successions"], option_values)
 
     outcome = f"generation {pins.generation} of pin set {pins.name} published in {domain}"
     present_write(session, retry_on_etag_mismatch(add_succession), outcome)

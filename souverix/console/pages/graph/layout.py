@@ -127,16 +127,16 @@ def default_expanded_domains(fleet: FleetGraph) -> set[str]:
     Domains with subdomains are expanded level by level, up to `MAX_DEFAULT_HEIGHT`. Leaf domains are expanded only if
     the whole graph then fits on one screen.
     """
-    expanded, level = {fleet.root.id}, {fleet.root.id}
+    expanded_ids, level = {fleet.root.id}, {fleet.root.id}
     while level := {
         child.id for parent in level for child in fleet.children[parent] if fleet.children[child.id]
     }:
-        if GraphLayout(fleet, expanded | level).height > MAX_DEFAULT_HEIGHT:
-            return expanded
-        expanded |= level
+        if GraphLayout(fleet, expanded_ids | level).height > MAX_DEFAULT_HEIGHT:
+            return expanded_ids
+        expanded_ids |= level
     full_layout = GraphLayout(fleet, fleet.domains)
-    fits = full_layout.width <= SCREEN_WIDTH and full_layout.height <= SCREEN_HEIGHT
-    return set(fleet.domains) if fits else expanded
+    fits_screen = full_layout.width <= SCREEN_WIDTH and full_layout.height <= SCREEN_HEIGHT
+    return set(fleet.domains) if fits_screen else expanded_ids
 
 
 class GraphLayout:
@@ -158,9 +158,9 @@ class GraphLayout:
         self._place(tree, 0)
         y, right = tree.height, max(shape.right for shape in self.shapes)
         for name in sorted(self._ports.keys() - {shape.name for shape in self.shapes}):
-            external = self._build_card(name, right - GROUP_WIDTH, GROUP_WIDTH)
-            self._place(external, y)
-            y += external.height
+            external_card = self._build_card(name, right - GROUP_WIDTH, GROUP_WIDTH)
+            self._place(external_card, y)
+            y += external_card.height
         self.width, self.height = self._route_flows(traffic, right) + GAP, y + GAP
 
     def visible_vertex(self, name: str) -> str:
@@ -202,14 +202,14 @@ class GraphLayout:
             group_x = parent.shape.right + LINK_LENGTH
             parent.children += [self._build_card(group, group_x, GROUP_WIDTH) for group in groups]
         subdomains = self._fleet.children[domain.id]
-        tiled = {
+        tiled_domains = {
             child.id: child
             for child in subdomains
             if child.id not in self._expanded and child.name not in self._ports
         }
-        if len(tiled) >= MIN_TILES:
-            tree.tile_rows = _build_tile_rows(tiled.values(), x)
-            subdomains = [child for child in subdomains if child.id not in tiled]
+        if len(tiled_domains) >= MIN_TILES:
+            tree.tile_rows = _build_tile_rows(tiled_domains.values(), x)
+            subdomains = [child for child in subdomains if child.id not in tiled_domains]
         tree.children += [self._build_domain(child, x) for child in subdomains]
         return tree
 
@@ -262,8 +262,8 @@ class GraphLayout:
 
         def allocate_port(name: str, *, leads_down: bool) -> int:
             # Assign ports from the edges inwards, so that longer flows go around shorter ones.
-            count = self._ports[name]
-            offset = ((count - 1) / 2 - used_ports[name, leads_down]) * PORT_SPAN / count
+            port_count = self._ports[name]
+            offset = ((port_count - 1) / 2 - used_ports[name, leads_down]) * PORT_SPAN / port_count
             used_ports[name, leads_down] += 1
             return shapes[name].middle + round(offset if leads_down else -offset)
 
@@ -302,9 +302,12 @@ def _allocate_lane(lanes: list[list[range]], span: range) -> int:
     """Reserves a vertical span in the first lane where it is free, adding a lane if needed. Returns the lane's
     index.
     """
-    for number, lane in enumerate(lanes):
-        if all(occupied.stop <= span.start or span.stop <= occupied.start for occupied in lane):
+    for lane_index, lane in enumerate(lanes):
+        if all(
+            occupied_span.stop <= span.start or span.stop <= occupied_span.start
+            for occupied_span in lane
+        ):
             lane.append(span)
-            return number
+            return lane_index
     lanes.append([span])
     return len(lanes) - 1

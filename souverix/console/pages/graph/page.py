@@ -57,10 +57,10 @@ async def show_graph(
     if not list_reply.domains:
         return PageView("empty", name, {"as_of_time": as_of_time})
     fleet = FleetGraph(list_reply.domains, graph)
-    expanded = (default_expanded_domains(fleet) | _parse_ids(query, "open")) - _parse_ids(
+    expanded_ids = (default_expanded_domains(fleet) | _parse_ids(query, "open")) - _parse_ids(
         query, "folded"
     ) | {name}
-    layout = GraphLayout(fleet, expanded)
+    layout = GraphLayout(fleet, expanded_ids)
     overlay = "trust" if query.get("overlay") == "trust" else "authority"
     masters_of_record = {
         domain.id: domain.authority.record.master_of_record for domain in list_reply.domains
@@ -108,7 +108,7 @@ async def show_graph(
         "owners": owners,
         "area": query.get("area"),
         "graph_url": partial(_page_url, query),
-        "toggle_url": partial(_toggle_url, query, expanded),
+        "toggle_url": partial(_toggle_url, query, expanded_ids),
         "truncate_middle": _truncate_middle,
         "edge_health": edge_health,
         "vertex_id": vertex_id,
@@ -128,10 +128,10 @@ def _page_url(query: Mapping[str, str], **changes: str) -> str:
     return "?" + urlencode({key: value for key, value in parameters.items() if value}, safe="/")
 
 
-def _toggle_url(query: Mapping[str, str], expanded: set[str], domain: str) -> str:
+def _toggle_url(query: Mapping[str, str], expanded_ids: set[str], domain: str) -> str:
     """Returns the URL that collapses an expanded domain or expands a collapsed one."""
     ids = {key: _parse_ids(query, key) - {domain} for key in ("open", "folded")}
-    ids["folded" if domain in expanded else "open"].add(domain)
+    ids["folded" if domain in expanded_ids else "open"].add(domain)
     return _page_url(
         query, **{key: " ".join(sorted(domain_ids)) for key, domain_ids in ids.items()}
     )
@@ -139,5 +139,7 @@ def _toggle_url(query: Mapping[str, str], expanded: set[str], domain: str) -> st
 
 def _truncate_middle(text: str, width: int) -> str:
     """Truncates text to `width` pixels. The middle is removed, because names often differ only at the end."""
-    half = int(width / CHAR_WIDTH) // 2
-    return text if len(text) <= 2 * half + 1 else f"{text[:half]}…{text[-half:]}"
+    half_length = int(width / CHAR_WIDTH) // 2
+    return (
+        text if len(text) <= 2 * half_length + 1 else f"{text[:half_length]}…{text[-half_length:]}"
+    )

@@ -45,9 +45,9 @@ class Directory:
         """Reads a file, or returns None if it does not exist. Raises OSError."""
         with contextlib.suppress(FileNotFoundError), self._open_parent(path) as (parent_fd, name):
             if self.on_tmpfs and _read_link(parent_fd, name) == str(self.on_tmpfs / path):
-                linked = Directory(self.on_tmpfs).read(path)
-                if linked is not None:
-                    return SecretFile(**asdict(linked))
+                tmpfs_file = Directory(self.on_tmpfs).read(path)
+                if tmpfs_file is not None:
+                    return SecretFile(**asdict(tmpfs_file))
             # Without O_NONBLOCK, opening a named pipe would block forever.
             flags = os.O_NOFOLLOW | os.O_NONBLOCK
             with open(
@@ -57,14 +57,14 @@ class Directory:
                     file_name, open_flags | flags, dir_fd=parent_fd
                 ),
             ) as file:
-                status = os.fstat(file.fileno())
-                if not stat.S_ISREG(status.st_mode):
+                file_stat = os.fstat(file.fileno())
+                if not stat.S_ISREG(file_stat.st_mode):
                     raise OSError(errno.EINVAL, "Not a regular file")
-                if status.st_size > MAX_OUTPUT_BYTES:
+                if file_stat.st_size > MAX_OUTPUT_BYTES:
                     raise OSError(errno.EFBIG, f"File is larger than {MAX_OUTPUT_BYTES} bytes")
                 content = file.read(MAX_OUTPUT_BYTES).decode("latin-1")
-            mode = stat.S_IMODE(status.st_mode)
-            return File(content=content, mode=mode, uid=status.st_uid, gid=status.st_gid)
+            mode = stat.S_IMODE(file_stat.st_mode)
+            return File(content=content, mode=mode, uid=file_stat.st_uid, gid=file_stat.st_gid)
         return None
 
     def find_changed(self, files: Mapping[str, File | None]) -> dict[str, File | None]:
@@ -109,22 +109,22 @@ class Directory:
         finally:
             self._remove_temporaries(changed_files)
 
-    def copy_to(self, copy: Path) -> None:
+    def copy_to(self, destination: Path) -> None:
         """Copies subdirectories, symlinks and readable files, redirecting internal links to the copy. Raises
         OSError.
         """
-        copy.mkdir()
+        destination.mkdir()
         size_bytes = 0
         for count, entry in enumerate(self.path.rglob("*")):
             if count >= MAX_COPIED_ENTRIES or size_bytes > MAX_COPIED_BYTES:
                 problem = "Directory is too large to copy for validation"
                 raise OSError(errno.EFBIG, problem, str(self.path))
             path = str(entry.relative_to(self.path))
-            with Directory(copy)._open_parent(path, create=True) as (parent_fd, name):
+            with Directory(destination)._open_parent(path, create=True) as (parent_fd, name):
                 if entry.is_symlink():
                     link_target = Path(os.path.normpath(entry.parent / entry.readlink()))
                     link_target = (
-                        copy / link_target.relative_to(self.path)
+                        destination / link_target.relative_to(self.path)
                         if link_target.is_relative_to(self.path)
                         else link_target
                     )

@@ -131,9 +131,9 @@ class ConfigFiles:
             update.previous.generation for update in (record.update, record.soaking) if update
         }
         earlier = tuple(generation for generation in journal.earlier if generation.id in needed_ids)
-        staged = journal.staged if record.update else None
+        staged_generation = journal.staged if record.update else None
         try:
-            self._write(replace(journal, earlier=earlier, staged=staged))
+            self._write(replace(journal, earlier=earlier, staged=staged_generation))
         except OSError:  # A full disk must not prevent inspections.
             self._journal = journal
         try:
@@ -155,7 +155,7 @@ class ConfigFiles:
 
     def stage(
         self,
-        desired: Target,
+        desired_target: Target,
         update: Update,
         release: Path | None,
         config: str,
@@ -179,9 +179,9 @@ class ConfigFiles:
             if not (sources.paths or self._journal.written):
                 return CallResult(0, "")
             self._check_directory(release)
-            is_private = PREFIX in (desired.config or update.previous.config)
+            is_private = PREFIX in (desired_target.config or update.previous.config)
             generation = self._render_generation(
-                sources, desired, is_pinned=is_pinned, is_private=is_private
+                sources, desired_target, is_pinned=is_pinned, is_private=is_private
             )
             result = self._validate(sources, generation, run)
         except RendererFailed as error:
@@ -191,7 +191,7 @@ class ConfigFiles:
         if result.exit_code:
             code = result.exit_code if result.exit_code < 0 else EXIT_REJECTED
             return CallResult(code, f"configuration validation failed: {result.reason}")
-        if not desired.version and not update.was_unhealthy:
+        if not desired_target.version and not update.was_unhealthy:
             is_unchanged = generation.sources == self._journal.current.sources
             is_unchanged = is_unchanged and not self._directory.find_changed(
                 self._expected_files(generation)
@@ -203,13 +203,17 @@ class ConfigFiles:
         self._write(replace(self._journal, staged=generation))
         return result
 
-    def apply(self, desired: Target) -> dict[str, str]:
+    def apply(self, desired_target: Target) -> dict[str, str]:
         """Writes the staged files, unless they belong to another release. Returns environment variables for `apply`."""
-        staged = self._journal.staged
-        if staged is None or staged.version not in ("", desired.version) or desired.is_restart:
+        staged_generation = self._journal.staged
+        if (
+            staged_generation is None
+            or staged_generation.version not in ("", desired_target.version)
+            or desired_target.is_restart
+        ):
             return {}
-        self._activate(staged)
-        return staged.variables
+        self._activate(staged_generation)
+        return staged_generation.variables
 
     def restore(self, generation: str) -> None:
         """Restores an earlier generation. If that generation is lost, the current files remain and become stale."""
@@ -230,16 +234,18 @@ class ConfigFiles:
             files = {path: SecretFile(**asdict(file)) for path, file in files.items()}
         return {path: journal.originals.get(path) for path in journal.written} | files
 
-    def _check_directory(self, release: Path | None) -> None:
+    def _check_directory(self, release_dir: Path | None) -> None:
         directory = self._directory.path
         if not self._settings.config_directory:
             raise ValueError(
                 "the component has templates but no config_directory; set it in the node's configuration file"
             )
-        for other in filter(None, (release, self._work_dir.parents[1], self._settings.program)):
-            if overlaps(directory, other):
+        for protected_path in filter(
+            None, (release_dir, self._work_dir.parents[1], self._settings.program)
+        ):
+            if overlaps(directory, protected_path):
                 raise ValueError(
-                    f"config_directory overlaps with {other}; choose another directory"
+                    f"config_directory overlaps with {protected_path}; choose another directory"
                 )
         if not os.access(directory if directory.exists() else directory.parent, os.W_OK):
             raise ValueError(
@@ -247,26 +253,28 @@ class ConfigFiles:
             )
 
     def _render_generation(
-        self, sources: TemplateSources, desired: Target, *, is_pinned: bool, is_private: bool
+        self, sources: TemplateSources, desired_target: Target, *, is_pinned: bool, is_private: bool
     ) -> _Generation:
         """Renders all templates into a new generation (a snapshot of the configuration files)."""
         templates = sources.templates(is_pinned=is_pinned)
-        labels = self._journal.current.labels if desired.labels is None else desired.labels
+        labels = (
+            self._journal.current.labels if desired_target.labels is None else desired_target.labels
+        )
         self.label_names = (ALL_LABELS,)  # If rendering fails, a change to any label could fix it.
-        rendered = render(templates, sources.values, labels)
-        self.label_names = rendered.labels
+        render_result = render(templates, sources.values, labels)
+        self.label_names = render_result.labels
         files = {
             path: sources.build_file(path, text, self._read_original(path), is_private=is_private)
-            for path, text in rendered.files.items()
+            for path, text in render_result.files.items()
         }
         return _Generation(
             id=secrets.token_hex(8),
             sources=sources.digest,
             files=files,
-            label_names=rendered.labels,
-            labels=select_labels(rendered.labels, labels),
+            label_names=render_result.labels,
+            labels=select_labels(render_result.labels, labels),
             is_private=is_private and bool(files),
-            version=desired.version,
+            version=desired_target.version,
         )
 
     def _validate(
@@ -306,7 +314,7 @@ class ConfigFiles:
         originals = {
             path: file for path in new_generation.files if (file := self._read_original(path))
         }
-        earlier = tuple(
+        earlier_generations = tuple(
             generation
             for generation in (*old_journal.earlier, old_journal.current)
             if generation.id != new_generation.id
@@ -314,7 +322,7 @@ class ConfigFiles:
         new_journal = replace(
             old_journal,
             current=new_generation,
-            earlier=earlier,
+            earlier=earlier_generations,
             written=(*sorted(new_generation.files),),
             originals=originals,
         )

@@ -65,16 +65,16 @@ class SecretDirectory:
 
     def save(self) -> None:
         """Updates the encrypted copy if any file has changed. Raises OSError if the directory exceeds the limits."""
-        statuses = {
+        file_stats = {
             entry: entry.lstat() for entry in islice(self.path.rglob("*"), MAX_COPIED_ENTRIES)
         }
-        size_bytes = sum(status.st_size for status in statuses.values())
-        if len(statuses) == MAX_COPIED_ENTRIES or size_bytes > MAX_COPIED_BYTES:
+        size_bytes = sum(status.st_size for status in file_stats.values())
+        if len(file_stats) == MAX_COPIED_ENTRIES or size_bytes > MAX_COPIED_BYTES:
             raise OSError(errno.EFBIG, "Secret directory is too large", str(self.path))
         paths = (
             str(entry_path.relative_to(self.path))
-            for entry_path in statuses
-            if stat.S_ISREG(statuses[entry_path].st_mode)
+            for entry_path in file_stats
+            if stat.S_ISREG(file_stats[entry_path].st_mode)
         )
         files = {path: file for path in paths if (file := Directory(self.path).read(path))}
         if files != self._saved:

@@ -26,15 +26,15 @@ from souverix.settings.config_files import MANIFEST_FILE
 class TemplateSources:
     """The templates and values of a component. The constructor and all methods raise ValueError and OSError."""
 
-    def __init__(self, settings: ComponentSettings, release: Path | None, config: str) -> None:
-        """`release` is the directory of an unpacked release. `config` is canonical JSON with secrets in plaintext."""
-        self.release = release
+    def __init__(self, settings: ComponentSettings, release_dir: Path | None, config: str) -> None:
+        """`release_dir` is the directory of an unpacked release. `config` is canonical JSON with secrets in plaintext."""
+        self.release = release_dir
         manifest, self._release_templates = Manifest(), {}
-        if release is not None and os.path.lexists(release / MANIFEST_FILE):
-            manifest = parse_manifest(_read_release_file(release, MANIFEST_FILE))
+        if release_dir is not None and os.path.lexists(release_dir / MANIFEST_FILE):
+            manifest = parse_manifest(_read_release_file(release_dir, MANIFEST_FILE))
             for path, spec in manifest.files.items():
                 if spec.template:
-                    self._release_templates[path] = _read_release_file(release, spec.template)
+                    self._release_templates[path] = _read_release_file(release_dir, spec.template)
         self.manifest = replace(
             manifest,
             validate=settings.validate or manifest.validate,
@@ -51,17 +51,19 @@ class TemplateSources:
 
     def templates(self, *, is_pinned: bool) -> dict[str, str]:
         """Returns all templates by path. Raises ValueError if a policy template is not allowed."""
-        allowed = self.manifest.policy_files
+        allowed_patterns = self.manifest.policy_files
         return merge_templates(
             self._release_templates,
             self._policy_templates,
-            allowed if allowed or is_pinned else None,
+            allowed_patterns if allowed_patterns or is_pinned else None,
         )
 
-    def build_file(self, path: str, text: str, original: File | None, *, is_private: bool) -> File:
-        """Builds a file with the mode and owner from the manifest, defaulting to `original`'s. Raises ValueError."""
+    def build_file(
+        self, path: str, text: str, original_file: File | None, *, is_private: bool
+    ) -> File:
+        """Builds a file with the mode and owner from the manifest, defaulting to `original_file`'s. Raises ValueError."""
         spec = self.manifest.files.get(path, FileDeclaration())
-        defaults = original or File(content="", mode=0o644, uid=os.geteuid(), gid=os.getegid())
+        defaults = original_file or File(content="", mode=0o644, uid=os.geteuid(), gid=os.getegid())
         if defaults.mode & 0o111:
             raise ValueError(
                 f"{path} is executable on the node; templates cannot replace executables"
@@ -79,13 +81,13 @@ class TemplateSources:
         return File(content=text.encode().decode("latin-1"), mode=mode, uid=uid, gid=gid)
 
 
-def _read_release_file(release: Path, path: str) -> str:
-    release = release.resolve()
-    file = Directory(release).read(path)
+def _read_release_file(release_dir: Path, path: str) -> str:
+    release_dir = release_dir.resolve()
+    file = Directory(release_dir).read(path)
     if file is None:
         raise ValueError(f"{MANIFEST_FILE}: the template {path} is not in the release")
     # The manifest's commands run as root, so only root may be able to modify the release.
-    if os.geteuid() == 0 and (problem := find_unsafe_permissions(release / path, 0)):
+    if os.geteuid() == 0 and (problem := find_unsafe_permissions(release_dir / path, 0)):
         raise ValueError(f"the release cannot be trusted: {problem}")
     try:
         return file.content.encode("latin-1").decode()
