@@ -128,7 +128,10 @@ def test_image_that_does_not_match_the_signed_digest_is_rejected(tmp_path: Path)
     assert target.release is not None
     update = node.update(replace(target, release=replace(target.release, digest=signed)))
     assert update.state is UpdateState.FAILED
-    assert f"not {target.image_id}" in update.reason
+    assert f"expected {target.image_id}" in update.reason
     update = node.update(replace(node.fetch(signed), payload=target.payload, config="{}"))
-    assert (update.state, f"not {target.payload}" in update.reason) == (UpdateState.FAILED, True)
+    assert (update.state, f"expected {target.payload}" in update.reason) == (
+        UpdateState.FAILED,
+        True,
+    )
     assert not node.staged.exists()
