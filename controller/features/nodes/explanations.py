@@ -336,8 +336,7 @@ def _resolve_field_path(field: str) -> str:
             field_names = ", ".join(child.name for child in descriptor.fields)
             raise InvalidField(
                 "field",
-                f"{field[:80]!r} is not a node field: unknown name {name[:80]!r}; expected one of: "
-                f"{field_names}",
+                f"{field[:80]!r} is not a node field; replace {name[:80]!r} with one of: {field_names}",
             )
         descriptor = field_descriptor.message_type
     return path

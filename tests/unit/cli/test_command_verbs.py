@@ -9,6 +9,7 @@ import sys
 import grpc
 import pytest
 
+from souverix.cli.commands.fleet.commands import DELIVERY_COLUMNS
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import audit_pb2, command_pb2, node_pb2, policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
@@ -330,3 +331,11 @@ async def test_watch_stops_retrying_if_the_stream_keeps_closing(
     ran = await ctl("get", "audit", "-w", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.UNAVAILABLE
     assert 1 < len(controller.calls) < 10
+
+
+def test_nested_result_is_shown_as_json() -> None:
+    applied = delivery(1, "SUCCEEDED")
+    applied.output.update({"components": {"web": {"port": 80}}, "policy": "web"})
+    format_result = DELIVERY_COLUMNS["RESULT"]
+    assert callable(format_result)
+    assert format_result(applied) == 'components={"web": {"port": 80}}, policy=web'
