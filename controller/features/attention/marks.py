@@ -99,7 +99,7 @@ def new_mark(
 
     Args:
         item: The item to mark. Its severity and node count are recorded to detect escalation.
-        previous: The item's existing mark, if any.
+        previous_mark: The item's existing mark, if any.
         state: The requested `MarkState`.
         reason: The operator's explanation.
         snooze_ms: The snooze duration, or 0 for other states.

@@ -147,7 +147,7 @@ def find_affected(
     """Returns the vertices affected by a failure, sorted by distance and name, and whether the list is truncated.
 
     Args:
-        failing: The vertices that fail.
+        failing_vertices: The vertices that fail.
         incoming: Returns a vertex's incoming edges of a single type.
         outgoing: Returns a vertex's outgoing edges of the same type.
         propagates: Returns whether an affected vertex in turn affects its dependents.

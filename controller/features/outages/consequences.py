@@ -39,7 +39,7 @@ async def add_consequences(
     Args:
         reply: The report to fill.
         state: The replicated state.
-        events: The sequence numbers of the outage's events, by stream.
+        event_ranges: The sequence numbers of the outage's events, by stream.
         budget: The page's size budget, which limits the number of conflicts included.
     """
     consequences = reply.consequences

@@ -135,7 +135,9 @@ def merge_periods(
 def has_delayed_events(
     period: OutagePeriod, stream_state: StreamState, listed_sequences: range
 ) -> bool:
-    """Returns whether a stream has events after the `listed_sequences` range whose timestamps fall within the outage."""
+    """Returns whether a stream has events after the `listed_sequences` range whose timestamps fall
+    within the outage.
+    """
     later_sequences, write_time_ms = (
         range(listed_sequences.stop, stream_state.received + 1),
         partial(_write_time_ms, stream_state),

@@ -88,7 +88,7 @@ def allocate_slots(
 
     Args:
         ledger: The holder's current accounts.
-        used: The number of slots that the domain's own nodes occupy.
+        used_slots: The number of slots that the domain's own nodes occupy.
         demand: The number of additional slots that the domain's own nodes need.
         child_demand: The number of additional slots that each child holder needs.
     """

@@ -200,7 +200,7 @@ class Engine:
             run: The run to evaluate.
             origin: This controller and its log incarnation, which identify the slot holder.
             now_ms: The current time, in milliseconds since the epoch.
-            unreachable: The child domains that are disconnected.
+            unreachable_children: The child domains that are disconnected.
 
         Raises:
             InvalidWrite: If one of the rollout's node filters is invalid.

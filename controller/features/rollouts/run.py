@@ -105,7 +105,8 @@ def slot_holder_id(
     learning of it.
 
     Args:
-        previous: The domain's stored run record. Its holder is kept if the controller and incarnation are unchanged.
+        previous_run: The domain's stored run record. Its holder is kept if the controller and incarnation are
+            unchanged.
         state: The committed state.
         domain: The domain that the slots belong to.
         origin: The domain's master-of-record and its log incarnation.
@@ -193,7 +194,7 @@ def next_run(
     """Computes a domain's next run record and the resulting actions.
 
     Args:
-        previous: The domain's stored run record.
+        previous_run: The domain's stored run record.
         holder: The domain's slot holder ID, from `slot_holder_id`.
         rollout: The rollout as the domain sees it.
         tree_view: The records of the owner, parent and child domains.

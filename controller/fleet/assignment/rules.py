@@ -24,7 +24,7 @@ def choose_revision(
 
     Args:
         history: The policy's history, as the node's domain sees it.
-        pinned: The ID of the revision that is currently assigned to the node.
+        pinned_id: The ID of the revision that is currently assigned to the node.
         is_pin_aborted: Whether that revision was aborted. It may have been pruned from `history`.
         is_wave_open: Whether the node's wave is open.
         needs_repair: Whether the node is down and occupies one of this policy's slots. Such a node does not wait for

@@ -102,7 +102,7 @@ def appraise_boot(
         boot: The node's measured boot, or None if the node sent no TPM quote.
         rules: Maps each boot rule to the domain that sets it.
         domain: The node's domain.
-        released: The EFI programs that artifacts declare.
+        released_programs: The EFI programs that artifacts declare.
     """
     if not rules:
         return BootVerdict()

@@ -55,7 +55,7 @@ def find_counter_regression(
     Args:
         counters: The counters in the new quote.
         last: The cached counters of the previous quote from the same key, or `NO_COUNTERS`.
-        recorded: The recorded attestation for the same key, or an empty message.
+        stored_attestation: The recorded attestation for the same key, or an empty message.
         accepted_ms: The time of the last regression that an operator accepted.
         now_ms: The current time, in milliseconds since the epoch.
     """

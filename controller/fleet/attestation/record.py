@@ -97,9 +97,9 @@ def build_next_record(
     The record is marked as a `renewal` if the state and findings are unchanged.
 
     Args:
-        recorded: The current record, if any.
+        stored_record: The current record, if any.
         verdict: The result of the latest appraisal.
-        expected: The effective attestation policy.
+        policy: The effective attestation policy.
         now_ms: The current time.
         verifier: The controller that performed the appraisal.
         trigger_ms: The time of the operator request that the statement answers, if any.
@@ -168,7 +168,7 @@ def build_quarantine_request(
     Args:
         entry: The new attestation record.
         lifecycle: The node's current lifecycle state.
-        expected: The effective attestation policy.
+        policy: The effective attestation policy.
         is_fresh: Whether the failure is new or an operator requested the attestation. A known failure must not undo an
             operator's override.
         principal: The principal recorded as having decided on the quarantine.
@@ -355,7 +355,7 @@ def decide_attestation(
         submission: The evidence to appraise.
         now_ms: The current time.
         verifier: The controller that performs the appraisal.
-        released: The EFI programs that artifacts declare, for the boot rules.
+        released_programs: The EFI programs that artifacts declare, for the boot rules.
     """
     subject, domain = submission.subject, submission.domain
     placement = find_node_placement(state_view, subject)

@@ -116,7 +116,7 @@ def audit_drafts(
 
     Args:
         proposal: The proposal that contains the write.
-        mark: The position in the proposal at which the write started.
+        savepoint: The position in the proposal at which the write started.
         record: The audit entry, without its changes.
         domain: The domain that the client wrote to.
     """

@@ -167,7 +167,7 @@ class Deliverer:
         fencing_token: Identifies the leadership term.
         rewound_ms: When the event log restarted after a rollback, or None if it was never rolled back. Older commands
             may have lost their dispatch records.
-        chance: Returns a random number in [0, 1), for jitter.
+        random_fraction: Returns a random number in [0, 1), for jitter.
         accepts_action: Given a domain, a node and an action kind, returns whether the node accepts such a command.
         is_returning: Returns whether a node is connected, but locked until its backlog is reconciled.
         may_change: Returns whether constraints and freezes currently allow a command to change a node.

@@ -273,7 +273,9 @@ class InSyncPeriod(NamedTuple):
 def append_period(
     periods: Iterable[InSyncPeriod], latest_period: InSyncPeriod
 ) -> list[InSyncPeriod]:
-    """Returns the periods with `latest_period` appended, dropping earlier periods that are not longer than `latest_period`."""
+    """Returns the periods with `latest_period` appended, dropping earlier periods that are not longer
+    than `latest_period`.
+    """
     longer_periods = [period for period in periods if period.duration_s > latest_period.duration_s]
     return [*longer_periods[: MAX_SPANS - 1], latest_period]
 

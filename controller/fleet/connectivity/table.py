@@ -319,7 +319,7 @@ class ConnectivityTable:
         Args:
             rows: The table rows of the nodes.
             rtts_s: Each node's round-trip time, or NaN if it was not measured.
-            backlog: The number of reports buffered on each node.
+            backlogs: The number of reports buffered on each node.
             now_s: The monotonic time at which the batch arrived.
         """
         columns = self._columns

@@ -175,7 +175,7 @@ def redeem(
 
     Args:
         record: The stored token record.
-        presented: The token as presented by the holder.
+        token: The token as presented by the holder.
         key_hash: The hash of the holder's keys. A retry with the same keys succeeds.
         now_ms: The current time, in milliseconds since the epoch.
 

@@ -122,7 +122,7 @@ def read_lifecycle_evidence(
         state_view: The replicated state.
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
-        history: Returns the past writes to a subject's aspect, oldest first.
+        read_history: Returns the past writes to a subject's aspect, oldest first.
         now_ms: The current time, in milliseconds since the epoch.
     """
     effective_stamp = committed_state(state_view).effective_stamp

@@ -102,7 +102,7 @@ class ComplianceChecker:
         Args:
             effective: The node's merged state, with the source of each field.
             fields: The component fields that were compared.
-            differing: The severity of each unwaived difference, by field path.
+            severity_by_field: The severity of each unwaived difference, by field path.
             unknown: The field paths that the node has not reported.
             limits: The names of the measured values that have limits.
         """

@@ -19,8 +19,8 @@ def audit_fields(
     Args:
         sha256: The hex digest of the imported file.
         reply: The import result.
-        before: The feeds before the import, keyed by ecosystem.
-        after: The feeds after the import, keyed by ecosystem.
+        old_feeds: The feeds before the import, keyed by ecosystem.
+        new_feeds: The feeds after the import, keyed by ecosystem.
     """
     return {
         "resource": f"advisories/sha256:{sha256}",

@@ -100,7 +100,7 @@ class FeedTransaction:
         Args:
             ecosystem: The feed to write to.
             advisory: The parsed record, used for indexing.
-            packed: The raw record, with its origin and import number.
+            packed_advisory: The raw record, with its origin and import number.
             is_new: Whether the feed does not contain the advisory yet.
         """
         id_, content = advisory.id, self._compressor.compress(packed_advisory.content)

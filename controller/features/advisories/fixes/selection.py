@@ -273,7 +273,9 @@ class VulnerabilitySelection:
     def _is_suppressed(
         self, affected_nodes: AffectedNodes, vulnerability: MatchedVulnerability, use_index: int
     ) -> bool:
-        """Returns whether the vulnerability is suppressed for all affected packages in row `use_index` of `SbomUses`."""
+        """Returns whether the vulnerability is suppressed for all affected packages in row `use_index`
+        of `SbomUses`.
+        """
         uses, suppressions = self._scan.uses, self._scan.suppressions
         product = uses.locations[uses.location_codes[use_index]].product
         return all(

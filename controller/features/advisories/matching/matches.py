@@ -57,7 +57,7 @@ def rate_vulnerability(
         ids: The primary ID, followed by its aliases.
         summary: A one-line description.
         verdicts: All verdicts, keyed by component ID. Must not be empty.
-        unsuppressed: The verdicts to which no suppression applies.
+        unsuppressed_verdicts: The verdicts to which no suppression applies.
     """
     distinct_verdicts = set(unsuppressed_verdicts)
     status = max(

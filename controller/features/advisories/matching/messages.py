@@ -66,7 +66,7 @@ def vulnerability_message(
 
     Args:
         scan: The scan in which affected nodes are counted.
-        matched: The vulnerability.
+        vulnerability: The vulnerability.
         findings: The vulnerability's findings in the scan. Must not be empty.
         include_suppressed: Whether to list suppressed findings. Their nodes are counted either way.
     """
