@@ -155,7 +155,7 @@ class Log(Protocol):
     async def campaign(self, candidate_id: str, ttl_s: float) -> LeadershipLease:
         """Wait until this candidate is elected leader, retrying through store outages.
 
-        `candidate_id` contains the replica ID and advertised address, and is what `current_leader` returns. The store may
+        `candidate_id` contains the replica ID and advertised address, as returned by `current_leader`. The store may
         grant a longer lease than `ttl_s`. Raises LogRequestRejected.
         """
 

@@ -138,7 +138,7 @@ class RowInputs(NamedTuple):
 def digest_node_inputs(bodies: Bodies, get_assigned_node: Callable[[], AssignedNode]) -> bytes:
     """Returns a digest of the node records that determine its drift.
 
-    Tags are excluded, because only the tags that policies select on matter. `get_assigned_node` is only called if the node has
+    Tags are excluded, because only tags used by policies matter. `get_assigned_node` is only called if the node has
     an assignment or is expecting one.
     """
     if bodies.get(DRIFT_WAIVER) is not None:

@@ -178,7 +178,7 @@ class Journal:
         """Calls `decide` to add events to the next commit, and returns once that commit is durable and applied.
 
         If `decide` raises an exception, its events are discarded and the exception propagates to the caller. If the
-        events do not fit, `decide` is called again for the following commit. `traceparent` is the caller's trace context.
+        events do not fit, `decide` is called again for the next commit. `traceparent` is the caller's trace context.
 
         Raises `JournalClosed`, `JournalOverloaded`, `WriteOutcomeUnknown`, `LogUnavailable`, `CommitTooLarge`.
         """

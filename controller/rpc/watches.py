@@ -251,7 +251,7 @@ def resume_position(
 ) -> T:
     """Decodes the position in a resume token. Raises `InvalidWrite` or `ServiceError`.
 
-    `query` is the watch's query digest. `known_positions`, if given, contains the positions from which the watch can resume.
+    `query` is the watch's query digest. `known_positions`, if given, contains the valid resume positions.
     """
     token_query, position = decode_token(token, "resume_token", kind)
     if token_query != query or (known_positions is not None and position not in known_positions):

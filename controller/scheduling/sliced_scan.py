@@ -16,7 +16,7 @@ SLICE_SIZE = 64
 class SlicedScan(Generic[T]):
     """Calls `visit` for queued items, one slice per iteration of the event loop.
 
-    Unlike `TimeSlices`, it does not slow down under load: use it for urgent work, such as enforcing a revocation.
+    Unlike `TimeSlicer`, it does not slow down under load: use it for urgent work, such as enforcing a revocation.
     """
 
     def __init__(self, visit: Callable[[T], None]) -> None:

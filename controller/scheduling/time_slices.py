@@ -41,14 +41,18 @@ class TimeSlicer:
     """Paces one kind of background work."""
 
     def __init__(self, rpc_counter: RpcCounter = RPC_COUNTER) -> None:
-        self._calls = rpc_counter
-        self._share = IDLE_SHARE
+        self._rpc_counter = rpc_counter
+        self._time_fraction = IDLE_SHARE
 
     async def pause(self, spent_s: float) -> None:
         """Pauses after a slice that took `spent_s`, long enough to keep the work within its share of time."""
-        start_s, start_cpu_s, start_calls = time.monotonic(), time.thread_time(), self._calls.count
-        await asyncio.sleep(min(spent_s * (1 / self._share - 1), MAX_PAUSE_S))
+        start_s, start_cpu_s, start_rpc_count = (
+            time.monotonic(),
+            time.thread_time(),
+            self._rpc_counter.count,
+        )
+        await asyncio.sleep(min(spent_s * (1 / self._time_fraction - 1), MAX_PAUSE_S))
         elapsed_s, cpu_s = time.monotonic() - start_s, time.thread_time() - start_cpu_s
-        new_calls = self._calls.count - start_calls
-        is_busy = cpu_s > BUSY_LOAD * elapsed_s or new_calls > BUSY_CALLS_PER_S * elapsed_s
-        self._share = BUSY_SHARE if is_busy else IDLE_SHARE
+        new_rpc_count = self._rpc_counter.count - start_rpc_count
+        is_busy = cpu_s > BUSY_LOAD * elapsed_s or new_rpc_count > BUSY_CALLS_PER_S * elapsed_s
+        self._time_fraction = BUSY_SHARE if is_busy else IDLE_SHARE

@@ -232,7 +232,7 @@ class RootChain:
     def find_mismatch(
         self, other_chain: Sequence[signing_key_pb2.RootSuccession]
     ) -> RootChainMismatch | None:
-        """Returns how `other_chain` conflicts with this chain, or None. `other_chain` must already have passed `check_chain`."""
+        """Returns how `other_chain` conflicts with this chain, or None. It must already have passed `check_chain`."""
         if not other_chain:
             return None
         includes_root_key = self.root_key in root_keys_in_chain(other_chain)

@@ -18,13 +18,13 @@ from federation.events.codec import BACKLOG_KINDS
 class StreamIndex:
     """The index of one stream's runs, in sequence order."""
 
-    __slots__ = ("_counts", "_last", "_offset", "_stamp", "_time_ms")
+    __slots__ = ("_counts", "_last_sequences", "_offsets", "_hlc_timestamps", "_commit_times_ms")
 
     def __init__(self) -> None:
-        self._last = array("Q")
-        self._offset = array("Q")
-        self._time_ms = array("Q")
-        self._stamp = array("Q")
+        self._last_sequences = array("Q")
+        self._offsets = array("Q")
+        self._commit_times_ms = array("Q")
+        self._hlc_timestamps = array("Q")
         self._counts = {kind: array("Q") for kind in BACKLOG_KINDS}
 
     def add(
@@ -38,38 +38,46 @@ class StreamIndex:
         """Appends a run from the commit at `offset`. `hlc_timestamp` is the HLC timestamp of the run's last event."""
         # Clamp timestamps from a writer whose clock is ahead.
         max_stamp = ms_to_hlc(time_ms + MAX_AHEAD_MS)
-        self._stamp.append(max(self.run_timestamp(len(self) - 1), min(hlc_timestamp, max_stamp)))
-        self._last.append(last_sequence)
-        self._offset.append(offset)
-        self._time_ms.append(time_ms)
+        self._hlc_timestamps.append(
+            max(self.run_timestamp(len(self) - 1), min(hlc_timestamp, max_stamp))
+        )
+        self._last_sequences.append(last_sequence)
+        self._offsets.append(offset)
+        self._commit_times_ms.append(time_ms)
         for kind, counts in self._counts.items():
             counts.append((counts[-1] if counts else 0) + kinds.get(kind, 0))
 
     def __len__(self) -> int:
-        return len(self._last)
+        return len(self._last_sequences)
 
     @property
     def _columns(self) -> tuple[array[int], ...]:
-        return (self._last, self._offset, self._time_ms, self._stamp, *self._counts.values())
+        return (
+            self._last_sequences,
+            self._offsets,
+            self._commit_times_ms,
+            self._hlc_timestamps,
+            *self._counts.values(),
+        )
 
     def last_sequence(self, run: int) -> int:
         """Returns the last sequence number of the run at the zero-based index `run`."""
-        return self._last[run]
+        return self._last_sequences[run]
 
     def find_run(self, sequence: int) -> int:
         """Returns the index of the run that contains an event, or the number of runs if no run contains it."""
-        return bisect_left(self._last, sequence)
+        return bisect_left(self._last_sequences, sequence)
 
     def first_run_after(self, hlc_timestamp: int) -> int:
         """Returns the index of the first run written after `hlc_timestamp`, or the number of runs if there is none."""
-        return bisect_right(self._stamp, hlc_timestamp)
+        return bisect_right(self._hlc_timestamps, hlc_timestamp)
 
     def run_timestamp(self, run: int) -> int:
         """Returns the highest timestamp up to the end of the run at index `run`, or 0 for a negative index.
 
         The result never decreases from one run to the next, even if a clock stepped back.
         """
-        return self._stamp[run] if run >= 0 else 0
+        return self._hlc_timestamps[run] if run >= 0 else 0
 
     def clamp_timestamp(self, run_index: int, hlc_timestamp: int) -> int:
         """Clamps an event's timestamp to the time range of the run that contains it."""
@@ -79,12 +87,12 @@ class StreamIndex:
 
     def floor_run_end(self, sequence: int) -> int:
         """Rounds `sequence` down to the end of a run. Returns 0 if no run ends at or before it."""
-        index = bisect_right(self._last, sequence)
-        return self._last[index - 1] if index else 0
+        index = bisect_right(self._last_sequences, sequence)
+        return self._last_sequences[index - 1] if index else 0
 
-    def columns(self, first: int, end: int) -> tuple[Sequence[int], ...]:
+    def columns(self, first_index: int, end_index: int) -> tuple[Sequence[int], ...]:
         """Returns a slice of the index as columns: last sequence numbers, offsets, times, timestamps and counts."""
-        return tuple(column[first:end] for column in self._columns)
+        return tuple(column[first_index:end_index] for column in self._columns)
 
     def extend(self, columns: Sequence[Sequence[int]]) -> None:
         """Appends runs in the format of `columns`."""
@@ -93,17 +101,19 @@ class StreamIndex:
 
     def find_offset(self, sequence: int) -> int | None:
         """Returns the offset of the commit that contains an event, or None if the event is not in the log."""
-        index = bisect_left(self._last, sequence)
-        return self._offset[index] if index < len(self._last) else None
+        index = bisect_left(self._last_sequences, sequence)
+        return self._offsets[index] if index < len(self._last_sequences) else None
 
     def require_offset(self, sequence: int) -> int:
         """Returns the offset of the commit that contains an event. Raises `IndexError` if it is not in the log."""
-        return self._offset[bisect_left(self._last, sequence)]
+        return self._offsets[bisect_left(self._last_sequences, sequence)]
 
     def last_sequence_in_commit(self, offset: int) -> int | None:
         """Returns the stream's last sequence number in the commit at `offset`, or None if it has no events there."""
-        index = bisect_right(self._offset, offset) - 1
-        return self._last[index] if index >= 0 and self._offset[index] == offset else None
+        index = bisect_right(self._offsets, offset) - 1
+        return (
+            self._last_sequences[index] if index >= 0 and self._offsets[index] == offset else None
+        )
 
     def last_before(self, time_ms: int) -> int:
         """Returns the sequence number of the last event committed locally before `time_ms`, or 0.
@@ -111,7 +121,7 @@ class StreamIndex:
         If the clock stepped back, the result can be too low, but never too high.
         """
         last_sequence = 0
-        for sequence, commit_ms in zip(self._last, self._time_ms, strict=True):
+        for sequence, commit_ms in zip(self._last_sequences, self._commit_times_ms, strict=True):
             if commit_ms >= time_ms:
                 break
             last_sequence = sequence
@@ -122,20 +132,20 @@ class StreamIndex:
 
         If there are no such events, returns the next unused sequence number.
         """
-        index = len(self._last)
-        while index and self._time_ms[index - 1] > time_ms:
+        index = len(self._last_sequences)
+        while index and self._commit_times_ms[index - 1] > time_ms:
             index -= 1
-        return (self._last[index - 1] if index else 0) + 1
+        return (self._last_sequences[index - 1] if index else 0) + 1
 
     def commit_time_ms(self, sequence: int) -> int | None:
         """Returns an event's local commit time, or None if the event is not in the log."""
-        index = bisect_left(self._last, sequence)
-        return self._time_ms[index] if index < len(self._last) else None
+        index = bisect_left(self._last_sequences, sequence)
+        return self._commit_times_ms[index] if index < len(self._last_sequences) else None
 
     def counts_after(self, sequence: int) -> dict[str, int]:
         """Returns the number of events after `sequence`, by kind. `sequence` must be the end of a run."""
-        index = bisect_right(self._last, sequence)
-        if index >= len(self._last):
+        index = bisect_right(self._last_sequences, sequence)
+        if index >= len(self._last_sequences):
             return dict.fromkeys(BACKLOG_KINDS, 0)
         return {
             kind: counts[-1] - (counts[index - 1] if index else 0)

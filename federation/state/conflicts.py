@@ -65,7 +65,7 @@ class ConflictLedger:
         self._recorded_dots: dict[Key, list[frozenset[Dot]]] = {}
 
     def record_concurrent(self, key: Key, concurrent_writes: Siblings) -> None:
-        """Updates a key's conflict after a merge. An empty `concurrent_writes` means that there is no longer a conflict."""
+        """Updates a key's conflict after a merge. An empty `concurrent_writes` means that the conflict has ended."""
         if not concurrent_writes:
             self.open_keys.pop(key, None)
             return

@@ -223,10 +223,12 @@ class FederationState:
             if stream.origin.controller == self.controller and stream.lane is not Lane.AUDIT
         }
 
-    def control_offsets_within(self, first: int, last_offset: int) -> frozenset[int]:
-        """Returns the offsets from `first` to `last_offset`, inclusive, whose commits contain control events."""
+    def control_offsets_within(self, first_offset: int, last_offset: int) -> frozenset[int]:
+        """Returns the offsets from `first_offset` to `last_offset`, inclusive, whose commits contain control events."""
         offsets = self.control_offsets
-        return frozenset(offsets[bisect_left(offsets, first) : bisect_right(offsets, last_offset)])
+        return frozenset(
+            offsets[bisect_left(offsets, first_offset) : bisect_right(offsets, last_offset)]
+        )
 
     def subjects_of(self, domain: str, kind: str) -> Iterator[str]:
         """Returns the names of all resources of one kind ("nodes", "policies", …) ever written in a domain."""

@@ -316,11 +316,13 @@ def _intern_stream(stream_numbers: dict[StreamId, int], streams: Any, stream: St
     return number
 
 
-def _encode_index_part(stream: StreamId, first: int, columns: Sequence[Sequence[int]]) -> bytes:
+def _encode_index_part(
+    stream: StreamId, first_index: int, columns: Sequence[Sequence[int]]
+) -> bytes:
     last_sequences, offsets, times_ms, hlc_timestamps, *counts = columns
     return snapshot_pb2.StreamIndexPart(
         stream=stream_to_message(stream),
-        first=first,
+        first=first_index,
         last_sequence=last_sequences,
         offset=offsets,
         time_ms=times_ms,
@@ -330,9 +332,9 @@ def _encode_index_part(stream: StreamId, first: int, columns: Sequence[Sequence[
 
 
 def _encode_requests_part(
-    requests: IdempotencyCache, first: int, entries: Sequence[tuple[bytes, bytes]]
+    requests: IdempotencyCache, first_index: int, entries: Sequence[tuple[bytes, bytes]]
 ) -> bytes:
-    part = snapshot_pb2.RequestsPart(first=first)
+    part = snapshot_pb2.RequestsPart(first=first_index)
     stream_numbers: dict[StreamId, int] = {}
     for digest, packed in entries:
         outcome = requests.unpack(packed)
@@ -348,8 +350,8 @@ def _encode_requests_part(
     return part.SerializeToString()
 
 
-def _encode_audit_part(first: int, entries: Sequence[AuditItem]) -> bytes:
-    part = snapshot_pb2.AuditPart(first=first)
+def _encode_audit_part(first_index: int, entries: Sequence[AuditItem]) -> bytes:
+    part = snapshot_pb2.AuditPart(first=first_index)
     stream_numbers: dict[StreamId, int] = {}
     for stream, sequence, encoded_event in entries:
         number = _intern_stream(stream_numbers, part.streams, stream)

@@ -82,7 +82,7 @@ class ChildForkDetector:
         positions: Iterable[sync_pb2.StreamPosition],
         rejected_versions: Iterable[RejectedVersion],
     ) -> LogQuery[None]:
-        """Compares the manifest's stream positions with the local log. `rejected_versions` lists previously rejected forks."""
+        """Compares the manifest's stream positions with the local log. `rejected_versions` lists rejected forks."""
         state, scope = self._state, self._scope
         rejected_ends = {fork.head.chain_hash: fork.last_sequence for fork in rejected_versions}
         for position in positions:

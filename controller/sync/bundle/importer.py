@@ -176,7 +176,7 @@ class BundleImporter:
             peer = self._check_manifest(manifest)
             scope = get_link_scope(self._replica.config, self._replica.state, peer.controller)
             self._check_roots(manifest)
-            own_stream_checker = child_forks = None
+            own_stream_checker = fork_detector = None
             if peer.is_parent and not check_only:
                 own_stream_checker = OwnStreamChecker(self._replica, peer.controller)
                 await own_stream_checker.check_positions(manifest.held)
@@ -184,14 +184,14 @@ class BundleImporter:
                 if not self._replica.state.keys.is_retired(peer.controller, reader.key_id):
                     await drop_rejected_forks(self._replica, manifest)
             elif not check_only:
-                child_forks = ChildForkDetector(scope, self._replica.incarnation)
+                fork_detector = ChildForkDetector(scope, self._replica.incarnation)
                 previously_rejected = self._ledger.rejected_versions(peer.controller)
                 await search_log(
-                    self._replica, child_forks.start(manifest.held, previously_rejected)
+                    self._replica, fork_detector.start(manifest.held, previously_rejected)
                 )
             checker = BundleChecker(scope)
             result = self.imported = await self._verify(
-                reader, peer, checker, own_stream_checker, child_forks
+                reader, peer, checker, own_stream_checker, fork_detector
             )
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
@@ -287,7 +287,7 @@ class BundleImporter:
         peer: BundlePeer,
         checker: BundleChecker,
         own_stream_checker: OwnStreamChecker | None,
-        child_forks: ChildForkDetector | None,
+        fork_detector: ChildForkDetector | None,
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and checks it against the log, without applying its events."""
         manifest = reader.manifest
@@ -317,9 +317,9 @@ class BundleImporter:
                 ):
                     await own_stream_checker.add_run(run)
                     status = RunStatus.APPLIED if status is RunStatus.ROLLBACK else status
-                if child_forks is not None:
-                    await search_log(self._replica, child_forks.add_run(run))
-                    if status is RunStatus.ROLLBACK and child_forks.covers(
+                if fork_detector is not None:
+                    await search_log(self._replica, fork_detector.add_run(run))
+                    if status is RunStatus.ROLLBACK and fork_detector.covers(
                         stream_from_message(run.stream)
                     ):
                         continue
@@ -335,11 +335,11 @@ class BundleImporter:
             self.done = reader.read_bytes
         if own_stream_checker is not None:
             await own_stream_checker.repair()
-        if child_forks is not None:
-            await repair_from_child(self._replica, child_forks, peer.controller)
-            if child_forks.needs_full_bundle and manifest.volume == manifest.volumes:
+        if fork_detector is not None:
+            await repair_from_child(self._replica, fork_detector, peer.controller)
+            if fork_detector.needs_full_bundle and manifest.volume == manifest.volumes:
                 raise full_bundle_required_error(peer.controller)
-            self._rejected_forks = child_forks.rejected
+            self._rejected_forks = fork_detector.rejected
         gaps = (gap for gap in checker.missing.values() if gap.stream not in self._rejected_forks)
         for gap in islice(gaps, MAX_REPORTED_GAPS):
             result.missing.add(
