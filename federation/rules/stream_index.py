@@ -18,7 +18,7 @@ from federation.events.codec import BACKLOG_KINDS
 class StreamIndex:
     """The index of one stream's runs, in sequence order."""
 
-    __slots__ = ("_counts", "_last_sequences", "_offsets", "_hlc_timestamps", "_commit_times_ms")
+    __slots__ = ("_commit_times_ms", "_counts", "_hlc_timestamps", "_last_sequences", "_offsets")
 
     def __init__(self) -> None:
         self._last_sequences = array("Q")
