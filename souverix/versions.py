@@ -121,7 +121,8 @@ def explain_irreversible(
     irreversible_versions: Mapping[str, str],
     replaced: Iterable[tuple[str, str]] = (),
 ) -> str:
-    """Returns why a change from `running_version` to `desired_version` would cross an irreversible release, or an empty string.
+    """Returns why a change from `running_version` to `desired_version` would cross an irreversible release, or
+    an empty string.
 
     `irreversible_versions` maps each such version to its reason. A change crosses one if wanted < version <= running.
     `replaced` holds the previous and the new version of the component's recent updates. It orders versions that

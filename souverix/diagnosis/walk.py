@@ -31,7 +31,7 @@ class AddressProbe:
     ) -> None:
         self._destination = destination
         self._subject = f"{destination.name} {address}"
-        #: Findings from name resolution and proxy selection, which precede the route tests.
+        #: Findings from name resolution and proxy selection, which precede the route probes.
         self._dns_finding = Finding(
             CheckStep.NAME, CheckOutcome.OK, "no DNS lookup needed for an IP address"
         )
@@ -41,12 +41,14 @@ class AddressProbe:
             *self._proxy_routes(address, environment),
         ]
         # After a redirect, the leader's certificate must be valid for the standby's address.
-        tests = [
+        route_probes = [
             RouteProbe(destination, replace(route, address=hinted_by or address), timeout_s)
             for route in routes
         ]
         with ThreadPoolExecutor(MAX_TARGETS + 1) as pool:
-            self.tests = sorted(pool.map(RouteProbe.run, tests), key=_route_rank, reverse=True)
+            self.route_probes = sorted(
+                pool.map(RouteProbe.run, route_probes), key=_route_rank, reverse=True
+            )
 
     def _direct_routes(self, address: str, timeout_s: float) -> list[Route]:
         host = split_host_port(address)[0]
@@ -80,16 +82,16 @@ class AddressProbe:
     def findings(self) -> list[Finding]:
         """Returns the findings for the most successful route, plus any problems with the other routes."""
         results = [self._dns_finding, *self._unusable_proxy]
-        if self.tests:
-            best_probe, *other_probes = self.tests
+        if self.route_probes:
+            best_probe, *other_probes = self.route_probes
             if best_probe.route.proxy is not None:
                 results = [self._summarize_direct_routes(other_probes), *best_probe.findings]
             else:
                 results += best_probe.findings
                 results += (
-                    _as_warning(test)
-                    for test in other_probes
-                    if best_probe.has_passed > test.has_passed
+                    _as_warning(probe)
+                    for probe in other_probes
+                    if best_probe.has_passed > probe.has_passed
                 )
         if self._unusable_proxy and all(finding.step is not CheckStep.TLS for finding in results):
             # No direct route works, so the proxy is needed.
@@ -102,11 +104,11 @@ class AddressProbe:
             for finding in (*results, *self._skipped_checks(results))
         ]
 
-    def _summarize_direct_routes(self, direct_tests: Sequence[RouteProbe]) -> Finding:
-        if any(test.has_passed for test in direct_tests):
+    def _summarize_direct_routes(self, direct_probes: Sequence[RouteProbe]) -> Finding:
+        if any(probe.has_passed for probe in direct_probes):
             return Finding(CheckStep.ROUTE, CheckOutcome.OK, "a direct connection also works")
         return _report_no_direct_route(
-            [self._dns_finding, *(test.findings[-1] for test in direct_tests)]
+            [self._dns_finding, *(probe.findings[-1] for probe in direct_probes)]
         )
 
     def _skipped_checks(self, findings: Sequence[Finding]) -> Iterator[Finding]:
@@ -128,18 +130,22 @@ def diagnose_destination(
     `environment` provides the proxy variables. `timeout_s` applies to each check.
     """
 
-    def test(address: str, hinted_by: str = "") -> AddressProbe:
+    def probe_address(address: str, hinted_by: str = "") -> AddressProbe:
         return AddressProbe(destination, address, environment, timeout_s, hinted_by)
 
     with ThreadPoolExecutor(MAX_TARGETS) as pool:
-        addresses = list(pool.map(test, destination.addresses))
-    if len(addresses) == 1 and not _reaches_leader(addresses):
-        addresses += [test(*hint) for hint in _leader_hints(addresses[0], destination)[:1]]
-    if _reaches_leader(addresses):
-        return as_warnings(finding for result in addresses for finding in result.findings())
+        address_probes = list(pool.map(probe_address, destination.addresses))
+    if len(address_probes) == 1 and not _reaches_leader(address_probes):
+        address_probes += [
+            probe_address(*hint) for hint in _leader_hints(address_probes[0], destination)[:1]
+        ]
+    if _reaches_leader(address_probes):
+        return as_warnings(finding for probe in address_probes for finding in probe.findings())
     # Report first the address that passed the most checks.
-    addresses.sort(key=lambda result: max(map(_route_rank, result.tests), default=()), reverse=True)
-    findings = [finding for result in addresses for finding in result.findings()]
+    address_probes.sort(
+        key=lambda probe: max(map(_route_rank, probe.route_probes), default=()), reverse=True
+    )
+    findings = [finding for probe in address_probes for finding in probe.findings()]
     if all(finding.outcome is not CheckOutcome.FAILED for finding in findings):
         fix = (
             f"add the leader's address to {destination.setting}; if there is no leader, run doctor on "
@@ -183,30 +189,30 @@ def check_link_role(response: Answer, fix: str) -> Finding:
     )
 
 
-def _route_rank(test: RouteProbe) -> tuple[int, ...]:
+def _route_rank(probe: RouteProbe) -> tuple[int, ...]:
     """Returns a sort key that is highest for routes that reach the leader.
 
     A route that rejects the caller ranks higher than one that reaches a standby, because it is more informative.
     """
-    if test.has_passed:
-        is_standby = test.answer is not None and test.answer.HasField("standby")
-        return (not is_standby, _STEP_ORDER.index(CheckStep.TLS), not test.route.proxy)
-    return (False, _STEP_ORDER.index(test.findings[-1].step), not test.route.proxy)
+    if probe.has_passed:
+        is_standby = probe.answer is not None and probe.answer.HasField("standby")
+        return (not is_standby, _STEP_ORDER.index(CheckStep.TLS), not probe.route.proxy)
+    return (False, _STEP_ORDER.index(probe.findings[-1].step), not probe.route.proxy)
 
 
 def _reaches_leader(address_probes: Sequence[AddressProbe]) -> bool:
     return any(
         _route_rank(route_probe)[0]
         for address_probe in address_probes
-        for route_probe in address_probe.tests
+        for route_probe in address_probe.route_probes
     )
 
 
-def _leader_hints(address: AddressProbe, destination: Destination) -> list[tuple[str, str]]:
+def _leader_hints(address_probe: AddressProbe, destination: Destination) -> list[tuple[str, str]]:
     """Returns a (leader address, standby address) pair for each usable redirect from a standby."""
     return [
         (leader_address, route_probe.route.address)
-        for route_probe in address.tests
+        for route_probe in address_probe.route_probes
         if route_probe.answer is not None
         and (leader_address := route_probe.answer.standby.leader_address)
         and is_usable_hint(leader_address, route_probe.route, destination.tls is not None)

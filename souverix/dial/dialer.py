@@ -175,7 +175,8 @@ class Dialer:
         return route, attempt.certificate.result()
 
     def record_rejection(self, route: Route, leader_hint: str = "") -> bool:
-        """Records that a server rejected the caller. `leader_hint` is the leader address that the server suggested, if any.
+        """Records that a server rejected the caller. `leader_hint` is the leader address that the server
+        suggested, if any.
 
         Returns True if this round has an untried route, in which case the caller should reconnect without backoff.
         """

@@ -18,8 +18,8 @@ MAX_REPLICAS = 16
 def is_direct(
     route: Route, known_addresses: Sequence[str], advertised_addresses: Sequence[str]
 ) -> bool:
-    """Returns whether a route leads directly to a replica, at an `advertised_addresses` or previously learned (`known_addresses`)
-    address.
+    """Returns whether a route leads directly to a replica, at an `advertised_addresses` or previously learned
+    (`known_addresses`) address.
     """
     return (
         route.address in (*advertised_addresses, *known_addresses)
@@ -39,9 +39,9 @@ def learn_addresses(
     """Returns the new list of learned addresses, which are dialled in addition to the configured addresses.
 
     Args:
-        configured: Addresses from the configuration file.
-        known: Previously learned addresses.
-        advertised: Replica addresses that the controller just sent.
+        configured_addresses: Addresses from the configuration file.
+        known_addresses: Previously learned addresses.
+        advertised_addresses: Replica addresses that the controller just sent.
         route: The route of the current connection. Its address works, so it is never dropped.
         direct: The result of `is_direct`. If false, no new addresses are learned.
         uses_tls: Whether connections use TLS. Without TLS, only loopback addresses are learned.

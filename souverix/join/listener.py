@@ -152,7 +152,7 @@ async def call_controller(
     Args:
         addresses: Enrollment listeners, as HOST:PORT.
         domain: The domain that the controller must serve, or None to accept any domain.
-        pinned: The trusted root CAs and the expected domain path.
+        pinned_roots: The trusted root CAs and the expected domain path.
         call: Called with the verified controller and its JoinService stub.
         now: Returns the time at which certificates must be valid.
 
@@ -255,7 +255,7 @@ def verify_issued_certificate(
     """Verifies that an issued certificate matches the request, and returns it. Raises JoinRejected.
 
     Args:
-        issued: The controller's response.
+        issued_certificate: The controller's response.
         roots: The trusted root CAs.
         key: The private key that the certificate must match.
         kinds: The acceptable identity kinds.

@@ -180,7 +180,8 @@ def create_host_agent(
 ) -> Agent:
     """Creates the agent for this host.
 
-    `describe_state` adds extra fields to the reported state. See `Agent` for `restart`, `plan`, `learn_addresses` and `on_rejected`.
+    `describe_state` adds extra fields to the reported state. See `Agent` for `restart`, `plan`,
+    `learn_addresses` and `on_rejected`.
     """
     get_tls = certificate.agent_tls if certificate else lambda: None
     uplink = Uplink(settings, state.path, get_tls, plan.addresses)

@@ -61,7 +61,7 @@ async def download(
 
     Args:
         addresses: The addresses of the replicas or relays to try.
-        tls: Returns the current TLS credentials, or None for plaintext.
+        get_tls: Returns the current TLS credentials, or None for plaintext.
         digest: The payload digest.
         offset: The first byte to download.
         limits: The link limits, which determine the chunk size and read-ahead. `limited_link` enforces them.

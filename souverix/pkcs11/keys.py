@@ -131,7 +131,7 @@ def read_ca_key(
     """Parses a P-256 CA key or a reference to one, without blocking. Raises `KeyUnreadable`.
 
     Args:
-        stored: A PEM private key, a key reference or a bare PKCS#11 URI.
+        key_data: A PEM private key, a key reference or a bare PKCS#11 URI.
         passphrase: The passphrase for an encrypted PEM key.
         public_key: The public key. Required for a bare URI.
         ask_pin: Prompts for the PIN if the URI has no pin-source.

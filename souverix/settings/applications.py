@@ -41,7 +41,9 @@ Environment = Annotated[dict[_Variable, _Value], max_entries(64)]
 
 
 def is_updater_satisfied(declared_updater: str, actual_updater: str) -> bool:
-    """Returns whether a component's actual updater satisfies the declared one. An empty `declared_updater` matches anything."""
+    """Returns whether a component's actual updater satisfies the declared one. An empty `declared_updater`
+    matches anything.
+    """
     return declared_updater in ("", actual_updater) or (declared_updater, actual_updater) == (
         REMOVED,
         PURGED,

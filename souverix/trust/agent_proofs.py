@@ -115,7 +115,7 @@ def replay_end_message(
     Args:
         token: The session token.
         last_sequence: The sequence number of the last report sent.
-        remaining: The number of reports still in the backlog.
+        remaining_reports: The number of reports still in the backlog.
         chain_hash: The final hash chain value.
     """
     return END_TAG + _encode_parts(token, str(last_sequence), str(remaining_reports)) + chain_hash

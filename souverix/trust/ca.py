@@ -133,7 +133,7 @@ class IssuingCa:
             key: The CA's private key.
             certificates: The CA's certificate, followed by its issuers.
             roots: The trusted root certificates.
-            at: The time at which the chain must be valid.
+            now: The time at which the chain must be valid.
         """
         chain = verify_ca_chain(certificates, roots, now)
         if key.public_key() != chain[0].public_key():
@@ -212,7 +212,7 @@ class IssuingCa:
         Args:
             public_key: The new CA's P-256 public key.
             domain: A subdomain of this CA's domain. A root CA may also specify its own domain.
-            at: The issue time.
+            now: The issue time.
             life: The lifetime, capped at this CA's expiry.
             permit_dns: DNS subtrees that the new CA may issue server names in, besides its domain's DNS name.
             may_delegate: Whether the new CA may issue further CA certificates.
@@ -264,7 +264,9 @@ class IssuingCa:
         )
 
     def _compute_expiry(self, now: datetime, lifetime: timedelta) -> datetime:
-        """Returns the expiry for a certificate issued at `now`, capped at the CA's own. Raises `CertificateRejected`."""
+        """Returns the expiry for a certificate issued at `now`, capped at the CA's own. Raises
+        `CertificateRejected`.
+        """
         check_time(self.certificate, now)
         return min(now + lifetime, self.certificate.not_valid_after_utc)
 

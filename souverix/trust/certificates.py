@@ -218,7 +218,8 @@ def verify_chain(
     roots: Iterable[x509.Certificate],
     verify_time: datetime,
 ) -> Chain:
-    """Verifies a chain from the leaf, `certificates[0]`, to one of `roots` at time `verify_time`. Raises `CertificateRejected`.
+    """Verifies a chain from the leaf, `certificates[0]`, to one of `roots` at time `verify_time`. Raises
+    `CertificateRejected`.
 
     The intermediates may be in any order, but an unrelated certificate causes the chain to be rejected.
 

@@ -133,7 +133,7 @@ def decrypt_secrets(
         document: The JSON document or value.
         key: The private key or keys to decrypt with.
         path: The field path of `document`, if it is nested.
-        delivered: Domain secrets that were re-encrypted for `key`, by secret ID.
+        delivered_secrets: Domain secrets that were re-encrypted for `key`, by secret ID.
     """
     if isinstance(document, dict):
         return {
@@ -179,11 +179,11 @@ def conceal_secrets(
 
     Args:
         document: The actual configuration, in plaintext.
-        secret: The fields that may contain secrets.
-        declared: The desired configurations that `document` may derive from, with their secrets encrypted.
+        secret_fields: The fields that may contain secrets.
+        declared_values: The desired configurations that `document` may derive from, with their secrets encrypted.
         key: The node's private key or keys.
         path: The field path of `document`, if it is nested.
-        delivered: Domain secrets that were re-encrypted for `key`, by secret ID.
+        delivered_secrets: Domain secrets that were re-encrypted for `key`, by secret ID.
     """
     if isinstance(document, dict) and secret_fields:
         declared_objects: list[dict[str, Json]] = [

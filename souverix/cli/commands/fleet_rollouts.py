@@ -27,8 +27,8 @@ def preview_policy_change(
     *,
     thorough: bool,
 ) -> policy_pb2.PreviewPolicyResponse:
-    """Previews a policy change, assuming that the `earlier_changes` changes and the policies named in `blockers` have finished
-    rolling out.
+    """Previews a policy change, assuming that the `earlier_changes` changes and the policies named in
+    `blockers` have finished rolling out.
 
     Raises BadInput if the policy is invalid, and ApiError if the controller cannot compute a plan.
     """
@@ -68,7 +68,8 @@ def find_prune_blockers(
 ) -> list[str]:
     """Returns the policies that must finish rolling out before `change` can delete its policy. Raises ApiError.
 
-    `pending_changes` lists the changes in the current `apply` run that have not taken effect yet, including failed changes.
+    `pending_changes` lists the changes in the current `apply` run that have not taken effect yet, including
+    failed changes.
     """
     if change.kind is not POLICIES or change.after is not None:
         return []

@@ -176,7 +176,7 @@ def verify_audit(
     Args:
         file: The export. Must be seekable.
         root_key: The public key of any current or former root in the export's root chain.
-        advance: Progress callback, called with the number of events just read.
+        on_progress: Progress callback, called with the number of events just read.
 
     Raises:
         InvalidBundle: If the file is corrupt, truncated, not an audit log export, not signed by its stated exporter, or

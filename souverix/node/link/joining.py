@@ -96,7 +96,7 @@ async def enroll(
 
     Args:
         addresses: Enrollment listeners, as HOST:PORT.
-        pinned: The trusted root CAs.
+        pinned_roots: The trusted root CAs.
         token: The token, as DOMAIN.ID.SECRET.
         node: The ID to enroll under.
         key: The private key to certify.

@@ -210,8 +210,9 @@ class NodeSecrets:
     def encrypt_config(self, config: str, declared_configs: Iterable[str]) -> str:
         """Returns the configuration with its secrets encrypted, so that it can be reported.
 
-        `declared_configs` lists the declared configurations that it may derive from, most likely first. Empty strings are
-        ignored. Raises OSError, or SecretUnreadable if the secrets key or the secret field list cannot be read.
+        `declared_configs` lists the declared configurations that it may derive from, most likely first. Empty
+        strings are ignored. Raises OSError, or SecretUnreadable if the secrets key or the secret field list
+        cannot be read.
         """
         candidates = list(dict.fromkeys(filter(None, declared_configs)))
         fields = self._secret_fields(candidates) if config else {}

@@ -136,7 +136,9 @@ class Installation:
                     yield f"{self._directory} overlaps with {path}, which is used by {name}"
 
     def remove(self, work_dir: Path, *, purge: bool) -> CallResult:
-        """Runs the updater's `remove` in `work_dir` and deletes the installed files. If `purge`, also deletes the data."""
+        """Runs the updater's `remove` in `work_dir` and deletes the installed files. If `purge`, also deletes
+        the data.
+        """
         setups = self.read()
         if setups.current.updater == PURGED:
             return CallResult(0, "")

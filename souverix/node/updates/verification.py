@@ -179,7 +179,7 @@ class ReleaseGate:
 
         Args:
             update: The update in progress, from the untrusted record.
-            desired: The update's target, or its rollback target during a rollback.
+            desired_target: The update's target, or its rollback target during a rollback.
             measure: Inspects the component, to establish a trusted rollback target.
             is_soaking: Whether an earlier update is soaking. Its rollback target is kept until a release is admitted.
 

@@ -63,7 +63,7 @@ def sign_envelope(
         payload_type: The DSSE payload type, which the signature also covers.
         payload: The content to sign.
         key: The signing key.
-        others: Existing signatures over the same payload to include in the envelope.
+        other_signatures: Existing signatures over the same payload to include in the envelope.
     """
     message = encode_pae(payload_type, payload)
     if isinstance(key, ed25519.Ed25519PrivateKey):

@@ -346,7 +346,9 @@ def verify(
 def _check_gaps(
     session: Session, gaps: Sequence[audit_pb2.AuditGap], accepted_gap_ids: Collection[str]
 ) -> None:
-    """Prints the unaudited writes in each gap. Raises `AuditLogIncomplete` unless every gap ID is in `accepted_gap_ids`."""
+    """Prints the unaudited writes in each gap. Raises `AuditLogIncomplete` unless every gap ID is in
+    `accepted_gap_ids`.
+    """
     if session.output.is_table:
         for gap in gaps:
             session.output.line(

@@ -124,7 +124,9 @@ def _format_edge_arrow(edge: graph_pb2.Edge, *, outwards: bool) -> Text:
 
 
 def format_edge(edge: graph_pb2.Edge, previous_edge: graph_pb2.Edge | None = None) -> Text:
-    """Formats an edge with its endpoints and health, showing the transition if the health differs from `previous_edge`."""
+    """Formats an edge with its endpoints and health, showing the transition if the health differs from
+    `previous_edge`.
+    """
     text = Text(f"{escape_unprintable(edge_source(edge))} → {escape_unprintable(edge.to)}  ")
     text.append(enum_field_name(edge, "type").lower(), style="cyan")
     old_health = edge_health(previous_edge) if previous_edge is not None else ""

@@ -166,7 +166,7 @@ class ConfigFiles:
         """Renders the templates, validates the result, and records it as the staged generation.
 
         Args:
-            desired: The target to stage. Its version is empty if only the configuration changes.
+            desired_target: The target to stage. Its version is empty if only the configuration changes.
             update: The update in progress.
             release: The directory of the unpacked release, if any.
             config: The configuration as canonical JSON, with secrets in plaintext.

@@ -27,7 +27,9 @@ class TemplateSources:
     """The templates and values of a component. The constructor and all methods raise ValueError and OSError."""
 
     def __init__(self, settings: ComponentSettings, release_dir: Path | None, config: str) -> None:
-        """`release_dir` is the directory of an unpacked release. `config` is canonical JSON with secrets in plaintext."""
+        """`release_dir` is the directory of an unpacked release. `config` is canonical JSON with secrets in
+        plaintext.
+        """
         self.release = release_dir
         manifest, self._release_templates = Manifest(), {}
         if release_dir is not None and os.path.lexists(release_dir / MANIFEST_FILE):
@@ -61,7 +63,9 @@ class TemplateSources:
     def build_file(
         self, path: str, text: str, original_file: File | None, *, is_private: bool
     ) -> File:
-        """Builds a file with the mode and owner from the manifest, defaulting to `original_file`'s. Raises ValueError."""
+        """Builds a file with the mode and owner from the manifest, defaulting to `original_file`'s. Raises
+        ValueError.
+        """
         spec = self.manifest.files.get(path, FileDeclaration())
         defaults = original_file or File(content="", mode=0o644, uid=os.geteuid(), gid=os.getegid())
         if defaults.mode & 0o111:
