@@ -18,8 +18,8 @@ MAX_REPLICAS = 16
 def is_direct(
     route: Route, known_addresses: Sequence[str], advertised_addresses: Sequence[str]
 ) -> bool:
-    """Returns whether a route leads directly to a replica, at an `advertised_addresses` or previously learned
-    (`known_addresses`) address.
+    """Returns whether a route leads directly to a replica, at an advertised or previously learned
+    address.
     """
     return (
         route.address in (*advertised_addresses, *known_addresses)

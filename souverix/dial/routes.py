@@ -163,7 +163,7 @@ class RouteHistory:
         )
 
     def is_other_transport(self, route: Route, running_route: Route) -> bool:
-        """Returns whether `route` duplicates the `running_route` attempt over a different transport (IPv4, IPv6
+        """Returns whether `route` duplicates `running_route` over a different transport (IPv4, IPv6
         or proxy).
 
         Always false unless `running_route` uses the transport that last worked for the address.

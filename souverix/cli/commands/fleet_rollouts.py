@@ -27,7 +27,7 @@ def preview_policy_change(
     *,
     thorough: bool,
 ) -> policy_pb2.PreviewPolicyResponse:
-    """Previews a policy change, assuming that the `earlier_changes` changes and the policies named in
+    """Previews a policy change, assuming that `earlier_changes` and the policies named in
     `blockers` have finished rolling out.
 
     Raises BadInput if the policy is invalid, and ApiError if the controller cannot compute a plan.

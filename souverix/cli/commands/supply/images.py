@@ -204,7 +204,8 @@ class _ImageImporter:
             )
         if existing_spec.digest != new_spec.digest:
             raise BadInput(
-                f"{existing_spec.component} {existing_spec.version} is permanently bound to {existing_spec.digest}, but the "
+                f"{existing_spec.component} {existing_spec.version} is permanently bound to "
+                f"{existing_spec.digest}, but the "
                 f"reference resolves to {new_spec.digest}",
                 "if the tag was moved intentionally, import the image with a new --component-version",
             )
