@@ -137,7 +137,7 @@ class CertificateAuthenticator:
         self.former_domains = FormerDomains(state, self._own_domain, moves)
         self._state = state
         self._now = now
-        self._verified: dict[bytes, ClientIdentity] = {}
+        self._identity_cache: dict[bytes, ClientIdentity] = {}
         #: The CA chain of every issuer that has been accepted since the CAs last changed.
         self._ca_chains: dict[_IssuerKey, tuple[CertificateRef, ...]] = {}
         self._calls = ActiveCalls(now, self._recheck_client)
@@ -174,7 +174,7 @@ class CertificateAuthenticator:
 
         Raises `ClientRejected`.
         """
-        if leaf_pem in self._verified:
+        if leaf_pem in self._identity_cache:
             return self._authenticate_leaf(leaf_pem)
         try:
             # Normalise the PEM, so that surrounding text cannot create additional cache entries.
@@ -210,7 +210,7 @@ class CertificateAuthenticator:
         return ""
 
     def _verify_cached(self, leaf_pem: bytes) -> ClientIdentity:
-        client = self._verified.get(leaf_pem)
+        client = self._identity_cache.get(leaf_pem)
         if client is None or not client.not_before <= self._now() <= client.not_after:
             client = self._verify(leaf_pem)
         return client
@@ -221,7 +221,7 @@ class CertificateAuthenticator:
         Signatures cannot become invalid, so full verification is repeated for only one client per issuer.
         """
         ca_chain = self._ca_chains.get(_issuer_key(client))
-        if ca_chain is not None and client.leaf not in self._verified:
+        if ca_chain is not None and client.leaf not in self._identity_cache:
             chain = (client.issued_chain[0], *ca_chain)
             self._cache(replace(client, issued_chain=chain, key_proofs=()))
         self._check(replace(self._verify_cached(client.leaf), key_proofs=client.key_proofs))
@@ -266,9 +266,9 @@ class CertificateAuthenticator:
 
         Args:
             der: The certificate, in DER.
-            recovery: How far outside its validity period the certificate is still accepted. This applies at both ends,
+            recovery_period: How far outside its validity period the certificate is still accepted. This applies at both ends,
                 because the issuer's clock may have been ahead.
-            withdrawn: A withdrawn CA to accept as the issuer. Pass it only if the client has given other proof of its
+            withdrawn_ca: A withdrawn CA to accept as the issuer. Pass it only if the client has given other proof of its
                 identity.
 
         Raises:
@@ -307,9 +307,9 @@ class CertificateAuthenticator:
         return client
 
     def _cache(self, client: ClientIdentity) -> None:
-        if len(self._verified) >= MAX_CACHED:
-            self._verified.clear()
-        self._verified[client.leaf] = client
+        if len(self._identity_cache) >= MAX_CACHED:
+            self._identity_cache.clear()
+        self._identity_cache[client.leaf] = client
 
     def trusted_cas(self, domain: str) -> list[x509.Certificate]:
         """Returns the CAs that may issue certificates to members of a domain."""
@@ -437,7 +437,7 @@ class CertificateAuthenticator:
 
     def recheck(self) -> None:
         """Applies a CA change. New RPCs are affected immediately, and active RPCs are rechecked in the background."""
-        self._verified.clear()
+        self._identity_cache.clear()
         self._ca_chains.clear()
         self._recheck_calls()
 

@@ -56,7 +56,7 @@ class OidcAuthenticator:
         self._domain = domain
         self._now = now
         #: Keyed by token digest, so that the cache contains no usable tokens. A token is retained only during its RPC.
-        self._verified: dict[bytes, TokenUser] = {}
+        self._user_cache: dict[bytes, TokenUser] = {}
         self._calls: ActiveCalls[TokenIdentity] = ActiveCalls(
             now, lambda identity: self.authenticate_token(identity.token)
         )
@@ -113,19 +113,19 @@ class OidcAuthenticator:
         if keys_changed:
             _log.info("reloaded the OIDC signing keys", extra={"file": str(self._keys.path)})
             self._log_skipped_keys()
-            self._verified.clear()
+            self._user_cache.clear()
             self._calls.recheck()
             self._unknown_key_at = None
 
     def authenticate_token(self, token: str) -> TokenIdentity:
         """Validates a token and returns its identity. Raises `ClientRejected`."""
         digest = hashlib.sha256(token.encode()).digest()
-        user = self._verified.get(digest)
+        user = self._user_cache.get(digest)
         if user is None or self._now() > user.not_after:
             user = self._verify(token)
-            if len(self._verified) >= MAX_CACHED:
-                self._verified.clear()
-            self._verified[digest] = user
+            if len(self._user_cache) >= MAX_CACHED:
+                self._user_cache.clear()
+            self._user_cache[digest] = user
         return TokenIdentity(
             user.principal, user.groups, user.issuer, user.not_after, self._domain, token
         )

@@ -45,7 +45,7 @@ class EtcdImporter:
             source: The log to copy. It must not be written to during the copy.
             records: The leader's metadata records, by name.
             token: The source's last fencing token.
-            progress: Called after each batch with the number of commits in the batch.
+            report_progress: Called after each batch with the number of commits in the batch.
 
         Raises:
             LogRequestRejected: If the prefix contains a different log.
@@ -57,8 +57,8 @@ class EtcdImporter:
         # Remove any leftovers from an earlier attempt.
         await self._write(
             claim,
-            delete_range(layout.commits, layout.commit_key(start.next_offset)),
-            delete_range(layout.commit_key(head.next_offset), prefix_end(layout.commits)),
+            delete_range(layout.commits_prefix, layout.commit_key(start.next_offset)),
+            delete_range(layout.commit_key(head.next_offset), prefix_end(layout.commits_prefix)),
             delete_range(layout.records, prefix_end(layout.records)),
             put(layout.token_base, b"%d" % token),
         )
@@ -100,7 +100,7 @@ class EtcdImporter:
                 conditions.append(value_is(layout.incoming, existing_claim[0].value))
             else:
                 existing_commits = await self._etcd.range(
-                    layout.commits, prefix_end(layout.commits), limit=1
+                    layout.commits_prefix, prefix_end(layout.commits_prefix), limit=1
                 )
                 can_claim = not existing_commits.kvs
                 conditions += [created_at(layout.incoming, 0), created_at(layout.start, 0)]

@@ -25,7 +25,7 @@ class KeyLayout:
         #: The position of the first commit in etcd. Absent if the log has never been trimmed.
         self.start = f"{prefix}/start".encode()
         #: Prefix for each replica's archived offset.
-        self.archived = f"{prefix}/archived/".encode()
+        self.archived_prefix = f"{prefix}/archived/".encode()
         #: Prefix for the metadata records that a leader stores for its successors.
         self.records = f"{prefix}/records/".encode()
         #: Prefix for each replica's addresses.
@@ -33,11 +33,11 @@ class KeyLayout:
         #: Prefix for the replicas' liveness keys, which are attached to leases.
         self.alive = f"{prefix}/alive/".encode()
         #: Prefix for the commits.
-        self.commits = f"{prefix}/log/".encode()
+        self.commits_prefix = f"{prefix}/log/".encode()
 
     def commit_key(self, offset: int) -> bytes:
         """Return the key of the commit at an offset."""
-        return b"%s%016x" % (self.commits, offset)
+        return b"%s%016x" % (self.commits_prefix, offset)
 
     def incarnation_key(self, cluster_id: int) -> bytes:
         """Return the key that stores the highest incarnation number announced after a restore into this cluster."""
@@ -45,12 +45,12 @@ class KeyLayout:
 
     def parse_offset(self, key: bytes) -> int:
         """Parse the offset from a commit key. Raises LogCorrupt."""
-        digits = key[len(self.commits) :]
+        digits = key[len(self.commits_prefix) :]
         try:
             offset = int(digits, 16)
         except ValueError:
             offset = -1
-        if offset < 0 or b"%016x" % offset != digits or not key.startswith(self.commits):
+        if offset < 0 or b"%016x" % offset != digits or not key.startswith(self.commits_prefix):
             raise LogCorrupt(
                 f"unexpected etcd key {key!r} in the log's commit range; delete the key"
             )

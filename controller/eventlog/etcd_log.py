@@ -127,7 +127,7 @@ class EtcdLog:
         Raises `LogCorrupt` if the prefix contains commits but no head, and `LogUnavailable` during an import.
         """
         encoded_head = encode_head(head)
-        key, commits = self._layout.head, self._layout.commits
+        key, commits = self._layout.head, self._layout.commits_prefix
         with as_log_errors():
             await self._etcd.open()
             existing_head = await self._etcd.range(key)
@@ -290,7 +290,7 @@ class EtcdLog:
             created_at(key, 0) if is_first_trim else value_is(key, encode_head(expected_head)),
         ]
         delete_commits = delete_range(
-            self._layout.commits, self._layout.commit_key(start.next_offset)
+            self._layout.commits_prefix, self._layout.commit_key(start.next_offset)
         )
         failure_ops = [get(key), get(self._layout.leadership)]
         reply = await self._propose_until_resolved(
@@ -359,11 +359,11 @@ class EtcdLog:
         """Implements StoredLog.publish_archived_offset."""
         self._check_disk_space()
         with as_log_errors():
-            await self._etcd.put(self._layout.archived + replica.encode(), b"%d" % offset)
+            await self._etcd.put(self._layout.archived_prefix + replica.encode(), b"%d" % offset)
 
     async def archived_offsets(self) -> dict[str, int]:
         """Implements StoredLog.archived_offsets."""
-        prefix = self._layout.archived
+        prefix = self._layout.archived_prefix
         with as_log_errors():
             reply = await self._etcd.range(prefix, prefix_end(prefix))
         return {kv.key[len(prefix) :].decode(): int(kv.value) for kv in reply.kvs}

@@ -56,16 +56,16 @@ class CommitSizes:
     """Caches the sizes of consecutive commits, to convert a byte limit into the key limit that etcd requires."""
 
     def __init__(self) -> None:
-        self._first = 0
+        self._first_offset = 0
         self._sizes = array("I")
 
     def record(self, offset: int, size: int) -> None:
         """Record the size of a commit. The cache is reset if the offset is not contiguous with the cached range."""
-        end = self._first + len(self._sizes)
+        end = self._first_offset + len(self._sizes)
         if offset == end:
             self._sizes.append(size)
-        elif not self._first <= offset < end:
-            self._first = offset
+        elif not self._first_offset <= offset < end:
+            self._first_offset = offset
             self._sizes = array("I", (size,))
 
     def clear(self) -> None:
@@ -74,7 +74,7 @@ class CommitSizes:
 
     def count_fitting(self, first_offset: int, max_bytes: int) -> int:
         """Return how many commits starting at `first_offset` fit in `max_bytes` (at least 1), or 0 if unknown."""
-        index = first_offset - self._first
+        index = first_offset - self._first_offset
         if not 0 <= index < len(self._sizes):
             return 0
         count = total_bytes = 0
@@ -92,7 +92,7 @@ class CommitReader:
     def __init__(self, etcd: Etcd, layout: KeyLayout) -> None:
         self._etcd = etcd
         self._layout = layout
-        self._end = prefix_end(layout.commits)
+        self._range_end = prefix_end(layout.commits_prefix)
         self._page_commits = FIRST_PAGE_COMMITS
         self._sizes = CommitSizes()
         #: Prefetches the next page during sequential reads.
@@ -128,7 +128,7 @@ class CommitReader:
                 end = self._layout.commit_key(first_offset + limit)
                 page = await self._etcd.range(key, end, limit=limit)
                 if not page.kvs:
-                    page = await self._etcd.range(key, self._end, limit=1)
+                    page = await self._etcd.range(key, self._range_end, limit=1)
             except ReplyTooLarge:
                 self._page_commits = max(1, min(limit // 2, PAGE_BYTES // MAX_COMMIT_BYTES))
                 self._sizes.clear()
@@ -203,7 +203,7 @@ class CommitReader:
                         if page.kvs:
                             yield [self._verify_commit(chain, kv) for kv in page.kvs]
                 watch_stream = self._etcd.watch(
-                    self._layout.commits, self._end, start_revision=revision + 1
+                    self._layout.commits_prefix, self._range_end, start_revision=revision + 1
                 )
                 async with aclosing(watch_stream) as watch:
                     async for changes in watch:

@@ -67,7 +67,7 @@ class EtcdReplicas:
 
     async def delete(self, replica: str) -> None:
         """Deletes a replica's record, liveness key and archived offset."""
-        keys = (self._layout.replicas, self._layout.alive, self._layout.archived)
+        keys = (self._layout.replicas, self._layout.alive, self._layout.archived_prefix)
         with as_log_errors():
             await self._etcd.txn([], [delete_range(key + replica.encode(), b"") for key in keys])
 

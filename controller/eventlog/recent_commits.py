@@ -20,16 +20,16 @@ class RecentCommits:
 
     def __init__(self) -> None:
         self._commits: deque[tuple[event_pb2.Commit, int]] = deque()
-        self._bytes = 0
+        self._size_bytes = 0
 
     def add(self, commit: event_pb2.Commit, size_bytes: int) -> None:
         """Appends a commit, and evicts the oldest commits if the cache is full."""
         self._commits.append((commit, size_bytes))
-        self._bytes += size_bytes
+        self._size_bytes += size_bytes
         while len(self._commits) > MAX_RECENT_COMMITS or (
-            self._bytes > MAX_RECENT_BYTES and len(self._commits) > 1
+            self._size_bytes > MAX_RECENT_BYTES and len(self._commits) > 1
         ):
-            self._bytes -= self._commits.popleft()[1]
+            self._size_bytes -= self._commits.popleft()[1]
 
     def since(self, first_offset: int, max_bytes: int) -> list[event_pb2.Commit] | None:
         """Returns about `max_bytes` of commits starting at `first_offset`, or None on a cache miss."""

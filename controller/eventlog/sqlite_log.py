@@ -119,7 +119,7 @@ class SqliteLog:
         #: The fencing token and candidate of the last election, which may not have been persisted yet.
         self._pending_election: tuple[int, str] | None = None
         self._closed = False
-        self._appended = asyncio.Event()
+        self._append_event = asyncio.Event()
         self._leases: list[SqliteLeadershipLease] = []
 
     @property
@@ -162,8 +162,8 @@ class SqliteLog:
                 f"commit is too large ({len(commit)} bytes, limit {MAX_COMMIT_BYTES})"
             )
         new_head = await self._run(lambda: self._append(leadership, expected, commit))
-        self._appended.set()
-        self._appended = asyncio.Event()
+        self._append_event.set()
+        self._append_event = asyncio.Event()
         return new_head
 
     async def read(self, first_offset: int, max_bytes: int) -> list[CommitAt]:
@@ -225,7 +225,7 @@ class SqliteLog:
         """Implements Log.follow."""
         chain = ChainVerifier(first_offset)
         while True:
-            append_event = self._appended
+            append_event = self._append_event
             commits: list[CommitAt] = []
             with suppress(LogUnavailable):
                 commits = await self._run(lambda: self._read(chain, PAGE_BYTES))

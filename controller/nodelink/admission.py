@@ -66,7 +66,7 @@ class AdmissionSlots:
         self._queues = {
             stage: OrderedDict[asyncio.Future[None], None]() for stage in ReconnectStage
         }
-        self._held: set[asyncio.Future[None]] = set()
+        self._held_slots: set[asyncio.Future[None]] = set()
         self._is_scheduled = False
 
     @contextlib.asynccontextmanager
@@ -88,23 +88,27 @@ class AdmissionSlots:
             self._release(slot)
 
     def _release(self, slot: asyncio.Future[None]) -> None:
-        self._held.discard(slot)
+        self._held_slots.discard(slot)
         self._schedule()
 
     def _schedule(self) -> None:
-        if not self._is_scheduled and len(self._held) < MAX_SLOTS and any(self._queues.values()):
+        if (
+            not self._is_scheduled
+            and len(self._held_slots) < MAX_SLOTS
+            and any(self._queues.values())
+        ):
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._grant)
 
     def _grant(self) -> None:
         """Grants a batch of free slots to the highest-priority waiters."""
         self._is_scheduled = False
-        limit = min(MAX_SLOTS, len(self._held) + GRANTS_PER_ITERATION)
+        limit = min(MAX_SLOTS, len(self._held_slots) + GRANTS_PER_ITERATION)
         for queue in self._queues.values():
-            while queue and len(self._held) < limit:
+            while queue and len(self._held_slots) < limit:
                 slot, _ = queue.popitem(last=False)
                 if not slot.cancelled():
-                    self._held.add(slot)
+                    self._held_slots.add(slot)
                     slot.set_result(None)
         self._schedule()
 
@@ -138,13 +142,13 @@ class AdmissionQueue:
         self._links = links
         self._backlog_limiter = _RateLimit(behind_per_s) if behind_per_s else None
         self._in_sync_limiter = _RateLimit(in_sync_per_s) if in_sync_per_s else None
-        self._waiting: dict[Hashable, asyncio.Timeout] = {}
+        self._waiter_timeouts: dict[Hashable, asyncio.Timeout] = {}
         self._storm_detector = TokenBucket(STORM_PER_S, STORM_PER_S, time.monotonic())
 
     @property
     def waiting(self) -> int:
         """The number of queued hello frames."""
-        return len(self._waiting)
+        return len(self._waiter_timeouts)
 
     async def admit(self, hello: nodelink_pb2.AgentHello, caller: str, *, is_behind: bool) -> None:
         """Waits until the controller has capacity to process a hello frame.
@@ -159,13 +163,13 @@ class AdmissionQueue:
             (caller, hello.node),
             self._backlog_limiter if is_behind else self._in_sync_limiter,
         )
-        previous_timeout = self._waiting.pop(key, None)
+        previous_timeout = self._waiter_timeouts.pop(key, None)
         if previous_timeout is not None and not previous_timeout.expired():
             previous_timeout.reschedule(asyncio.get_running_loop().time())
         wait_s = self._remaining_wait_s(hello)
-        if wait_s <= 0 or len(self._waiting) >= MAX_WAITING:
+        if wait_s <= 0 or len(self._waiter_timeouts) >= MAX_WAITING:
             raise self._busy_error(hello.node, limiter)
-        timeout = self._waiting[key] = asyncio.timeout(wait_s)
+        timeout = self._waiter_timeouts[key] = asyncio.timeout(wait_s)
         try:
             async with timeout:
                 if limiter is not None:
@@ -175,8 +179,8 @@ class AdmissionQueue:
         except TimeoutError:
             raise self._busy_error(hello.node, limiter) from None
         finally:
-            if self._waiting.get(key) is timeout:
-                del self._waiting[key]
+            if self._waiter_timeouts.get(key) is timeout:
+                del self._waiter_timeouts[key]
 
     def _remaining_wait_s(self, hello: nodelink_pb2.AgentHello) -> float:
         """Returns how many more seconds a hello frame may stay queued.
@@ -193,7 +197,9 @@ class AdmissionQueue:
 
     def _busy_error(self, node: str, limiter: _RateLimit | None) -> ConnectionRejected:
         """Builds a BUSY rejection with a random retry delay, spread over the time needed to admit all offline nodes."""
-        offline_count = max(self._links.timing.nodes - len(self._links), len(self._waiting) + 1)
+        offline_count = max(
+            self._links.timing.nodes - len(self._links), len(self._waiter_timeouts) + 1
+        )
         admissions_per_s = (
             RECONNECTS_PER_S if limiter is None else min(limiter.per_s, RECONNECTS_PER_S)
         )

@@ -96,7 +96,7 @@ class AttestationScheduler:
         self._responses: deque[_ChallengeResponse] = deque()
         #: When each connected node is due for its next challenge.
         self._deadlines: DeadlineQueue[str] = DeadlineQueue()
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
 
     # Link callbacks.
 
@@ -125,7 +125,7 @@ class AttestationScheduler:
             self._reject(link.node, link.domain, error, source)
             return
         self._responses.append(_ChallengeResponse(challenge, link.domain, statement, source))
-        self._wake.set()
+        self._wake_event.set()
 
     # Main loop.
 
@@ -140,7 +140,7 @@ class AttestationScheduler:
                 self.link_opened(link)
             next_sweep_s = time.monotonic() + SWEEP_INTERVAL_S
             while True:
-                self._wake.clear()
+                self._wake_event.clear()
                 now_s = time.monotonic()
                 self._send_due_challenges(now_s)
                 submissions = self._collect_timeouts(now_s) + self._verify_responses()
@@ -166,7 +166,7 @@ class AttestationScheduler:
             until_s = min(until_s, next_expiry_s)
         try:
             async with asyncio.timeout(max(0.0, until_s - time.monotonic())):
-                await self._wake.wait()
+                await self._wake_event.wait()
         except TimeoutError:
             return
 
@@ -206,7 +206,7 @@ class AttestationScheduler:
 
     def _schedule_challenge(self, node: str, at_s: float) -> None:
         self._deadlines.put(node, at_s)
-        self._wake.set()
+        self._wake_event.set()
 
     def _send_due_challenges(self, now_s: float) -> None:
         for _ in range(BATCH_SIZE):
@@ -216,7 +216,7 @@ class AttestationScheduler:
             link = self._links.get(node)
             if link is not None and link.is_open and link.session.is_unlocked:
                 self._send_challenge(link, now_s)
-        self._wake.set()
+        self._wake_event.set()
 
     def _send_challenge(self, link: Link, now_s: float) -> None:
         state, link.awaits_challenge = self._replica.state, False
@@ -369,4 +369,4 @@ class AttestationScheduler:
             _log.warning(
                 "attestation statement rejected", extra={"node": node, "cause": error.message}
             )
-            self._wake.set()
+            self._wake_event.set()

@@ -48,9 +48,9 @@ class RejectionAuditQueue:
     """A queue of audit entries for rejected attestation statements. Times are monotonic seconds."""
 
     def __init__(self, now_s: float) -> None:
-        self._rate = TokenBucket(REJECTIONS_PER_S, REJECTIONS_BURST, now_s)
-        self._audited: OrderedDict[tuple[str, str], float] = OrderedDict()
-        self._waiting: list[DomainAuditRecord] = []
+        self._rate_limiter = TokenBucket(REJECTIONS_PER_S, REJECTIONS_BURST, now_s)
+        self._audit_times_s: OrderedDict[tuple[str, str], float] = OrderedDict()
+        self._pending_records: list[DomainAuditRecord] = []
 
     def add(
         self, node: str, domain: str, error: StatementRejected, source: str, now_s: float
@@ -65,23 +65,23 @@ class RejectionAuditQueue:
             now_s: The current monotonic time.
         """
         key = (node, error.reason)
-        last_audit_s = self._audited.get(key)
+        last_audit_s = self._audit_times_s.get(key)
         if last_audit_s is not None and now_s - last_audit_s < DEDUP_WINDOW_S:
             return False
-        if len(self._waiting) >= MAX_WAITING or not self._rate.take(now_s):
+        if len(self._pending_records) >= MAX_WAITING or not self._rate_limiter.take(now_s):
             return False
-        self._audited[key] = now_s
-        self._audited.move_to_end(key)
-        while len(self._audited) > MAX_DEDUP_ENTRIES:
-            self._audited.popitem(last=False)
+        self._audit_times_s[key] = now_s
+        self._audit_times_s.move_to_end(key)
+        while len(self._audit_times_s) > MAX_DEDUP_ENTRIES:
+            self._audit_times_s.popitem(last=False)
         denied = audit_pb2.AUDIT_OUTCOME_DENIED
         record = _build_audit_record(node, domain, denied, error.reason, error.message, source)
-        self._waiting.append((domain, record))
+        self._pending_records.append((domain, record))
         return True
 
     def drain(self) -> list[DomainAuditRecord]:
         """Removes and returns all queued entries."""
-        waiting, self._waiting = self._waiting, []
+        waiting, self._pending_records = self._pending_records, []
         return waiting
 
 

@@ -91,7 +91,7 @@ class Dispatcher:
         self._clock = replica.steady_clock
         self._inbox: deque[DelivererInput] = deque()
         self._changed_commands: deque[tuple[str, str]] = deque()
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
         self._needs_rebuild = False
         self._has_dropped_inputs = False
         self._has_recovered = True
@@ -101,7 +101,7 @@ class Dispatcher:
         #: The effects of the current round. Commands are only sent after the round's records are committed.
         self._effects: list[Effect] = []
         #: Recreated in every round, because it caches replicated state.
-        self._desired = DesiredStates(replica.state)
+        self._desired_states = DesiredStates(replica.state)
 
     # Link callbacks.
 
@@ -150,7 +150,7 @@ class Dispatcher:
                 if self._needs_rebuild or self._has_recovered != self._clock.has_recovered():
                     link_ids = {} if self._has_dropped_inputs else deliverer.link_ids()
                     deliverer = await self._new_deliverer(journal, link_ids)
-                self._desired = DesiredStates(self._replica.state)
+                self._desired_states = DesiredStates(self._replica.state)
                 effects: list[Effect] = []
                 for item in self._next_inputs(journal, deliverer):
                     effects += deliverer.step(item, self._clock.now_ms())
@@ -182,7 +182,7 @@ class Dispatcher:
             self._is_returning,
             self._may_change,
             has_recovered=self._has_recovered,
-            admits=lambda command: self._desired.admits(command.domain, command.action),
+            admits=lambda command: self._desired_states.admits(command.domain, command.action),
         )
         effects: list[Effect] = []
         commands = [(write.stamp, key) for key, write in _iter_commands(state, self._domains)]
@@ -208,18 +208,18 @@ class Dispatcher:
             domains = delivered_domains(self._replica.state.authority, controller)
             if domains != self._domains:
                 self._needs_rebuild = True
-                self._wake.set()
+                self._wake_event.set()
         for key in applied_commit.keys_for(COMMAND, COMMAND_CANCEL):
             if key.domain in self._domains:
                 self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
-                self._wake.set()
+                self._wake_event.set()
 
     def _enqueue(self, item: DelivererInput) -> None:
         if len(self._inbox) >= MAX_INBOX:
             self._needs_rebuild = self._has_dropped_inputs = True
         else:
             self._inbox.append(item)
-        self._wake.set()
+        self._wake_event.set()
 
     def _next_inputs(self, journal: Journal, deliverer: Deliverer) -> Iterator[DelivererInput]:
         """Yields the inputs for one round: link events first, then new commands and cancellations."""
@@ -241,13 +241,13 @@ class Dispatcher:
         if self._inbox or self._changed_commands or self._needs_rebuild:
             await asyncio.sleep(0)
             return
-        self._wake.clear()
+        self._wake_event.clear()
         timeout_s = None if due_ms is None else max(0.0, (due_ms - self._clock.now_ms()) / 1000)
         if not self._has_recovered:
             timeout_s = POLL_INTERVAL_S
         try:
             async with asyncio.timeout(timeout_s):
-                await self._wake.wait()
+                await self._wake_event.wait()
         except TimeoutError:
             return
 
@@ -261,7 +261,7 @@ class Dispatcher:
         """Returns whether freezes and constraints currently allow a command to change a node."""
         domain, now_ms = command.domain, self._clock.now_ms()
         if command.obeys_constraints:
-            return not self._desired.check_change(domain, node, now_ms).reasons
+            return not self._desired_states.check_change(domain, node, now_ms).reasons
         levels = inherited_freezes(self._replica.state, domain, command.override_domain)
         return not check_levels(levels, now_ms).reasons
 

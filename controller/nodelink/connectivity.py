@@ -75,7 +75,7 @@ class ConnectivityRecorder:
         self._table = replica.connectivity
         self._queue = ChangeQueue()
         self._commit_limiter = TokenBucket(COMMITS_PER_S, COMMITS_BURST, time.monotonic())
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
         self._logged_interval_s = links.timing.interval_s
 
     def link_opened(self, link: Link) -> None:
@@ -166,7 +166,7 @@ class ConnectivityRecorder:
     async def _record_until(self, journal: Journal, end_s: float) -> None:
         """Commits queued mode changes, subject to rate limits, until the monotonic time `end_s`."""
         while True:
-            self._wake.clear()
+            self._wake_event.clear()
             now_s = time.monotonic()
             while now_s < end_s and (due := self._queue.pop_due(now_s, MAX_SUBMISSION_FACTS)):
                 await commit(journal, lambda proposal, due=due: self._draft_changes(proposal, due))  # type: ignore[misc]
@@ -183,7 +183,7 @@ class ConnectivityRecorder:
             wait_s = end_s - now_s if next_due_s is None else min(next_due_s, end_s - now_s)
             try:
                 async with asyncio.timeout(wait_s):
-                    await self._wake.wait()
+                    await self._wake_event.wait()
             except TimeoutError:
                 continue
 
@@ -191,7 +191,7 @@ class ConnectivityRecorder:
         if change is None:
             return
         self._queue.add(change, path)
-        self._wake.set()
+        self._wake_event.set()
 
     def _detect_path_change(self, link: Link, now_s: float) -> ModeChange | None:
         """Returns a `ModeChange` with an unchanged mode if the node switched relays or its agent restarted, otherwise

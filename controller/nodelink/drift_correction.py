@@ -70,7 +70,7 @@ class DriftCorrector:
         self._secrets = SecretDelivery(replica.keys.store, replica.state, replica.config.controller)
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._nodes: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
-        self._desired = DesiredStates(replica.state)
+        self._desired_states = DesiredStates(replica.state)
         #: Domains with subtree-wide changes whose nodes have not been enqueued yet.
         self._changed_domains: set[str] = set()
         #: By node, the content of desired states that are only waiting for a maintenance window. The consumer removes
@@ -92,7 +92,7 @@ class DriftCorrector:
         while not self._replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         with self._replica.changes.listen(self._on_commit):
-            self._desired = DesiredStates(self._replica.state)
+            self._desired_states = DesiredStates(self._replica.state)
             for link in self._links:
                 self.link_opened(link)
             while True:
@@ -103,7 +103,9 @@ class DriftCorrector:
                         if node_link is not None and node_link.session.state is SessionState.LIVE:
                             self._send_successions(node_link)
                             now_ms = self._replica.steady_clock.now_ms()
-                            target = self._desired.maintained_state(node_link.domain, node, now_ms)
+                            target = self._desired_states.maintained_state(
+                                node_link.domain, node, now_ms
+                            )
                             config = target.apply
                             state = self._replica.state
                             add_labels(state, node_link.domain, f"nodes/{node}", config)
@@ -121,7 +123,7 @@ class DriftCorrector:
                     for link, desired_config in to_send
                 ]
                 await record_planned_updates(
-                    journal, self._replica.state, self._desired, planned_applies
+                    journal, self._replica.state, self._desired_states, planned_applies
                 )
                 for link, desired_config in to_send:
                     _send_desired_state(link, desired_config)
@@ -152,7 +154,7 @@ class DriftCorrector:
             if existence_key.subject.startswith(_DELETABLE_PREFIXES)
         }
         if changed_domains:
-            self._desired = DesiredStates(self._replica.state)
+            self._desired_states = DesiredStates(self._replica.state)
             self._changed_domains |= changed_domains
             self._nodes.scan(self._scan_affected_nodes)
 

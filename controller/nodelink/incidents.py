@@ -54,7 +54,7 @@ class IncidentRecorder:
 
     def __init__(self, now_s: float) -> None:
         self._global_limiter = TokenBucket(INCIDENTS_PER_S, INCIDENTS_BURST, now_s)
-        self._recorded: OrderedDict[tuple[str, int, str], float] = OrderedDict()
+        self._record_times_s: OrderedDict[tuple[str, int, str], float] = OrderedDict()
         self._caller_limiters: OrderedDict[str, TokenBucket] = OrderedDict()
 
     async def record(
@@ -89,7 +89,7 @@ class IncidentRecorder:
         limits.
         """
         key = (name, int(incident.kind), incident.reason + incident.offered_key_id)
-        last_recorded_s = self._recorded.get(key)
+        last_recorded_s = self._record_times_s.get(key)
         if last_recorded_s is not None and now_s - last_recorded_s < DEDUP_WINDOW_S:
             return False
         caller_limiter = self._caller_limiters.get(name) or TokenBucket(
@@ -99,7 +99,7 @@ class IncidentRecorder:
             return False
         caller_limiter.take(now_s)
         _put_lru(self._caller_limiters, name, caller_limiter)
-        _put_lru(self._recorded, key, now_s)
+        _put_lru(self._record_times_s, key, now_s)
         return True
 
     async def reject_backlog(

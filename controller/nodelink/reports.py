@@ -127,11 +127,11 @@ class ReportIntake:
         self._blobs = blobs
         self._last_sequence = last_committed
         self._pending: deque[_PendingReport] = deque()
-        self._requested: set[str] = set()
+        self._requested_digests: set[str] = set()
         #: Requested chunks that were deferred because the blob store was full or the node was over budget.
-        self._deferred: dict[str, None] = {}
+        self._deferred_digests: dict[str, None] = {}
         self._skip_batching_until_s = -math.inf
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
         self._committed = asyncio.Event()
 
     @property
@@ -156,9 +156,9 @@ class ReportIntake:
         self._pending.append(_PendingReport(sanitize_report(report), None if has_chunks else set()))
         self._last_sequence += 1
         if time.monotonic() < self._skip_batching_until_s:
-            self._wake.set()
+            self._wake_event.set()
         else:
-            self._pacer.add(self._wake, max_delay_s)
+            self._pacer.add(self._wake_event, max_delay_s)
 
     def flush(self) -> None:
         """Skips the batching delay for queued reports and for reports that arrive shortly afterwards.
@@ -168,7 +168,7 @@ class ReportIntake:
         """
         self._skip_batching_until_s = time.monotonic() + COMMIT_INTERVAL_S
         if self._pending:
-            self._wake.set()
+            self._wake_event.set()
 
     async def finish(self) -> None:
         """Commits the last reports of an agent that is stopping. On timeout, the agent resends them when it
@@ -204,7 +204,7 @@ class ReportIntake:
         Raises:
             InvalidChunk: If the chunk is corrupt or too large.
         """
-        if chunk.digest not in self._requested:
+        if chunk.digest not in self._requested_digests:
             return
         budget_key = self._link.domain, self._link.node
         if wait_s := self._budgets.upload_wait_s(*budget_key):
@@ -217,11 +217,11 @@ class ReportIntake:
             self._postpone(chunk.digest, str(error), CHUNK_RETRY_S)
             return
         self._budgets.charge_upload(*budget_key, len(data))
-        self._requested.discard(chunk.digest)
+        self._requested_digests.discard(chunk.digest)
         for pending in self._pending:
             if pending.missing:
                 pending.missing.discard(chunk.digest)
-        self._wake.set()
+        self._wake_event.set()
 
     async def run(self, journal: Journal) -> None:
         """Commits and acknowledges reports until cancelled.
@@ -233,8 +233,8 @@ class ReportIntake:
         reporter = Reporter(self._link.domain, self._link.node, self._link.source)
         draft = partial(draft_reports, budgets=self._budgets, reporter=reporter)
         while True:
-            await self._wake.wait()
-            self._wake.clear()
+            await self._wake_event.wait()
+            self._wake_event.clear()
             await self._request_missing_chunks()
             batch = self._ready_reports()
             if not batch:
@@ -250,7 +250,7 @@ class ReportIntake:
                 self._acknowledge(batch[: result.reports])
             if result.reports < len(batch):
                 await asyncio.sleep(result.wait_s)
-                self._wake.set()
+                self._wake_event.set()
 
     def _acknowledge(self, reports: list[CheckedReport]) -> None:
         for _ in reports:
@@ -266,31 +266,34 @@ class ReportIntake:
             if pending.missing is not None:
                 continue
             digests = inventory_chunk_digests(pending.checked.report.inventory)
-            if len(self._requested) + len(digests) > MAX_REQUESTED_CHUNKS and self._requested:
+            if (
+                len(self._requested_digests) + len(digests) > MAX_REQUESTED_CHUNKS
+                and self._requested_digests
+            ):
                 return
             missing_chunks = await self._blobs.missing_for_owners(
                 ContentClaim(self._link.domain, chunk_digest) for chunk_digest in digests
             )
             missing = [chunk.digest for chunk in missing_chunks]
             pending.missing = set(missing)
-            new_digests = [digest for digest in missing if digest not in self._requested]
+            new_digests = [digest for digest in missing if digest not in self._requested_digests]
             if new_digests:
-                self._requested.update(new_digests)
+                self._requested_digests.update(new_digests)
                 self._request(new_digests)
 
     def _postpone(self, digest: str, cause: str, wait_s: float) -> None:
         """Schedules a chunk to be requested again after at least `wait_s` seconds."""
-        if not self._deferred:
+        if not self._deferred_digests:
             log_fields = {"node": self._link.node, "error": cause}
             _log.warning(
                 "blob upload postponed: the blob store is full or the node exceeded its upload budget",
                 extra=log_fields,
             )
             asyncio.get_running_loop().call_later(max(wait_s, CHUNK_RETRY_S), self._request_again)
-        self._deferred[digest] = None
+        self._deferred_digests[digest] = None
 
     def _request_again(self) -> None:
-        deferred_digests, self._deferred = self._deferred, {}
+        deferred_digests, self._deferred_digests = self._deferred_digests, {}
         self._request(list(deferred_digests))
 
     def _request(self, digests: list[str]) -> None:

@@ -189,16 +189,16 @@ class SuspendedReplays:
 
     def __init__(self) -> None:
         self._by_node: OrderedDict[str, tuple[float, StagedBacklog]] = OrderedDict()
-        self._size = 0
+        self._size_bytes = 0
 
     def suspend(self, staged_backlog: StagedBacklog, now_s: float) -> None:
         """Saves a replay that has staged reports, and evicts expired or excess replays."""
         self.discard(staged_backlog.node)
         if staged_backlog.reports:
             self._by_node[staged_backlog.node] = (now_s, staged_backlog)
-            self._size += staged_backlog.size
+            self._size_bytes += staged_backlog.size
         while self._by_node and (
-            self._size > MAX_SUSPENDED_BYTES or self._earliest_expiry_s() < now_s
+            self._size_bytes > MAX_SUSPENDED_BYTES or self._earliest_expiry_s() < now_s
         ):
             self._drop(next(iter(self._by_node)))
 
@@ -208,7 +208,7 @@ class SuspendedReplays:
         Args:
             node: The node ID.
             source: The ID of the agent's state directory, which must match.
-            first: The sequence number of the first uncommitted report, which must match.
+            first_sequence: The sequence number of the first uncommitted report, which must match.
             now_s: The current monotonic time. Expired replays are not resumed.
         """
         entry = self._by_node.get(node)
@@ -227,7 +227,7 @@ class SuspendedReplays:
     def clear(self) -> None:
         """Discards all suspended replays. Called when a new leadership term starts."""
         self._by_node.clear()
-        self._size = 0
+        self._size_bytes = 0
 
     def _earliest_expiry_s(self) -> float:
         suspended_s, _ = next(iter(self._by_node.values()))
@@ -235,7 +235,7 @@ class SuspendedReplays:
 
     def _drop(self, node: str) -> None:
         _, staged_backlog = self._by_node.pop(node)
-        self._size -= staged_backlog.size
+        self._size_bytes -= staged_backlog.size
 
 
 def build_backlog_evidence(

@@ -22,9 +22,9 @@ class TrustUpdates:
     def __init__(self, links: Links, authenticator: CertificateAuthenticator | None) -> None:
         self._links = links
         self._authenticator = authenticator
-        self._changed = asyncio.Event()
+        self._change_event = asyncio.Event()
         if authenticator is not None:
-            authenticator.on_recheck.append(self._changed.set)
+            authenticator.on_recheck.append(self._change_event.set)
 
     def link_opened(self, link: Link) -> None:
         """Sends the trust bundle to a newly connected agent, if the agent needs it."""
@@ -34,8 +34,8 @@ class TrustUpdates:
     async def run(self) -> None:
         """Sends the trust bundle to the connected agents whenever it changes, until cancelled."""
         while True:
-            await self._changed.wait()
-            self._changed.clear()
+            await self._change_event.wait()
+            self._change_event.clear()
             bundle, sent_count = self._current_bundle(), 0
             for scanned_count, link in enumerate(self._links if bundle is not None else (), 1):
                 if (
@@ -45,7 +45,7 @@ class TrustUpdates:
                     await asyncio.sleep(1)
                 elif scanned_count % SLICE_SIZE == 0:
                     await asyncio.sleep(0)
-                if self._changed.is_set():
+                if self._change_event.is_set():
                     break
 
     def _current_bundle(self) -> TrustBundle | None:

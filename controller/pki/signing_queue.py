@@ -37,7 +37,7 @@ class SigningQueue:
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "pkcs11")
-        self._waiting = 0
+        self._waiting_count = 0
         #: The last signing error. Cleared by a successful key test.
         self.problem = ""
         #: The completed (call, result) pairs for the running decision, or None outside a decision.
@@ -52,11 +52,11 @@ class SigningQueue:
             raise
 
     async def _run_in_thread(self, sign: Callable[..., T], *arguments: object) -> T:
-        if self._waiting >= MAX_WAITING:
+        if self._waiting_count >= MAX_WAITING:
             raise KeyUnavailable(
                 f"the PKCS#11 token is too slow: {MAX_WAITING} signing requests are already queued"
             )
-        self._waiting += 1
+        self._waiting_count += 1
         try:
             async with asyncio.timeout(MAX_WAIT_S):
                 return await asyncio.wrap_future(self._thread.submit(sign, *arguments))
@@ -65,7 +65,7 @@ class SigningQueue:
                 f"the PKCS#11 token is too slow: signing timed out after {MAX_WAIT_S:g} s"
             ) from None
         finally:
-            self._waiting -= 1
+            self._waiting_count -= 1
 
     async def submit(
         self,

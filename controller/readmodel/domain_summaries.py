@@ -73,9 +73,9 @@ class OldestReports:
     def __init__(self, columns: NodeColumns | NodeSubset) -> None:
         self._columns = columns
         self._computed_at_ms = NEVER
-        self._changes = -1
+        self._change_count = -1
         #: By domain code: the oldest report time, and whether any node is connected.
-        self._oldest: npt.NDArray[np.int64] = np.empty(0, np.int64)
+        self._oldest_report_ms: npt.NDArray[np.int64] = np.empty(0, np.int64)
         self._has_linked: npt.NDArray[np.bool_] = np.empty(0, np.bool_)
 
     def oldest_ms(
@@ -87,13 +87,13 @@ class OldestReports:
         unreachable domain to the time when contact was lost. Times are in milliseconds since the epoch.
         """
         codes = self._columns.values["domain"].existing_codes(domains)
-        changes = self._columns.totals.changes
+        changes = self._columns.totals.change_count
         is_expired = abs(now_ms - self._computed_at_ms) >= CACHE_TTL_MS
-        if changes != self._changes and (is_expired or len(self._columns) < CACHE_MIN_ROWS):
+        if changes != self._change_count and (is_expired or len(self._columns) < CACHE_MIN_ROWS):
             self._recompute()
-            self._computed_at_ms, self._changes = now_ms, changes
-        valid_codes = [code for code in codes if code < len(self._oldest)]
-        oldest = int(self._oldest[valid_codes].min()) if valid_codes else _NO_REPORT
+            self._computed_at_ms, self._change_count = now_ms, changes
+        valid_codes = [code for code in codes if code < len(self._oldest_report_ms)]
+        oldest = int(self._oldest_report_ms[valid_codes].min()) if valid_codes else _NO_REPORT
         for domain, since_ms in unreachable_since_ms.items():
             code = self._columns.values["domain"].existing_code(domain)
             if code is not None and code < len(self._has_linked) and self._has_linked[code]:
@@ -105,8 +105,8 @@ class OldestReports:
         current_until_ms, domain = columns.column("unchanged_until_ms"), columns.column("domain")
         has_reported = columns.column("present") & (current_until_ms != NEVER)
         count = len(columns.values["domain"])
-        self._oldest = np.full(count, _NO_REPORT, np.int64)
-        np.minimum.at(self._oldest, domain[has_reported], current_until_ms[has_reported])
+        self._oldest_report_ms = np.full(count, _NO_REPORT, np.int64)
+        np.minimum.at(self._oldest_report_ms, domain[has_reported], current_until_ms[has_reported])
         connected_domains = domain[has_reported & (current_until_ms == PRESENT_MS)]
         self._has_linked = np.bincount(connected_domains, minlength=count) > 0
 

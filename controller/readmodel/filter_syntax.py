@@ -96,7 +96,7 @@ class _Parser:
     def __init__(self, text: str) -> None:
         self._text = text
         self._offset = 0
-        self._comparisons = 0
+        self._comparison_count = 0
         self._depth = 0
 
     def parse(self) -> Expression:
@@ -151,8 +151,8 @@ class _Parser:
 
     def _parse_comparison(self) -> Expression:
         position = self._offset + 1
-        self._comparisons += 1
-        if self._comparisons > MAX_COMPARISONS:
+        self._comparison_count += 1
+        if self._comparison_count > MAX_COMPARISONS:
             raise filter_error(position, f"too many comparisons (limit {MAX_COMPARISONS})")
         for word in ("AND", "OR", "NOT"):
             if self._peek_keyword(word):

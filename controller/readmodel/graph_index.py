@@ -20,25 +20,25 @@ class GraphIndex:
     def __init__(self, state: FederationState, changes: Changes) -> None:
         self._state = state
         self._edges: DeclaredEdges | None = None
-        self._changed: set[tuple[str, str]] = set()
-        self._listening = contextlib.ExitStack()
-        self._listening.enter_context(changes.listen(self._on_commit))
+        self._changed_subjects: set[tuple[str, str]] = set()
+        self._subscriptions = contextlib.ExitStack()
+        self._subscriptions.enter_context(changes.listen(self._on_commit))
 
     def edges(self) -> DeclaredEdges:
         """Returns the current declared edges."""
         if self._edges is None:
             self._edges = load_declared_edges(self._state)
-        for domain, subject in self._changed:
+        for domain, subject in self._changed_subjects:
             edge = declared_edge(self._state, domain, subject)
             self._edges.put(resource_name(domain, subject), edge)
-        self._changed.clear()
+        self._changed_subjects.clear()
         return self._edges
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         if applied_commit.keys_for(RETIREMENT):
             self._edges = None
         if self._edges is not None:
-            self._changed.update(
+            self._changed_subjects.update(
                 (key.domain, key.subject)
                 for key in applied_commit.non_node_keys()
                 if key.subject.startswith(_PREFIX)

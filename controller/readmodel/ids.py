@@ -31,7 +31,7 @@ class IdIndex:
         self._ids = np.zeros(INITIAL_ROWS, "S16")
         self._count = 0
         self._order: _Order = np.empty(0, np.int32)
-        self._recent: dict[bytes, int] = {}
+        self._recent_rows: dict[bytes, int] = {}
 
     def __len__(self) -> int:
         return self._count
@@ -57,8 +57,8 @@ class IdIndex:
             self.reserve(row + max(INITIAL_ROWS, int(row * GROWTH_FRACTION)))
         self._ids[row] = key
         self._count += 1
-        self._recent[key] = row
-        if len(self._recent) >= SORT_BATCH_SIZE:
+        self._recent_rows[key] = row
+        if len(self._recent_rows) >= SORT_BATCH_SIZE:
             self.order()
         return row
 
@@ -78,7 +78,7 @@ class IdIndex:
     def find_row(self, node_id: str) -> int | None:
         """Returns the row for an ID, or None if the ID is unknown."""
         key = node_id.encode()
-        row = self._recent.get(key)
+        row = self._recent_rows.get(key)
         if row is not None or len(key) > self._ids.itemsize:
             return row
         position = self._search(key, "left")
@@ -105,9 +105,11 @@ class IdIndex:
 
     def order(self) -> _Order:
         """Returns all rows, sorted by ID."""
-        if self._recent:
-            self._insert_sorted(np.fromiter(self._recent.values(), np.int32, len(self._recent)))
-            self._recent.clear()
+        if self._recent_rows:
+            self._insert_sorted(
+                np.fromiter(self._recent_rows.values(), np.int32, len(self._recent_rows))
+            )
+            self._recent_rows.clear()
         return self._order
 
     def position_after(self, node_id: str) -> int:

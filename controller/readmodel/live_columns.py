@@ -156,32 +156,32 @@ class LiveColumns:
         self.domain_inputs = self._summariser.domain_inputs
         self._compare_batch_size = SLICE
         #: Nodes that need a full read, oldest first. Popping from the front of a plain dict is not constant-time.
-        self._dirty: OrderedDict[str, None] = OrderedDict()
+        self._dirty_subjects: OrderedDict[str, None] = OrderedDict()
         #: Nodes that may only need `observe_rows`, with the kind of change.
         self._partial_updates: OrderedDict[str, NodeChange] = OrderedDict()
         self._row_listeners: list[RowListener] = []
         #: Domains whose subtree must be read or compared again.
         self._dirty_domains: dict[str, int] = {}
         #: Nonexistent nodes that have no row, and whose absence has not been persisted yet.
-        self._absent: OrderedDict[str, None] = OrderedDict()
-        self._unread: Iterator[str] | None = None
+        self._absent_subjects: OrderedDict[str, None] = OrderedDict()
+        self._unread_subjects: Iterator[str] | None = None
         self._unread_count = 0
         self._started = self._is_in_burst = False
-        self._wake = asyncio.Event()
-        self._listening = contextlib.ExitStack()
-        self._listening.enter_context(changes.listen(self._on_commit))
+        self._wake_event = asyncio.Event()
+        self._subscriptions = contextlib.ExitStack()
+        self._subscriptions.enter_context(changes.listen(self._on_commit))
 
     async def run(self) -> None:
         """Reads all nodes, then follows the log, until cancelled. Start it when the log has been replayed."""
         self.start()
         time_slicer = TimeSlicer()
-        self._wake.set()
+        self._wake_event.set()
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(
-                    self._wake.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S
+                    self._wake_event.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S
                 )
-            self._wake.clear()
+            self._wake_event.clear()
             self._is_in_burst = len(self._partial_updates) >= BURST_REPORTS
             self.columns.mark_expired(self._now_ms())
             while True:
@@ -215,7 +215,7 @@ class LiveColumns:
                 if kind == "nodes"
             )
             self.columns.reserve(self._unread_count)
-            self._unread = self._subjects()
+            self._unread_subjects = self._subjects()
 
     async def restore(self, pages: AsyncIterator[list[tuple[str, str, bytes | None]]]) -> None:
         """Loads persisted rows from pages of (domain, subject, row), and schedules reads for missing or invalid rows.
@@ -237,7 +237,7 @@ class LiveColumns:
             for start in range(0, len(page), LOAD_BATCH_SIZE):
                 self._load(page[start : start + LOAD_BATCH_SIZE], unread_subjects)
                 await asyncio.sleep(0)
-        self._unread = iter(unread_subjects)
+        self._unread_subjects = iter(unread_subjects)
         self._unread_count = len(unread_subjects)
         self._mark_changed_inputs()
         invalidate_trust_after_restore(self.columns, self._state)
@@ -301,7 +301,7 @@ class LiveColumns:
     def _mark_retired(self) -> None:
         """Marks the rows of retired domains as stale, so that their nodes are removed."""
         self.columns.mark_stale(self.columns.in_domains(set(self._state.authority.retired)), READ)
-        self._wake.set()
+        self._wake_event.set()
 
     def _spot_check(self, unread_subjects: Container[str]) -> None:
         """Spot-checks restored rows, in case another Souverix version computed them differently.
@@ -328,7 +328,7 @@ class LiveColumns:
 
     def count_unsaved(self) -> int:
         """Returns the number of rows that have not been persisted."""
-        return len(self._absent) + int(np.count_nonzero(self.columns.column("unsaved")))
+        return len(self._absent_subjects) + int(np.count_nonzero(self.columns.column("unsaved")))
 
     def take_unsaved(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
         """Snapshots up to `limit` unsaved rows, and returns a function that serializes them for the store.
@@ -338,9 +338,9 @@ class LiveColumns:
         rows = np.flatnonzero(self.columns.column("unsaved"))[:limit]
         pairs = zip(self.columns.subjects(rows), self.columns.summaries(rows), strict=True)
         self.columns.mark_saved(rows)
-        absent = list(islice(self._absent, limit - len(rows)))
+        absent = list(islice(self._absent_subjects, limit - len(rows)))
         for subject in absent:
-            del self._absent[subject]
+            del self._absent_subjects[subject]
         domains_by_subject = self._state.domains_of_subject
         to_save = []
         for subject, (summary, row_inputs) in chain(
@@ -367,18 +367,20 @@ class LiveColumns:
         """Returns the current log offset and the number of pending nodes."""
         self._mark_dirty_domains()
         stale = int(np.count_nonzero(self.columns.column("stale")))
-        pending_count = len(self._dirty) + len(self._partial_updates) + self._unread_count + stale
+        pending_count = (
+            len(self._dirty_subjects) + len(self._partial_updates) + self._unread_count + stale
+        )
         return ViewFreshness(self._state.next_offset, pending_count)
 
     def has_stale_rows(self) -> bool:
         """Returns whether any node has never been read, or does not yet reflect a policy or domain change."""
         self.start()
         self._mark_dirty_domains()
-        return self._unread is not None or bool(self.columns.column("stale").any())
+        return self._unread_subjects is not None or bool(self.columns.column("stale").any())
 
     def is_dirty(self, subject: str) -> bool:
         """Returns whether a commit has modified a node since it was last read."""
-        return subject in self._dirty or subject in self._partial_updates
+        return subject in self._dirty_subjects or subject in self._partial_updates
 
     def read_now(self, subject: str) -> int | None:
         """Refreshes one node immediately and returns its row, or None if it has no row."""
@@ -394,7 +396,7 @@ class LiveColumns:
                 if subject in self._partial_updates
             }
         )
-        self._read(subject for subject in subjects if subject in self._dirty)
+        self._read(subject for subject in subjects if subject in self._dirty_subjects)
 
     def refresh_slice(self, limit: int) -> bool:
         """Runs one slice of refresh work, costing about `2 * limit` full reads. Returns whether work remains."""
@@ -403,13 +405,13 @@ class LiveColumns:
             self._apply_partial_updates(
                 dict(islice(self._partial_updates.items(), limit * OBSERVED_PER_READ))
             )
-        nodes_to_read = list(islice(self._dirty, limit))
-        if self._unread is not None:
-            unread = list(islice(self._unread, limit - len(nodes_to_read)))
+        nodes_to_read = list(islice(self._dirty_subjects, limit))
+        if self._unread_subjects is not None:
+            unread = list(islice(self._unread_subjects, limit - len(nodes_to_read)))
             nodes_to_read += unread
             self._unread_count = max(0, self._unread_count - len(unread))
             if len(nodes_to_read) < limit:
-                self._unread, self._unread_count = None, 0
+                self._unread_subjects, self._unread_count = None, 0
         self._read(nodes_to_read)
         read_count = len(nodes_to_read)
         if read_count < limit:
@@ -426,11 +428,11 @@ class LiveColumns:
         by_change: dict[NodeChange, list[str]] = {}
         for subject, change in changes.items():
             del self._partial_updates[subject]
-            if subject not in self._dirty:
+            if subject not in self._dirty_subjects:
                 by_change.setdefault(change, []).append(subject)
         for change, subjects in by_change.items():
             rows, to_read = observe_rows(self.columns, state_view, subjects, change)
-            self._dirty.update(dict.fromkeys(to_read))
+            self._dirty_subjects.update(dict.fromkeys(to_read))
             if len(rows) and (visible_change := change & ~NodeChange.PROGRESS):
                 self._notify_listeners(rows, visible_change)
 
@@ -449,18 +451,18 @@ class LiveColumns:
 
     def pending_subjects(self) -> Iterator[str] | None:
         """Returns the nodes whose rows are out of date, or None during the initial load."""
-        if self._unread is not None or not self._started:
+        if self._unread_subjects is not None or not self._started:
             return None
         stale = np.flatnonzero(self.columns.column("stale"))
-        return chain([*self._dirty, *self._partial_updates], self.columns.subjects(stale))
+        return chain([*self._dirty_subjects, *self._partial_updates], self.columns.subjects(stale))
 
     def outdated_subjects(self) -> list[str] | None:
         """Like `pending_subjects`, but excludes nodes that only need a new drift comparison."""
-        if self._unread is not None or not self._started:
+        if self._unread_subjects is not None or not self._started:
             return None
         self._mark_dirty_domains()
         stale = self.columns.stale_rows(READ, len(self.columns))
-        return [*self._dirty, *self._partial_updates, *self.columns.subjects(stale)]
+        return [*self._dirty_subjects, *self._partial_updates, *self.columns.subjects(stale)]
 
     def _notify_listeners(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
         for listener in self._row_listeners:
@@ -488,7 +490,7 @@ class LiveColumns:
         analyzer = DriftAnalyzer(state_view, self._now_ms())
         changed_subjects, rows = [], []
         for subject in subjects:
-            self._dirty.pop(subject, None)
+            self._dirty_subjects.pop(subject, None)
             self._partial_updates.pop(subject, None)
             node_id = subject.partition("/")[2]
             try:
@@ -505,9 +507,9 @@ class LiveColumns:
             if self.columns.put(node_id, summary, row_inputs):
                 changed_subjects.append(subject)
             if (row := self.columns.ids.find_row(node_id)) is None:
-                self._absent[subject] = None
+                self._absent_subjects[subject] = None
             else:
-                self._absent.pop(subject, None)
+                self._absent_subjects.pop(subject, None)
                 rows.append(row)
         self._notify_listeners(np.array(rows, np.int64), NodeChange.FACTS)
         return changed_subjects
@@ -541,7 +543,7 @@ class LiveColumns:
         if not self._started:
             self.tree.invalidate()
             return
-        dirty_subjects, partial_updates = self._dirty, self._partial_updates
+        dirty_subjects, partial_updates = self._dirty_subjects, self._partial_updates
         for subject in applied_commit.nodes(without=_NO_FULL_READ_ASPECTS):
             dirty_subjects[subject] = None
         for aspect, change in CHANGE_BY_ASPECT.items():
@@ -568,7 +570,7 @@ class LiveColumns:
         invalidate_trust_after_commit(self.columns, self._state, applied_commit)
         is_urgent = dirty_subjects or self._dirty_domains or applied_commit.nodes_with(LINK_STATE)
         if is_urgent or (partial_updates and not self._is_in_burst):
-            self._wake.set()
+            self._wake_event.set()
 
     def _invalidate_tree(self) -> None:
         self.tree.invalidate()

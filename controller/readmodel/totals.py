@@ -96,10 +96,10 @@ class NodeSums:
 
 
 class Totals:
-    """Totals for all domains. `changes` is incremented on every update, so that callers can cache derived values."""
+    """Totals for all domains. `change_count` is incremented on every update, so that callers can cache derived values."""
 
     def __init__(self) -> None:
-        self.changes = 0
+        self.change_count = 0
         self._matrix = np.zeros((16, _WIDTH), np.float64)
         #: Number of changes in each domain.
         self._change_counts = np.zeros(16, np.int64)
@@ -110,7 +110,7 @@ class Totals:
 
     def count(self, domain: int, node: NodeSummary, delta: int) -> None:
         """Adds a node (`delta` is 1) or removes it (-1)."""
-        self.changes += 1
+        self.change_count += 1
         self._grow(domain)
         self._change_counts[domain] += 1
         row = self._matrix[domain]
@@ -141,13 +141,13 @@ class Totals:
         Args:
             domains: The domain code of each node.
             values: One array per field. Must contain either all or none of `HEALTHY_FIELDS`.
-            interned: The lookup tables for the fields whose arrays contain interned codes.
+            interned_values: The lookup tables for the fields whose arrays contain interned codes.
             delta: 1 to add, or -1 to subtract.
             count_nodes: True if entire nodes are added or removed, so that the node count changes too.
         """
         if not len(domains):
             return
-        self.changes += 1
+        self.change_count += 1
         self._grow(int(domains.max()))
         self._change_counts[domains] += 1  # Increments once per distinct domain.
         matrix, rows = self._matrix.reshape(-1), domains.astype(np.int64) * _WIDTH

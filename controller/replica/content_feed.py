@@ -60,7 +60,7 @@ class ContentFeed:
         self._items: deque[Item] = deque(maxlen=MAX_RECENT_ADDITIONS)
         self._position = 0
         self._followers: dict[str, _Follower] = {}
-        self._changed = asyncio.Event()
+        self._change_event = asyncio.Event()
 
     def add(self, items: Iterable[Item]) -> None:
         """Publishes new items for the other replicas to copy."""
@@ -167,8 +167,8 @@ class ContentFeed:
         return follower.has_index and follower.position == self._position
 
     def _notify(self) -> None:
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self._change_event.set()
+        self._change_event = asyncio.Event()
 
     async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
         if condition():
@@ -176,7 +176,7 @@ class ContentFeed:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not condition():
-                    await self._changed.wait()
+                    await self._change_event.wait()
 
 
 def incomplete_reason(*stores: ContentFeed) -> str:

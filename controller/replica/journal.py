@@ -153,7 +153,7 @@ class Journal:
         self._parent_ms = parent_ms
         self._loop = asyncio.get_running_loop()
         self._queue: deque[_Request] = deque()
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
         self._in_flight: list[_Result] = []
         self._last_batch_size = 0
         self._close_error: JournalError | None = None
@@ -190,7 +190,7 @@ class Journal:
             )
         result_future: asyncio.Future[CommitResult[T]] = self._loop.create_future()
         self._queue.append(_Request(decide, result_future, traceparent))
-        self._wake.set()
+        self._wake_event.set()
         return await result_future
 
     def close_for_rebuild(self, rebuild: RebuildRequired) -> JournalClosed:
@@ -209,8 +209,8 @@ class Journal:
     async def _run(self) -> None:
         try:
             while self._close_error is None:
-                await self._wake.wait()
-                self._wake.clear()
+                await self._wake_event.wait()
+                self._wake_event.clear()
                 while self._queue and self._close_error is None:
                     await self._wait_for_batch()
                     await self._commit_next()
@@ -364,7 +364,7 @@ class Journal:
         """Closes the journal and fails all queued requests with `error`."""
         if self._close_error is None:
             self._close_error = error
-            self._wake.set()
+            self._wake_event.set()
         for request in self._queue:
             _reject_request(request, error)
         self._queue.clear()

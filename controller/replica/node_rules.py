@@ -236,7 +236,7 @@ def draft_node(
         domain: The domain to create the node in.
         subject: The node's resource name, such as "nodes/edge-7".
         spec: The node's kind, labels and other declared properties.
-        desired: Node-level desired state, or None to rely on policies alone.
+        desired_state: Node-level desired state, or None to rely on policies alone.
 
     Raises:
         AlreadyExists: If the node ID was ever used.

@@ -175,7 +175,7 @@ class Writer:
         self._durability = durability
         self._forwarder = forwarder
         self._own_domain = own_domain
-        self._forwarded = ForwardedRequests()
+        self._forwarded_requests = ForwardedRequests()
 
     async def execute(self, call: WriteCall) -> LocalWriteResult | ForwardedWriteResult:
         """Executes the write locally, or forwards it to the master-of-record.
@@ -243,7 +243,7 @@ class Writer:
     async def _forward(self, call: WriteCall, master_of_record: str) -> bytes:
         """Forwards the write to the master-of-record, and tracks it so that a retry is not also executed locally."""
         request_key = (call.caller.principal, call.request_id)
-        self._forwarded.record_attempt(request_key, master_of_record)
+        self._forwarded_requests.record_attempt(request_key, master_of_record)
         try:
             with self._telemetry.span(
                 "write.forward",
@@ -255,11 +255,11 @@ class Writer:
                 )
         except ServiceError as error:
             if error.reason != OUTCOME_UNKNOWN:
-                self._forwarded.cancel_attempt(request_key)
+                self._forwarded_requests.cancel_attempt(request_key)
             raise
         except ForwardedStatus as error:
             if error.code in _REJECTION_CODES:
-                self._forwarded.cancel_attempt(request_key)
+                self._forwarded_requests.cancel_attempt(request_key)
             raise
 
     def _check_forwarder(self, call: WriteCall) -> None:
@@ -345,7 +345,9 @@ class Writer:
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `ServiceError` if an earlier attempt was forwarded and may have been executed remotely."""
-        master_of_record = self._forwarded.forwarded_to((call.caller.principal, call.request_id))
+        master_of_record = self._forwarded_requests.forwarded_to(
+            (call.caller.principal, call.request_id)
+        )
         if master_of_record is not None:
             raise ServiceError(
                 grpc.StatusCode.UNAVAILABLE,

@@ -248,8 +248,8 @@ class RejectionAudit:
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
-        self._rate = TokenBucket(REJECTIONS_PER_S, REJECTIONS_BURST, time.monotonic())
-        self._suppressed = 0
+        self._rate_limiter = TokenBucket(REJECTIONS_PER_S, REJECTIONS_BURST, time.monotonic())
+        self._suppressed_count = 0
 
     async def record(
         self, method: str, caller: Caller, error: RequestRejection, request: Any = None
@@ -264,8 +264,8 @@ class RejectionAudit:
         """
         if not self.replica.is_leader or _is_preview(caller, error, request):
             return
-        if not self._rate.take(time.monotonic()):
-            self._suppressed += 1
+        if not self._rate_limiter.take(time.monotonic()):
+            self._suppressed_count += 1
             return
         status = error_to_status(error)
         is_denied = status.code in _DENIAL_CODES
@@ -282,12 +282,12 @@ class RejectionAudit:
             resource=(resource or metadata.get("domain", ""))[:MAX_TEXT_LENGTH],
             reason=str(error.reason),
             message=str(error)[:MAX_TEXT_LENGTH],
-            suppressed_count=self._suppressed,
+            suppressed_count=self._suppressed_count,
         )
         record.outcome = (
             audit_pb2.AUDIT_OUTCOME_DENIED if is_denied else audit_pb2.AUDIT_OUTCOME_REJECTED
         )
-        self._suppressed = 0
+        self._suppressed_count = 0
         hidden_domain = error.hidden_domain if isinstance(error, AccessDenied) else ""
         domain = hidden_domain or metadata.get("domain") or own_domain
         try:
@@ -295,7 +295,7 @@ class RejectionAudit:
                 lambda proposal: write_audit(proposal, record, domain=domain)
             )
         except (JournalError, LogError, FederationError):
-            self._suppressed += record.suppressed_count + 1
+            self._suppressed_count += record.suppressed_count + 1
 
 
 async def _stream_responses(
@@ -369,7 +369,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self._authenticator = authenticator
         self._telemetry = CallTelemetry(telemetry)
         #: Cache of wrapped handlers, by method name.
-        self._wrapped: dict[str, Any] = {}
+        self._wrapped_handlers: dict[str, Any] = {}
 
     async def intercept_service(
         self,
@@ -378,12 +378,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
     ) -> Any:
         """Returns the wrapped handler for an RPC, or None if the method is unknown."""
         method = handler_call_details.method
-        wrapped_handler = self._wrapped.get(method)
+        wrapped_handler = self._wrapped_handlers.get(method)
         if wrapped_handler is None:
             handler = await continuation(handler_call_details)
             if handler is None:
                 return None
-            wrapped_handler = self._wrapped[method] = self._wrap(method, handler)
+            wrapped_handler = self._wrapped_handlers[method] = self._wrap(method, handler)
         return wrapped_handler
 
     def _wrap(self, method: str, handler: Any) -> Any:

@@ -105,22 +105,22 @@ class HistoryReader:
         self._replica = replica
         self._state = replica.state
         self._commits: OrderedDict[int, event_pb2.Commit] = OrderedDict()
-        self._prefetched: dict[tuple[StreamId, int], bytes] = {}
+        self._prefetched_events: dict[tuple[StreamId, int], bytes] = {}
         #: The state from which histories are followed backwards. It may be slightly outdated, so concurrent writes are
         #: harmless.
         self.current_state = StateScan(replica.state)
         self._commits_read = 0
-        self._bytes = 0
+        self._bytes_read = 0
         #: Number of events that other events refer to, but that are no longer in the log.
         self.missing_count = 0
 
     def reset_limits(self) -> None:
         """Resets the counters for the read limits."""
-        self._commits_read = self._bytes = 0
+        self._commits_read = self._bytes_read = 0
 
     def clear_prefetched(self) -> None:
         """Frees the events that `read_ahead` has prefetched."""
-        self._prefetched.clear()
+        self._prefetched_events.clear()
 
     def time_ms(self, ref: EventRef) -> int | None:
         """Returns an event's local commit time in ms since the epoch, or None if the event is not in the log."""
@@ -148,7 +148,7 @@ class HistoryReader:
             stream_state is not None
             and (offset := stream_state.index.find_offset(sequence)) is not None
         ):
-            encoded_event = self._prefetched.get((stream, sequence)) or await self._read(
+            encoded_event = self._prefetched_events.get((stream, sequence)) or await self._read(
                 offset, stream, sequence
             )
             if encoded_event and (
@@ -174,7 +174,7 @@ class HistoryReader:
                     stream = stream_from_message(run.stream)
                     if stream.domain in domains:
                         for sequence, encoded_event in enumerate(run.events, run.first_sequence):
-                            self._prefetched[stream, sequence] = encoded_event
+                            self._prefetched_events[stream, sequence] = encoded_event
             offset = commits[-1].offset + 1
             await asyncio.sleep(0)
 
@@ -204,14 +204,14 @@ class HistoryReader:
             self._commits.move_to_end(offset)
             return commit
         if self._is_limited and (
-            self._commits_read >= MAX_COMMITS_READ or self._bytes >= MAX_READ_BYTES
+            self._commits_read >= MAX_COMMITS_READ or self._bytes_read >= MAX_READ_BYTES
         ):
             raise ReadLimitExceeded
         commits = await self._replica.read_commits(offset, 1)
         if not commits or commits[0].offset != offset:
             return None
         self._commits_read += 1
-        self._bytes += commits[0].ByteSize()
+        self._bytes_read += commits[0].ByteSize()
         self._commits[offset] = commits[0]
         if len(self._commits) > MAX_CACHED_COMMITS:
             self._commits.popitem(last=False)

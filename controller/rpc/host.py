@@ -36,9 +36,9 @@ from controller.rpc.services import LocalCalls, ServicePart
 from controller.scheduling.tasks import cancel_and_wait, get_task_error
 from controller.sync.bundle.required_content import find_rollback_payloads
 from controller.sync.content.payload_authorizer import PayloadAuthorizer
-from controller.sync.content.payloads import ParentPayloadClient
 from controller.sync.content.replicated_payloads import ReplicatedPayloads
 from controller.sync.links import Links
+from controller.sync.upstream_payloads import ParentPayloadClient
 from controller.telemetry.catalogue import GaugeValue
 from federation.rules.keys import KEY_UNKNOWN
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc

@@ -104,8 +104,8 @@ class Watch(Generic[R]):
         self._changes = changes
         self._view = view
         self._tokens = ResumeTokens(state, request, log_nonce)
-        self._sent: set[str] = set()
-        self._hidden: set[str] = set()
+        self._sent_items: set[str] = set()
+        self._hidden_items: set[str] = set()
         self._resumed = False
 
     async def events(
@@ -119,7 +119,7 @@ class Watch(Generic[R]):
                 for item in self._view.items():
                     resource = self._view.show(item)
                     if resource is not None:
-                        self._sent.add(item)
+                        self._sent_items.add(item)
                         yield WatchEvent("", item, resource)
             elif any(
                 self._is_newer(retirement_key(domain), resume_offset)
@@ -174,13 +174,13 @@ class Watch(Generic[R]):
     def _build_event(self, item: str, token: str) -> WatchEvent[R] | None:
         resource = self._view.show(item)
         if resource is not None:
-            self._sent.add(item)
-            self._hidden.discard(item)
+            self._sent_items.add(item)
+            self._hidden_items.discard(item)
             return WatchEvent(token, item, resource)
         # A resumed watch does not know which items the client has, so it reports each invisible item as removed once.
-        was_sent = item in self._sent or (self._resumed and item not in self._hidden)
-        self._sent.discard(item)
-        self._hidden.add(item)
+        was_sent = item in self._sent_items or (self._resumed and item not in self._hidden_items)
+        self._sent_items.discard(item)
+        self._hidden_items.add(item)
         return WatchEvent(token, item) if was_sent else None
 
     def _changed_since(self, offset: int) -> list[str]:

@@ -21,7 +21,7 @@ class DeadlineQueue(Generic[K]):
         #: A min-heap with lazy deletion: an entry is stale if its deadline differs from `_deadlines`. The sequence
         #: number breaks ties, because keys may not be comparable.
         self._heap: list[tuple[float, int, K]] = []
-        self._numbers = itertools.count()
+        self._insertion_counter = itertools.count()
 
     def __contains__(self, key: object) -> bool:
         return key in self._deadlines
@@ -34,7 +34,7 @@ class DeadlineQueue(Generic[K]):
     def put(self, key: K, deadline: float) -> None:
         """Sets a key's deadline, replacing any previous deadline."""
         self._deadlines[key] = deadline
-        heapq.heappush(self._heap, (deadline, next(self._numbers), key))
+        heapq.heappush(self._heap, (deadline, next(self._insertion_counter), key))
         self._compact()
 
     def drop(self, key: K) -> None:
@@ -70,6 +70,7 @@ class DeadlineQueue(Generic[K]):
         if len(self._heap) <= 2 * len(self._deadlines) + MAX_STALE_ENTRIES:
             return
         self._heap = [
-            (deadline, next(self._numbers), key) for key, deadline in self._deadlines.items()
+            (deadline, next(self._insertion_counter), key)
+            for key, deadline in self._deadlines.items()
         ]
         heapq.heapify(self._heap)

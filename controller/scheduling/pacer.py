@@ -17,18 +17,18 @@ class Pacer:
     """
 
     def __init__(self, interval_s: float, burst: int, batch_size: int) -> None:
-        self._batches = TokenBucket(1 / interval_s, burst, time.monotonic())
+        self._batch_limiter = TokenBucket(1 / interval_s, burst, time.monotonic())
         self._batch_size = batch_size
-        self._waiting: list[asyncio.Event] = []
+        self._waiters: list[asyncio.Event] = []
         self._timer: asyncio.Handle | None = None
         #: When the timer fires. Tracked separately because uvloop's handle for an immediate callback has no due time.
         self._due_s = 0.0
 
     def add(self, wake_event: asyncio.Event, max_delay_s: float = math.inf) -> None:
         """Adds an item to the next batch. `wake_event` is set when the batch is released, within `max_delay_s`."""
-        self._waiting.append(wake_event)
-        is_full = len(self._waiting) >= self._batch_size
-        delay_s = 0.0 if is_full else min(max_delay_s, self._batches.wait_s(time.monotonic()))
+        self._waiters.append(wake_event)
+        is_full = len(self._waiters) >= self._batch_size
+        delay_s = 0.0 if is_full else min(max_delay_s, self._batch_limiter.wait_s(time.monotonic()))
         loop = asyncio.get_running_loop()
         due_s = loop.time() + delay_s
         if self._timer is not None:
@@ -38,7 +38,7 @@ class Pacer:
         self._timer, self._due_s = loop.call_at(due_s, self._start_batch), due_s
 
     def _start_batch(self) -> None:
-        self._batches.take(time.monotonic())
-        waiting, self._waiting, self._timer = self._waiting, [], None
+        self._batch_limiter.take(time.monotonic())
+        waiting, self._waiters, self._timer = self._waiters, [], None
         for wake_event in waiting:
             wake_event.set()

@@ -46,9 +46,9 @@ class WorkQueue(Generic[K]):
         self._reconciler = reconciler
         self._errors = error_counter
         #: The due keys and their order. With a million nodes, an OrderedDict would use twice as much memory.
-        self._ready: set[K] = set()
+        self._ready_keys: set[K] = set()
         self._order: deque[K] = deque()
-        self._delayed: DeadlineQueue[K] = DeadlineQueue()
+        self._delayed_keys: DeadlineQueue[K] = DeadlineQueue()
         self._scans: OrderedDict[KeyScan[K], None] = OrderedDict()
         self._active_scan: Iterator[K | None] | None = None
         self._scan_waited_turns = 0
@@ -56,7 +56,7 @@ class WorkQueue(Generic[K]):
         self._retries: dict[K, tuple[int, str]] = {}
         #: The most recently logged error, used to suppress duplicates.
         self._last_logged = ""
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
         self._time_slices = TimeSlicer()
         self._spent_s = 0.0
 
@@ -65,16 +65,16 @@ class WorkQueue(Generic[K]):
     def add(self, key: K, after_s: float = 0.0) -> None:
         """Queues a key for processing after `after_s` seconds. A key that is already due is never postponed."""
         if after_s <= 0:
-            self._delayed.drop(key)
+            self._delayed_keys.drop(key)
             self._make_ready(key)
-            self._wake.set()
-        elif key not in self._ready:
-            self._delayed.put(key, time.monotonic() + after_s)
-            self._wake.set()
+            self._wake_event.set()
+        elif key not in self._ready_keys:
+            self._delayed_keys.put(key, time.monotonic() + after_s)
+            self._wake_event.set()
 
     def add_all(self, keys: Iterable[K]) -> None:
         """Queues keys for immediate processing. Keys that are already due are skipped cheaply."""
-        for key in filterfalse(self._ready.__contains__, keys):
+        for key in filterfalse(self._ready_keys.__contains__, keys):
             self.add(key)
 
     def scan(self, scan: KeyScan[K]) -> None:
@@ -83,15 +83,21 @@ class WorkQueue(Generic[K]):
         A scan that is already queued is not added again. A scan that is currently running will run once more.
         """
         self._scans[scan] = None
-        self._wake.set()
+        self._wake_event.set()
 
     def wake(self) -> None:
         """Wakes up `wait`. Use this when work arrives that is tracked outside this queue."""
-        self._wake.set()
+        self._wake_event.set()
 
     def clear(self) -> None:
         """Removes all keys."""
-        for collection in (self._ready, self._order, self._delayed, self._scans, self._retries):
+        for collection in (
+            self._ready_keys,
+            self._order,
+            self._delayed_keys,
+            self._scans,
+            self._retries,
+        ):
             collection.clear()
         self._active_scan = None
 
@@ -100,13 +106,13 @@ class WorkQueue(Generic[K]):
     @property
     def has_due(self) -> bool:
         """Whether any key is due, not counting scans."""
-        next_s = self._delayed.next_deadline()
-        return bool(self._ready) or (next_s is not None and next_s <= time.monotonic())
+        next_s = self._delayed_keys.next_deadline()
+        return bool(self._ready_keys) or (next_s is not None and next_s <= time.monotonic())
 
     @property
     def has_backlog(self) -> bool:
         """Whether any keys or scans are ready. Ignores delayed keys, so the result does not depend on the time."""
-        return bool(self._ready or self._scans) or self._active_scan is not None
+        return bool(self._ready_keys or self._scans) or self._active_scan is not None
 
     @property
     def is_idle(self) -> bool:
@@ -157,29 +163,29 @@ class WorkQueue(Generic[K]):
         if not self.is_idle:
             await self._time_slices.pause(min(self._spent_s, MAX_COUNTED_S))
             return
-        self._wake.clear()
+        self._wake_event.clear()
         await asyncio.sleep(pause_s)
-        next_s = self._delayed.next_deadline()
+        next_s = self._delayed_keys.next_deadline()
         if next_s is not None:
             remaining_s = max(0.0, next_s - time.monotonic())
             timeout_s = remaining_s if timeout_s is None else min(remaining_s, timeout_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self._wake.wait()
+                await self._wake_event.wait()
 
     def _make_ready(self, key: K) -> None:
-        if key not in self._ready:
-            self._ready.add(key)
+        if key not in self._ready_keys:
+            self._ready_keys.add(key)
             self._order.append(key)
 
     def _dequeue(self) -> K | None:
         """Dequeues the next key. Returns None if the scan skipped a key or finished."""
-        while (due_key := self._delayed.pop_due(time.monotonic())) is not None:
+        while (due_key := self._delayed_keys.pop_due(time.monotonic())) is not None:
             self._make_ready(due_key)
         has_scan = bool(self._scans) or self._active_scan is not None
-        if self._ready and (not has_scan or self._scan_waited_turns < KEYS_PER_SCAN_TURN):
+        if self._ready_keys and (not has_scan or self._scan_waited_turns < KEYS_PER_SCAN_TURN):
             self._scan_waited_turns += has_scan
-            self._ready.remove(first := self._order.popleft())
+            self._ready_keys.remove(first := self._order.popleft())
             return first
         self._scan_waited_turns = 0
         if self._active_scan is None:

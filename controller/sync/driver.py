@@ -132,7 +132,7 @@ class SessionDriver:
         self._verifier = RunVerifier(replica.state)
         self._comparison = StreamComparison(replica, journal, session, self._enqueue)
         #: Streams with a run that was not accepted. This session cannot accept any later runs in them.
-        self._quarantined: set[StreamId] = set()
+        self._quarantined_streams: set[StreamId] = set()
         #: The quarantined streams that can resume once their blocked events have been applied.
         self._blocked_streams: set[StreamId] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -372,13 +372,13 @@ class SessionDriver:
         streams = [stream_from_message(run.stream) for run in effect.runs]
         for stream, run, receipt in zip(streams, effect.runs, commit_result.value, strict=True):
             if receipt not in (Receipt.ACCEPTED, Receipt.DUPLICATE, Receipt.GAP):
-                self._quarantined.add(stream)
+                self._quarantined_streams.add(stream)
                 if receipt is Receipt.NO_SPACE:
                     self._blocked_streams.add(stream)
                 elif receipt is Receipt.KEY_AWAITED:
                     self.session.await_key(run.seal.key_id)
                     self._schedule_wake()
-            elif receipt is Receipt.GAP and stream not in self._quarantined:
+            elif receipt is Receipt.GAP and stream not in self._quarantined_streams:
                 self._fail("gap in the received events; reconnecting to compare stream positions")
                 return
         self._execute(self.session.on_ingested(streams, effect.size, monotonic_ms()))

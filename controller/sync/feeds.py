@@ -65,19 +65,19 @@ class FeedExchange:
         #: Set once this replica or a peer has a feed.
         self.in_use = asyncio.Event()
         self._children = children
-        self._announced = b""
+        self._announced_stamp = b""
 
     def announce(self, stamp: bytes) -> None:
         """Announces a stamp to all connected children, and to children that connect later."""
-        if stamp != self._announced:
-            self._announced = stamp
+        if stamp != self._announced_stamp:
+            self._announced_stamp = stamp
             for child in list(self._children.values()):
                 self.send_stamp(child)
 
     def send_stamp(self, child: SessionDriver) -> None:
         """Sends the current stamp, if any, to a child."""
-        if self._announced:
-            child.send(sync_pb2.Frame(feeds=feeds_pb2.FeedNotice(stamp=self._announced)))
+        if self._announced_stamp:
+            child.send(sync_pb2.Frame(feeds=feeds_pb2.FeedNotice(stamp=self._announced_stamp)))
 
     def on_notice(self, driver: SessionDriver, notice: feeds_pb2.FeedNotice) -> None:
         """Records a stamp announced by the parent. Announcements from children are ignored."""

@@ -66,23 +66,25 @@ class WriteForwarder:
         self._replica = replica
         self._local = local
         self._next_hop = next_hop
-        self._pending: dict[int, tuple[SessionDriver, asyncio.Future[sync_pb2.ForwardReply]]] = {}
+        self._pending_replies: dict[
+            int, tuple[SessionDriver, asyncio.Future[sync_pb2.ForwardReply]]
+        ] = {}
         self._last_forward_id = 0
         #: The number of peer writes currently being executed or relayed, by incoming session.
-        self._serving: Counter[SessionDriver] = Counter()
+        self._active_request_counts: Counter[SessionDriver] = Counter()
 
     def is_busy(self, driver: SessionDriver) -> bool:
         """Returns whether a session has forwarded writes in flight in either direction."""
-        return self._serving[driver] > 0 or any(
-            session is driver for session, _ in self._pending.values()
+        return self._active_request_counts[driver] > 0 or any(
+            session is driver for session, _ in self._pending_replies.values()
         )
 
     def on_session_closed(self, driver: SessionDriver) -> None:
         """Fails all writes that are awaiting a response on a closed session with OUTCOME_UNKNOWN."""
-        for forward_id, (session, future) in list(self._pending.items()):
+        for forward_id, (session, future) in list(self._pending_replies.items()):
             if session is driver and not future.done():
                 future.set_exception(_outcome_unknown_error(driver.session.peer))
-                del self._pending[forward_id]
+                del self._pending_replies[forward_id]
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Forwards a write to another controller, and returns the serialised response.
@@ -102,7 +104,7 @@ class WriteForwarder:
         driver = self._next_hop(controller)
         if driver is None:
             raise NoRoute(controller, own_controller)
-        if len(self._pending) >= MAX_FORWARDS:
+        if len(self._pending_replies) >= MAX_FORWARDS:
             raise _overloaded_error()
         if len(caller.via) >= MAX_HOPS or own_controller in caller.via:
             raise ServiceError(
@@ -125,7 +127,7 @@ class WriteForwarder:
         self._last_forward_id += 1
         forward_id = self._last_forward_id
         future: asyncio.Future[sync_pb2.ForwardReply] = asyncio.get_running_loop().create_future()
-        self._pending[forward_id] = (driver, future)
+        self._pending_replies[forward_id] = (driver, future)
         driver.send(
             sync_pb2.Frame(
                 forward=sync_pb2.Forward(
@@ -149,7 +151,7 @@ class WriteForwarder:
         except TimeoutError as error:
             raise _outcome_unknown_error(controller) from error
         finally:
-            self._pending.pop(forward_id, None)
+            self._pending_replies.pop(forward_id, None)
         if reply.unroutable_at:
             raise NoRoute(controller, reply.unroutable_at)
         if reply.status_code != 0:
@@ -184,7 +186,7 @@ class WriteForwarder:
         self, driver: SessionDriver, forward: sync_pb2.Forward, caller: Caller
     ) -> sync_pb2.ForwardReply:
         reply = sync_pb2.ForwardReply(id=forward.id)
-        self._serving[driver] += 1
+        self._active_request_counts[driver] += 1
         try:
             await self._admit(driver, forward, caller)
             if forward.to_controller == self._replica.config.controller.id:
@@ -206,9 +208,9 @@ class WriteForwarder:
             reply.status_message = status.message
             reply.status_details = status.SerializeToString()
         finally:
-            self._serving[driver] -= 1
-            if not self._serving[driver]:
-                del self._serving[driver]
+            self._active_request_counts[driver] -= 1
+            if not self._active_request_counts[driver]:
+                del self._active_request_counts[driver]
         return reply
 
     async def _relay(
@@ -234,7 +236,7 @@ class WriteForwarder:
 
         Invalid claims are audited, because they indicate a faulty or compromised peer.
         """
-        if self._serving.total() > MAX_FORWARDS:
+        if self._active_request_counts.total() > MAX_FORWARDS:
             raise _overloaded_error()
         error = self._validate_claims(driver, forward)
         if error is not None:
@@ -291,7 +293,7 @@ class WriteForwarder:
 
     def on_reply(self, driver: SessionDriver, reply: sync_pb2.ForwardReply) -> None:
         """Completes a pending write with a peer's reply. Unsolicited replies are ignored."""
-        pending = self._pending.get(reply.id)
+        pending = self._pending_replies.get(reply.id)
         if pending is not None and pending[0] is driver and not pending[1].done():
             pending[1].set_result(reply)
 

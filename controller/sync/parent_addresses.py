@@ -30,7 +30,7 @@ class ParentAddresses:
         parent = replica.config.parent
         self._configured = list(parent.addresses) if parent is not None else []
         self._learned: list[str] = []
-        self._changed = asyncio.Event()
+        self._change_event = asyncio.Event()
 
     @property
     def current(self) -> list[str]:
@@ -39,14 +39,14 @@ class ParentAddresses:
 
     async def load(self) -> None:
         """Loads the persisted addresses, discarding them if the configured addresses have changed since."""
-        if self._changed.is_set():
+        if self._change_event.is_set():
             return
         try:
             record = await self._replica.log.get_record(RECORD_NAME)
         except LogError:
             return  # Keep using the previously loaded addresses.
         stored = json.loads(record or "{}")
-        if not self._changed.is_set():
+        if not self._change_event.is_set():
             is_current = stored.get("configured") == self._configured
             self._learned = stored["learned"] if is_current else []
 
@@ -65,18 +65,18 @@ class ParentAddresses:
         )
         if self._learned != previous_addresses:
             _log.info("learned the parent's addresses", extra={"addresses": self.current})
-            self._changed.set()
+            self._change_event.set()
 
     async def run(self, journal: Journal) -> None:
         """Persists the learned addresses whenever they change, until cancelled."""
         record = DurableRecord(self._replica.log, journal, RECORD_NAME)
         try:
             while True:
-                await self._changed.wait()
+                await self._change_event.wait()
                 learned_addresses = self._learned
                 stored = {"configured": self._configured, "learned": learned_addresses}
                 await record.store(json.dumps(stored).encode())
                 if learned_addresses == self._learned:
-                    self._changed.clear()
+                    self._change_event.clear()
         finally:
-            self._changed.clear()
+            self._change_event.clear()

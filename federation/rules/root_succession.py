@@ -116,8 +116,8 @@ def sign_succession(
     Args:
         chain: The existing successions, oldest first.
         genesis_digest: The `genesis_hash` of the federation.
-        old: The current root key.
-        new: The root key that replaces it.
+        old_signer: The current root key.
+        new_signer: The root key that replaces it.
     """
     succession = signing_key_pb2.RootSuccession(
         number=len(chain) + 1,

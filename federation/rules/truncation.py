@@ -163,10 +163,10 @@ class ReappendQueue:
         self._events_done = 0
         #: Offset of the commit that truncated the streams.
         self.truncation_offset = 0
-        self.masked: dict[Key, MaskedWrite] = {}
+        self.masked_writes: dict[Key, MaskedWrite] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._offsets or self.masked)
+        return bool(self._offsets or self.masked_writes)
 
     def record_dropped(self, offset: int, truncation_offset: int) -> None:
         """Records that the truncation at `truncation_offset` drops a local run from the commit at `offset`."""
@@ -195,11 +195,11 @@ class ReappendQueue:
 
     def record_applied(self, key: Key, write: Write) -> None:
         """Cancels the pending reappend for `key` if the local `write` repeats or supersedes the queued write."""
-        masked_write = self.masked.get(key)
+        masked_write = self.masked_writes.get(key)
         if masked_write is None:
             return
         supersedes = write.origin == masked_write.write.origin and covers(
             write.context, masked_write.write.dot
         )
         if supersedes or write.stamp == masked_write.write.stamp:
-            del self.masked[key]
+            del self.masked_writes[key]

@@ -56,8 +56,8 @@ class AuditGapFinder:
         }
         self._entry_stamps: dict[str, set[int]] = defaultdict(set)
         #: Writes without an audit entry, by (controller, entry timestamp) and then by (domain, subject).
-        self._unmatched: dict[tuple[str, int], dict[tuple[str, str], _AuditedWrite]] = defaultdict(
-            dict
+        self._unmatched_writes: dict[tuple[str, int], dict[tuple[str, str], _AuditedWrite]] = (
+            defaultdict(dict)
         )
 
     def add(self, stream: StreamId, run: event_pb2.Run) -> None:
@@ -69,7 +69,7 @@ class AuditGapFinder:
         if stream.lane is Lane.AUDIT:
             for _, event in _parse_events(run):
                 self._entry_stamps[controller].add(event.stamp)
-                self._unmatched.pop((controller, event.stamp), None)
+                self._unmatched_writes.pop((controller, event.stamp), None)
         elif incarnation < current_incarnation:
             for sequence, event in _parse_events(run):
                 if event.audit_stamp and event.audit_stamp not in self._entry_stamps[controller]:
@@ -78,7 +78,7 @@ class AuditGapFinder:
     def gaps(self) -> dict[StreamId, audit_pb2.AuditGap]:
         """Returns the gaps, keyed by the audit stream for the writes' domain and origin."""
         by_stream: dict[StreamId, list[_AuditedWrite]] = defaultdict(list)
-        for writes in self._unmatched.values():
+        for writes in self._unmatched_writes.values():
             for write in writes.values():
                 by_stream[StreamId(write.domain, write.origin, Lane.AUDIT)].append(write)
         return {stream: _build_gap(stream, by_stream[stream]) for stream in sorted(by_stream)}
@@ -93,7 +93,7 @@ class AuditGapFinder:
             return  # The write never took effect.
         if event.HasField("policy_revision"):
             return  # The same write is listed under its policy.
-        writes = self._unmatched[stream.origin.controller, event.audit_stamp]
+        writes = self._unmatched_writes[stream.origin.controller, event.audit_stamp]
         writes[stream.domain, event.subject] = _AuditedWrite(
             hlc_to_ms(
                 stream_state.index.clamp_timestamp(

@@ -50,7 +50,7 @@ def merge_fast_path(
         state: The state to update.
         stream: The stream that the writes belong to.
         writes: The stream's next unapplied writes.
-        applied: Collects the changes. Consecutive fast-path writes to one key are reported once.
+        applied_commit: Collects the changes. Consecutive fast-path writes to one key are reported once.
     """
     if state.validity.truncations:
         yield from writes

@@ -52,7 +52,7 @@ class RunApplier:
         Args:
             stream: The stream's ID.
             state: The stream's position and waiting runs, which are updated in place.
-            applied: Collects the changed keys and newly quarantined streams.
+            applied_commit: Collects the changed keys and newly quarantined streams.
             merges: The functions that merge accepted events into the state.
         """
         waiting = state.waiting

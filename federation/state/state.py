@@ -398,7 +398,7 @@ class FederationState:
                 for masked_write in self.validity.find_masked_writes(
                     stream, (*previous, write), siblings
                 ):
-                    self.reappend_queue.masked[key] = masked_write
+                    self.reappend_queue.masked_writes[key] = masked_write
             if siblings is previous:
                 self._handle_superseded_write(stream, key, write, previous, applied_commit)
                 return

@@ -121,7 +121,7 @@ class TimestampCaps:
             chain_hash: The chain hash at the end of the run.
             writes: The run's decoded events.
             time_ms: The wall-clock time of the receiving commit, in milliseconds since the epoch.
-            clock: The HLC timestamp of the receiving commit. An event must be ahead of both times to be capped.
+            hlc_timestamp: The HLC timestamp of the receiving commit. An event must be ahead of both times to be capped.
         """
         max_timestamp = max(hlc_timestamp, ms_to_hlc(time_ms + MAX_AHEAD_MS))
         future_sequences = [

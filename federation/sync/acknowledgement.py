@@ -31,38 +31,38 @@ class PendingAcknowledgements:
     def __init__(self, *, known: bool) -> None:
         self.known = known
         #: The events waiting for each missing chunk.
-        self._waiting: dict[Hashable, set[tuple[StreamId, int]]] = {}
+        self._events_by_chunk: dict[Hashable, set[tuple[StreamId, int]]] = {}
         #: The number of missing chunks, by stream and sequence number.
-        self._events: dict[StreamId, dict[int, int]] = {}
+        self._missing_chunk_counts: dict[StreamId, dict[int, int]] = {}
         #: Each stream's first event that exceeded `MAX_CHUNKS`. This session acknowledges only earlier events.
         self._overflow: dict[StreamId, int] = {}
 
     def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
         """Delays the acknowledgement of an event, and of all later ones, until `chunks` are resolved."""
         for chunk in chunks:
-            events = self._waiting.get(chunk)
+            events = self._events_by_chunk.get(chunk)
             if events is None:
-                if len(self._waiting) >= MAX_CHUNKS:
+                if len(self._events_by_chunk) >= MAX_CHUNKS:
                     first_sequence = self._overflow.get(stream, sequence)
                     self._overflow[stream] = min(first_sequence, sequence)
                     return
-                events = self._waiting[chunk] = set()
+                events = self._events_by_chunk[chunk] = set()
             if (stream, sequence) not in events:
                 events.add((stream, sequence))
-                missing_counts = self._events.setdefault(stream, {})
+                missing_counts = self._missing_chunk_counts.setdefault(stream, {})
                 missing_counts[sequence] = missing_counts.get(sequence, 0) + 1
 
     def resolve(self, chunk: Hashable) -> set[StreamId]:
         """Stops waiting for a chunk that has arrived or is lost. Returns the streams with an unblocked event."""
         unblocked_streams = set()
-        for stream, sequence in self._waiting.pop(chunk, ()):
-            missing_counts = self._events[stream]
+        for stream, sequence in self._events_by_chunk.pop(chunk, ()):
+            missing_counts = self._missing_chunk_counts[stream]
             missing_counts[sequence] -= 1
             if missing_counts[sequence] == 0:
                 del missing_counts[sequence]
                 unblocked_streams.add(stream)
             if not missing_counts:
-                del self._events[stream]
+                del self._missing_chunk_counts[stream]
         return unblocked_streams
 
     def durable_sequence(self, stream: StreamId, received_sequence: int) -> int:
@@ -72,7 +72,7 @@ class PendingAcknowledgements:
         if not self.known:
             return 0
         first_blocked = received_sequence + 1
-        for sequence in self._events.get(stream, ()):
+        for sequence in self._missing_chunk_counts.get(stream, ()):
             first_blocked = min(first_blocked, sequence)
         return min(first_blocked, self._overflow.get(stream, first_blocked)) - 1
 

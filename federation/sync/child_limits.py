@@ -99,7 +99,7 @@ class ChildBudget:
         self._limit = limit
         self._used = dict(used)
         self._last_drain_ms = now_ms
-        self._throttled: set[DataCategory] = set()
+        self._throttled_categories: set[DataCategory] = set()
 
     def charge(self, data: DataCategory, events: int, size_bytes: int) -> None:
         """Charges received data against the limits."""
@@ -123,13 +123,13 @@ class ChildBudget:
         throttles: dict[DataCategory, ChildThrottle] = {}
         for (category, in_bytes), used, limit in self.usage(now_ms):
             excess = used - limit * (1 - RESUME_FRACTION)
-            if used >= limit or (category in self._throttled and excess > 0):
+            if used >= limit or (category in self._throttled_categories and excess > 0):
                 until_ms = now_ms + int(excess / limit * DAY_MS) + 1
                 if category not in throttles or until_ms > throttles[category].until_ms:
                     unit = "bytes" if in_bytes else "events"
                     reason = f"daily limit of {limit} {unit} reached for {_DESCRIPTIONS[category]}"
                     throttles[category] = ChildThrottle(category, until_ms, reason)
-        self._throttled = set(throttles)
+        self._throttled_categories = set(throttles)
         return list(throttles.values())
 
     def _limits(self) -> dict[LimitMeasure, int]:

@@ -122,7 +122,7 @@ class IntakeLimiter:
         self._state = state
         self._scope = scope
         #: The throttled categories that were last reported to the child.
-        self._announced: set[DataCategory] = set()
+        self._announced_categories: set[DataCategory] = set()
 
     def start(self, controller: str) -> None:
         """Starts enforcing the limits of the peer `controller`."""
@@ -157,7 +157,7 @@ class IntakeLimiter:
     def build_credit_frame(self, size_bytes: int, now_ms: int) -> sync_pb2.Frame:
         """Builds a frame that returns `size_bytes` bytes of credit and lists the active throttles."""
         throttles = self._budget.throttles(now_ms) if self._budget is not None else []
-        self._announced = {throttle.data for throttle in throttles}
+        self._announced_categories = {throttle.data for throttle in throttles}
         return sync_pb2.Frame(
             credit=sync_pb2.Credit(
                 bytes=size_bytes,
@@ -178,7 +178,9 @@ class IntakeLimiter:
             return []
         throttled_categories = {throttle.data for throttle in self._budget.throttles(now_ms)}
         return (
-            [self.build_credit_frame(0, now_ms)] if throttled_categories != self._announced else []
+            [self.build_credit_frame(0, now_ms)]
+            if throttled_categories != self._announced_categories
+            else []
         )
 
 

@@ -71,7 +71,7 @@ def compute_sync_debt(
 
     Args:
         streams: The streams in the local log.
-        acked: The last sequence number that the peer has acknowledged in each stream.
+        acked_sequences: The last sequence number that the peer has acknowledged in each stream.
         is_sent: Returns whether a stream is replicated to the peer.
         rate_events_per_s: The measured acknowledgement rate, or 0 if unknown.
         now_ms: The current time, in milliseconds since the epoch.

@@ -185,8 +185,8 @@ class Outbox:
         #: None for a bundle file.
         self._transport = transport
         self.sent: dict[StreamId, int] = {}
-        self._ready = _RunQueue()
-        self._deferred = _RunQueue()
+        self._ready_runs = _RunQueue()
+        self._deferred_runs = _RunQueue()
         self._max_deferred_bytes = max_deferred_bytes
         self._state = state
         self._is_selected = is_selected
@@ -225,7 +225,7 @@ class Outbox:
         if lanes == self.paused_lanes:
             return
         affected_lanes, self.paused_lanes = self.paused_lanes | lanes, lanes
-        for queue in (self._ready, self._deferred):
+        for queue in (self._ready_runs, self._deferred_runs):
             queue.drop(affected_lanes)
         for stream in self.sent:
             if stream.lane in affected_lanes:
@@ -236,12 +236,16 @@ class Outbox:
     def is_drained(self) -> bool:
         """Whether the whole log has been read and no runs remain queued."""
         end_offset = self._state.next_offset
-        return not (self._ready.runs or self._deferred.runs) and self._cursor >= end_offset
+        return (
+            not (self._ready_runs.runs or self._deferred_runs.runs) and self._cursor >= end_offset
+        )
 
     @property
     def has_backlog(self) -> bool:
         """Whether any events have been read but not sent yet."""
-        return bool(self._ready.runs or self._deferred.runs) or self._has_transport_backlog
+        return (
+            bool(self._ready_runs.runs or self._deferred_runs.runs) or self._has_transport_backlog
+        )
 
     def next_frame(
         self, in_flight_bytes: int, *, expect_control_events: bool = False
@@ -253,24 +257,24 @@ class Outbox:
         """
         is_slow = self._is_slow_link
         max_bytes = PART_BYTES if is_slow else MAX_JOINED_BYTES
-        if self._ready.runs:
-            return self._build_frame(self._ready.pop_frame_runs(max_bytes), is_backlog=False)
-        if not self._deferred.runs:
+        if self._ready_runs.runs:
+            return self._build_frame(self._ready_runs.pop_frame_runs(max_bytes), is_backlog=False)
+        if not self._deferred_runs.runs:
             return None
         # On a slow link, the transport prioritizes control events, so it is enough to reserve credit for them.
         if expect_control_events and not is_slow:
             if in_flight_bytes:
                 return None
-            return self._build_frame(self._deferred.pop_part(), is_backlog=True)
+            return self._build_frame(self._deferred_runs.pop_part(), is_backlog=True)
         has_unread_control = self._control_position() < self._state.next_offset
         if in_flight_bytes >= LEAD_BYTES and (is_slow or has_unread_control):
             return None
-        return self._build_frame(self._deferred.pop_frame_runs(max_bytes), is_backlog=True)
+        return self._build_frame(self._deferred_runs.pop_frame_runs(max_bytes), is_backlog=True)
 
     def ready_runs(self) -> Iterator[event_pb2.Run]:
         """Removes and yields the runs that are ready to be written to a bundle."""
-        while self._ready.runs:
-            for run in self._ready.pop_frame_runs():
+        while self._ready_runs.runs:
+            for run in self._ready_runs.pop_frame_runs():
                 yield event_pb2.Run(
                     stream=stream_to_message(run.stream),
                     first_sequence=run.first_sequence,
@@ -282,12 +286,14 @@ class Outbox:
     def next_read(self) -> ReadLog | None:
         """Returns the next log read, or None. The read is control-only if too many other events are deferred."""
         end_offset = self._state.next_offset
-        if self._ready.runs:
+        if self._ready_runs.runs:
             return None
         if self._max_deferred_bytes is None:
             return ReadLog(self._cursor, control_only=False) if self._cursor < end_offset else None
         control_offset = self._control_position()
-        may_defer = self._cursor < end_offset and self._deferred.size < self._max_deferred_bytes
+        may_defer = (
+            self._cursor < end_offset and self._deferred_runs.size < self._max_deferred_bytes
+        )
         if control_offset < end_offset and (
             not may_defer or control_offset - self._cursor > CONTROL_SEEK_COMMITS
         ):
@@ -306,7 +312,7 @@ class Outbox:
         if read_request.first_offset <= self._control_cursor < next_offset:
             self._control_cursor = next_offset
         has_backlog = self._max_deferred_bytes is not None and (
-            bool(self._deferred.runs)
+            bool(self._deferred_runs.runs)
             or self._cursor < self._state.next_offset
             or self._has_transport_backlog
         )
@@ -324,8 +330,8 @@ class Outbox:
                 self._join(stream, run, send_limit, batches, has_backlog)
         for stream in list(batches):
             self._flush(batches, stream, has_backlog)
-        is_behind = bool(self._deferred.runs) or self._cursor < self._state.next_offset
-        return is_behind and bool(self._ready.runs) and next_offset > self._live_from
+        is_behind = bool(self._deferred_runs.runs) or self._cursor < self._state.next_offset
+        return is_behind and bool(self._ready_runs.runs) and next_offset > self._live_from
 
     @property
     def _has_transport_backlog(self) -> bool:
@@ -405,11 +411,11 @@ class Outbox:
     ) -> None:
         """Moves the stream's current batch to the ready queue, or defers it so that control events go first."""
         run = batches.pop(stream)
-        is_large = self._transport is not None and self._ready.size + run.size > SHARED_BYTES
+        is_large = self._transport is not None and self._ready_runs.size + run.size > SHARED_BYTES
         must_defer = stream.lane is not Lane.CONTROL and (
-            has_backlog or is_large or self._deferred.runs
+            has_backlog or is_large or self._deferred_runs.runs
         )
-        (self._deferred if must_defer else self._ready).put(run)
+        (self._deferred_runs if must_defer else self._ready_runs).put(run)
 
     def _build_frame(self, joined_runs: list[_JoinedRun], *, is_backlog: bool) -> RunsFrame:
         frame = sync_pb2.Frame()

@@ -146,9 +146,9 @@ class Proposal:
         self._overlay: dict[Key, Siblings] = {}
         self._drafts: list[_Draft] = []
         self._next_sequences: dict[StreamId, int] = {}
-        self._received: list[_StagedRun] = []
-        self._rejected: list[event_pb2.QuarantinedRun] = []
-        self._prepared: dict[tuple[StreamId, int], ReceivedRun] = {}
+        self._received_runs: list[_StagedRun] = []
+        self._rejected_runs: list[event_pb2.QuarantinedRun] = []
+        self._prepared_runs: dict[tuple[StreamId, int], ReceivedRun] = {}
         self._heads: dict[StreamId, StreamHead] = {}
         self._requests: dict[tuple[str, str], bytes] = {}
         self._closed = False
@@ -169,7 +169,9 @@ class Proposal:
     @property
     def is_empty(self) -> bool:
         """Whether the proposal has nothing to commit."""
-        return not (self._drafts or self._received or self._rejected or self.repair.ByteSize())
+        return not (
+            self._drafts or self._received_runs or self._rejected_runs or self.repair.ByteSize()
+        )
 
     @property
     def is_full(self) -> bool:
@@ -515,8 +517,8 @@ class Proposal:
         """Returns a savepoint, so that a rejected request's changes can be reverted."""
         return Savepoint(
             len(self._drafts),
-            len(self._received),
-            len(self._rejected),
+            len(self._received_runs),
+            len(self._rejected_runs),
             self.size,
             self._closed,
             self.repair.SerializeToString(),
@@ -536,15 +538,15 @@ class Proposal:
                 del self._overlay[key]
             else:
                 self._overlay[key] = previous_values
-        for stream, run, head in reversed(self._received[savepoint.received :]):
-            del self._prepared[(stream, run.first_sequence)]
+        for stream, run, head in reversed(self._received_runs[savepoint.received :]):
+            del self._prepared_runs[(stream, run.first_sequence)]
             if head is None:
                 del self._heads[stream]
             else:
                 self._heads[stream] = head
         del self._drafts[savepoint.drafts :]
-        del self._received[savepoint.received :]
-        del self._rejected[savepoint.rejected :]
+        del self._received_runs[savepoint.received :]
+        del self._rejected_runs[savepoint.rejected :]
         self.size = savepoint.size
         self._closed = savepoint.closed
         self.repair = event_pb2.LogRepair.FromString(savepoint.repair)
@@ -571,16 +573,16 @@ class Proposal:
         if receipt is not Receipt.ACCEPTED:
             return receipt
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
-        self._received.append(_StagedRun(stream, run, previous_head))
-        self._prepared[(stream, run.first_sequence)] = ReceivedRun(run.seal, writes, verified)
+        self._received_runs.append(_StagedRun(stream, run, previous_head))
+        self._prepared_runs[(stream, run.first_sequence)] = ReceivedRun(run.seal, writes, verified)
         self.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
         self._observe_stamps(stream, run, writes)
         return receipt
 
     def _store_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
         evidence = event_pb2.QuarantinedRun(run=run, reason=reason, peer=peer)
-        if self.state.evidence.should_store(run) and evidence not in self._rejected:
-            self._rejected.append(evidence)
+        if self.state.evidence.should_store(run) and evidence not in self._rejected_runs:
+            self._rejected_runs.append(evidence)
             self.size += evidence.ByteSize() + EVENT_OVERHEAD_BYTES
 
     def _observe_stamps(
@@ -632,7 +634,7 @@ class Proposal:
         by_stream: dict[StreamId, list[Write]] = {}
         for stream, write in self._with_audit_stamps():
             by_stream.setdefault(stream, []).append(write)
-        prepared_runs = dict(self._prepared)
+        prepared_runs = dict(self._prepared_runs)
         own_runs = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):
             for run, run_writes in build_sealed_runs(
@@ -648,8 +650,8 @@ class Proposal:
             time_ms=self.wall_ms,
             replica=replica,
             fencing_token=fencing_token,
-            runs=[*(received.run for received in self._received), *own_runs],
-            quarantined=self._rejected,
+            runs=[*(received.run for received in self._received_runs), *own_runs],
+            quarantined=self._rejected_runs,
             clock=self._clock.read(self._clock_ms),
             repair=self.repair if self.repair.ByteSize() else None,
         )

@@ -74,7 +74,9 @@ def reappend_masked(proposal: Proposal) -> None:
 
     Raises `SigningKeyNotActive` if this controller cannot sign.
     """
-    for stream, write, common_sequence in list(proposal.state.reappend_queue.masked.values()):
+    for stream, write, common_sequence in list(
+        proposal.state.reappend_queue.masked_writes.values()
+    ):
         if proposal.is_full:
             return
         proposal.reappend(stream, write, common_sequence, supersedes_reappended=False)

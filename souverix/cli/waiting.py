@@ -161,7 +161,7 @@ class _Comparison:
 
     def __init__(self, descriptor: Any, text: str) -> None:
         left_operand, equals, self._value = (part.strip() for part in text.partition("="))
-        self._negated, self._path = (
+        self._is_negated, self._path = (
             left_operand.endswith("!"),
             left_operand.removesuffix("!").strip(),
         )
@@ -233,4 +233,4 @@ class _Comparison:
         )
         if not text:
             return f"{self._path} has no value"
-        return f"{self._path} is {text}" if (text == self._value) == self._negated else ""
+        return f"{self._path} is {text}" if (text == self._value) == self._is_negated else ""

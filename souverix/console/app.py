@@ -296,7 +296,7 @@ class Console:
             if match is Match.FULL:
                 query = dict(parse_qsl(parts.query))
                 if query.get("at") and route.path not in POINT_IN_TIME_PAGES:
-                    return PageView("no-past", "Point-in-time view not supported", {})
+                    return PageView("history-unsupported", "Point-in-time view not supported", {})
                 try:
                     async with self._load_limit:
                         return await load(self.client, route_scope["path_params"], query)

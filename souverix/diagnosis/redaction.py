@@ -62,7 +62,7 @@ class Redaction:
     def __init__(self, quotations: re.Pattern[str] | None = None) -> None:
         self._quotations = quotations
         self._secrets: set[str] = set()
-        self._public: set[str] = set()
+        self._public_values: set[str] = set()
 
     def redact_settings(self, kind: type, table: Mapping[str, Any]) -> dict[str, Any]:
         """Returns a redacted copy of a configuration table for the dataclass `kind`. The table may be invalid."""
@@ -98,7 +98,7 @@ class Redaction:
             or (is_declared_public and "@" not in value)
             or (not is_map_entry and _is_address_or_path(value))
         ):
-            self._public.add(value)
+            self._public_values.add(value)
             return value
         self._withhold(value)
         if not is_map_entry and (url_match := _URL_PATTERN.match(value)):
@@ -148,7 +148,7 @@ class Redaction:
         if self._quotations is not None:
             text = self._quotations.sub(rf"\1{WITHHELD}", text)
         text = _URL_PATTERN.sub(_redact_url, _SECRET_PATTERNS.sub(WITHHELD, text))
-        for secret in sorted(self._secrets - self._public, key=len, reverse=True):
+        for secret in sorted(self._secrets - self._public_values, key=len, reverse=True):
             if len(secret) >= MIN_SECRET_LENGTH:
                 text = text.replace(secret, WITHHELD)
         return text

@@ -117,7 +117,7 @@ class Dialer:
         self._history = RouteHistory()
         #: Attempts that lost to a later attempt. They stay open: if the winner is a standby, a slower attempt may be
         #: talking to an overloaded leader, and a new attempt would restart that handshake.
-        self._overtaken: dict[Route, _RunningAttempt] = {}
+        self._overtaken_attempts: dict[Route, _RunningAttempt] = {}
         self._lookups: dict[str, Future[list[str]]] = {}
         self._routes: list[Route] = []
         self._uses_tls = False
@@ -217,8 +217,8 @@ class Dialer:
         """Closes pending attempts that lost a connection race. The dialer and its established connections remain
         usable.
         """
-        while self._overtaken:
-            await self._overtaken.popitem()[1].attempt.close()
+        while self._overtaken_attempts:
+            await self._overtaken_attempts.popitem()[1].attempt.close()
 
     async def _race(
         self,
@@ -284,7 +284,7 @@ class Dialer:
         for earlier_route in list(running):
             if earlier_route == route:
                 break
-            self._overtaken[earlier_route] = running.pop(earlier_route)
+            self._overtaken_attempts[earlier_route] = running.pop(earlier_route)
             self._history.record_overtaken(earlier_route)
         del running[route]
         self._history.record_success(
@@ -299,8 +299,8 @@ class Dialer:
         """
         oldest_s = time.monotonic() - CONNECT_TIMEOUT_S
         reusable_attempts = {
-            route: self._overtaken.pop(route)
-            for route, pending_attempt in list(self._overtaken.items())
+            route: self._overtaken_attempts.pop(route)
+            for route, pending_attempt in list(self._overtaken_attempts.items())
             if route.address in addresses
             and pending_attempt.purpose == purpose
             and pending_attempt.since_s > oldest_s

@@ -116,7 +116,7 @@ class RouteHistory:
         self._counter = itertools.count(1)
         self._rejections: dict[Route | str, int] = {}
         self._failures: dict[Route | str, int] = {}
-        self._round: set[Route] = set()
+        self._routes_in_round: set[Route] = set()
         self._round_continues = False
 
     @property
@@ -127,9 +127,9 @@ class RouteHistory:
     def start_connection(self) -> frozenset[Route]:
         """Starts a new connection and returns the routes already tried in this round."""
         if not self._round_continues:
-            self._round.clear()
+            self._routes_in_round.clear()
         self._round_continues = False
-        return frozenset(self._round)
+        return frozenset(self._routes_in_round)
 
     def sort_routes(self, routes: Sequence[Route]) -> list[Route]:
         """Returns the routes sorted with the most promising first. The sort is stable.
@@ -184,7 +184,7 @@ class RouteHistory:
     def record_failure(self, route: Route) -> None:
         """Records a failed connection attempt."""
         self._record(self._failures, route)
-        self._round.add(route)
+        self._routes_in_round.add(route)
 
     def record_overtaken(self, route: Route) -> None:
         """Records that a route lost to an attempt that started later. The route can still be used in this round."""
@@ -202,18 +202,19 @@ class RouteHistory:
 
         Returns True if an untried route or a new leader `hint` remains, so the caller can reconnect without backoff.
         """
-        is_repeated = route in self._round
+        is_repeated = route in self._routes_in_round
         # Follow at most one hint, because a chain of hints could keep the caller reconnecting without backoff.
         hint = "" if route.is_hinted else hint
         is_new_hint = bool(hint) and (self.hint is None or self.hint[0] != hint)
         self.hint = (hint, route.address) if hint else None
         self._record(self._rejections, route)
-        self._round.add(route)
+        self._routes_in_round.add(route)
         is_new_hint &= not any(
-            hint in (tried_route.address, tried_route.target) for tried_route in self._round
+            hint in (tried_route.address, tried_route.target)
+            for tried_route in self._routes_in_round
         )
         has_untried_route = any(
-            candidate not in self._round and not self._is_detour(candidate)
+            candidate not in self._routes_in_round and not self._is_detour(candidate)
             for candidate in self.sort_routes(routes)
         )
         self._round_continues = not is_repeated and (has_untried_route or is_new_hint)
@@ -240,14 +241,14 @@ class ConnectionRace:
         self._stagger_s = min(history.stagger_s, max_stagger_s)
         self._max_stagger_s = min(max(self._stagger_s, MAX_STAGGER_S / 2), max_stagger_s)
         #: Routes already tried, oldest first.
-        self._tried = dict.fromkeys(history.start_connection())
+        self._tried_routes = dict.fromkeys(history.start_connection())
         self._next_s: float | None = None
         self._has_failure = False
 
     def record_failure(self, route: Route) -> None:
         """Records a failed attempt, which lets the next route start immediately."""
         self._history.record_failure(route)
-        self._tried[route] = None
+        self._tried_routes[route] = None
         self._has_failure = True
 
     def next_route(
@@ -269,12 +270,12 @@ class ConnectionRace:
             candidates += [
                 candidate
                 for candidate in sorted_routes
-                if candidate not in self._tried and candidate not in attempt_start_times
+                if candidate not in self._tried_routes and candidate not in attempt_start_times
             ]
         if is_due and attempt_start_times:
             candidates += [
                 candidate
-                for candidate in self._tried
+                for candidate in self._tried_routes
                 if candidate in sorted_routes and candidate not in attempt_start_times
             ]
         routes_with_head_start = [
@@ -290,6 +291,6 @@ class ConnectionRace:
                 if attempt_start_times and is_due:
                     self._stagger_s = min(2 * self._stagger_s, self._max_stagger_s)
                 self._next_s, self._has_failure = now_s + self._stagger_s, False
-                self._tried.pop(route, None)
+                self._tried_routes.pop(route, None)
                 return route
         return None

@@ -82,26 +82,26 @@ class _ConnectionSlot:
     def __init__(self) -> None:
         self.dialer = Dialer(CHANNEL_OPTIONS)
         self._lock = asyncio.Lock()
-        self._current: Connection | None = None
+        self._current_connection: Connection | None = None
         self._tls: ClientTls | None = None
-        self._streams: Counter[Connection] = Counter()
+        self._stream_counts: Counter[Connection] = Counter()
 
     async def connection(self, addresses: Sequence[str], tls: ClientTls | None) -> Connection:
         """Returns the connection for a new stream. Raises `souverix.dial.dialer.Unreachable`."""
         async with self._lock:
-            if self._current is None or tls != self._tls:
-                self._current, self._tls = await self.dialer.open(addresses, tls), tls
-            self._streams[self._current] += 1
-            return self._current
+            if self._current_connection is None or tls != self._tls:
+                self._current_connection, self._tls = await self.dialer.open(addresses, tls), tls
+            self._stream_counts[self._current_connection] += 1
+            return self._current_connection
 
     async def release(self, connection: Connection, keep: bool) -> None:
         """Records that a stream has ended. Unless `keep` is true, new streams will use a new connection."""
-        self._streams[connection] -= 1
-        is_unused = not self._streams[connection]
-        if connection is self._current and (is_unused or not keep):
-            self._current = None
+        self._stream_counts[connection] -= 1
+        is_unused = not self._stream_counts[connection]
+        if connection is self._current_connection and (is_unused or not keep):
+            self._current_connection = None
         if is_unused:
-            del self._streams[connection]
+            del self._stream_counts[connection]
             await connection.close()
 
 

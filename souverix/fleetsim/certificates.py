@@ -24,12 +24,12 @@ class SimulatedCertificates:
             self._ca: IssuingCa = read_ca(ca_dir, None, datetime.now(UTC))
         except (TrustError, CertificateRejected) as error:
             raise SettingsInvalid(f"failed to load the CA: {error}") from error
-        self._issued: dict[tuple[Kind, str], Credentials] = {}
+        self._issued_credentials: dict[tuple[Kind, str], Credentials] = {}
 
     def get_or_issue(self, name: str, kind: Kind = Kind.NODE) -> Credentials:
         """Returns the credentials for a node or user, reissuing them once half of their lifetime has passed."""
         now = datetime.now(UTC)
-        current = self._issued.get((kind, name))
+        current = self._issued_credentials.get((kind, name))
         if current is not None:
             not_before, not_after = (
                 current.leaf.not_valid_before_utc,
@@ -41,5 +41,5 @@ class SimulatedCertificates:
         leaf = self._ca.issue(key.public_key(), kind, name, now)
         chain = (leaf, *self._ca.intermediates)
         credentials = Credentials(key, chain, self._ca.certificates[-1:])
-        self._issued[kind, name] = credentials
+        self._issued_credentials[kind, name] = credentials
         return credentials

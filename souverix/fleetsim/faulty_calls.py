@@ -57,7 +57,7 @@ class FaultyCall:
         self._age_s = age_s
         self._is_connected = False
         self._sent_frames = 0
-        self._delayed: nodelink_pb2.ConnectRequest | None = None
+        self._delayed_request: nodelink_pb2.ConnectRequest | None = None
 
     async def read(self) -> Any:
         """Returns the next frame after the configured delay, or EOF when an outage starts."""
@@ -120,10 +120,10 @@ class FaultyCall:
     async def _write_out_of_order(
         self, request: nodelink_pb2.ConnectRequest, kind: str | None
     ) -> None:
-        delayed_request, self._delayed = self._delayed, None
+        delayed_request, self._delayed_request = self._delayed_request, None
         if kind == "report" and delayed_request is None:
-            self._delayed = nodelink_pb2.ConnectRequest()
-            self._delayed.CopyFrom(request)
+            self._delayed_request = nodelink_pb2.ConnectRequest()
+            self._delayed_request.CopyFrom(request)
             return
         await self._inner.write(request)
         if delayed_request is not None:

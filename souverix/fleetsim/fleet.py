@@ -87,7 +87,7 @@ class SimulatedNode:
         settings = replace(settings, software_version=self.version)
         (self._component,) = settings.unmanaged_versions
         self.faults = faults
-        self._upgrading = False
+        self._is_upgrading = False
         self.agent = Agent(
             settings,
             database,
@@ -117,15 +117,15 @@ class SimulatedNode:
 
         Returns False if the node never upgrades, is already upgrading, or already runs that version.
         """
-        if self.faults.upgrade_after_s is None or self._upgrading or version == self.version:
+        if self.faults.upgrade_after_s is None or self._is_upgrading or version == self.version:
             return False
-        self._upgrading = True
+        self._is_upgrading = True
         try:
             await wait_for_any(stop, timeout_s=self.faults.upgrade_after_s)
             self.version = version
             self.agent.report()
         finally:
-            self._upgrading = False
+            self._is_upgrading = False
         return True
 
 

@@ -52,7 +52,7 @@ class SyntheticHost:
         self._package_set = rng.randrange(PACKAGE_SETS)
         self._free_part = rng.uniform(0.3, 0.9)
         self._boot_s = time.time() - rng.uniform(0, MAX_UPTIME_S)
-        self._accelerated = rng.random() < 0.2
+        self._has_accelerator = rng.random() < 0.2
         self.software_version = rng.choice(SOFTWARE_VERSIONS)
 
     def inventory(self) -> observation_pb2.Inventory:
@@ -79,7 +79,7 @@ class SyntheticHost:
             hostname=self._node,
             boot_time=Timestamp(seconds=int(self._boot_s)),
         )
-        if self._accelerated:
+        if self._has_accelerator:
             inventory.gpus.add(model="Example A2", vendor="Example Systems", memory_bytes=16 * GIB)
         return inventory
 

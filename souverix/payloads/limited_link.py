@@ -46,8 +46,8 @@ class LimitedLink:
     def __init__(self, source: Source, limits: LinkLimits, directory: Path) -> None:
         self._source = source
         self._file = directory / FILE_NAME
-        self._saved = read_usage(directory)
-        self._budget = LinkBudget(limits, self._saved.day, self._saved.carried_bytes)
+        self._saved_usage = read_usage(directory)
+        self._budget = LinkBudget(limits, self._saved_usage.day, self._saved_usage.carried_bytes)
 
     async def fetch(self, digest: str, offset: int) -> PayloadChunks:
         """Yields a payload's chunks starting at `offset`. Implements `souverix.payloads.download.Source`.
@@ -64,7 +64,7 @@ class LimitedLink:
                         await self.check(digest)
                         await asyncio.sleep(delay_s)
         finally:
-            await self._save(self._saved.waits, 1)
+            await self._save(self._saved_usage.waits, 1)
 
     async def meter_traffic(self, size_bytes: int) -> None:
         """Counts tunnel traffic against the link's limits and waits as long as the rate limit requires.
@@ -72,7 +72,7 @@ class LimitedLink:
         A size of 0 saves the usage to disk. Raises `PayloadPostponed` if a limit forbids the traffic, or `OSError`.
         """
         blocker = self._budget.blocker(datetime.now(UTC))
-        await self._save(self._saved.waits, SAVE_EVERY_BYTES if size_bytes else 1)
+        await self._save(self._saved_usage.waits, SAVE_EVERY_BYTES if size_bytes else 1)
         if blocker:
             raise PayloadPostponed(blocker)
         if size_bytes:
@@ -88,14 +88,14 @@ class LimitedLink:
     async def _save(self, wait_reason: str, min_bytes: int) -> None:
         """Saves the usage if the day or the wait reason has changed, or if it has grown by `min_bytes`."""
         saved_usage, usage = (
-            self._saved,
+            self._saved_usage,
             LinkUsage(self._budget.day, self._budget.used_bytes, wait_reason),
         )
         if (
             usage[::2] != saved_usage[::2]
             or usage.carried_bytes >= saved_usage.carried_bytes + min_bytes
         ):
-            self._saved = usage
+            self._saved_usage = usage
             await run_disk_io(write_durably, self._file, json.dumps(usage._asdict()).encode())
 
 

@@ -70,7 +70,7 @@ class Rebuilder:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._failed: deque[str] = deque(maxlen=MAX_FAILED)
+        self._failed_digests: deque[str] = deque(maxlen=MAX_FAILED)
 
     async def fetch(
         self,
@@ -96,7 +96,7 @@ class Rebuilder:
             PayloadError: If the download fails.
             OSError: If disk access fails.
         """
-        delta = None if digest in self._failed else await find(digest)
+        delta = None if digest in self._failed_digests else await find(digest)
         if delta is not None and delta.size_bytes < delta.payload_size_bytes - offset:
             size_bytes, position = delta.payload_size_bytes, 0
             try:
@@ -111,7 +111,7 @@ class Rebuilder:
             except PayloadUnavailable:
                 raise
             except (PayloadError, OSError) as error:
-                self._failed.append(digest)
+                self._failed_digests.append(digest)
                 log_fields = {"digest": digest, "base": delta.base_digest, "error": str(error)}
                 _log.warning("failed to use delta; downloading the full payload", extra=log_fields)
             else:

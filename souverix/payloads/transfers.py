@@ -92,7 +92,7 @@ class _Transfer:
         self.size_bytes = 0
         self.stored_bytes = 0
         self._error: PayloadError | None = None
-        self._ended = False
+        self._has_ended = False
         self._changed = asyncio.Event()
 
     def advance(self, size_bytes: int, stored_bytes: int) -> None:
@@ -103,12 +103,12 @@ class _Transfer:
 
     def end(self, error: PayloadError | None) -> None:
         """Marks the transfer as finished. If `error` is None, the payload is complete."""
-        self._error, self._ended = error, True
+        self._error, self._has_ended = error, True
         self._changed.set()
 
     async def wait_beyond(self, position: int) -> None:
         """Waits until more than `position` bytes are stored or the transfer ends. Raises its `PayloadError`, if any."""
-        while not self._ended and self.stored_bytes <= position:
+        while not self._has_ended and self.stored_bytes <= position:
             await self._changed.wait()
         if self._error is not None:
             raise self._error
@@ -131,27 +131,27 @@ class Payloads:
         self.rollback_payloads: Callable[[], Awaitable[Mapping[str, str]]] | None = None
         #: The payloads that are being received or looked up.
         self._transfers: dict[str, _Transfer] = {}
-        self._readers: Counter[str] = Counter()
+        self._reader_counts: Counter[str] = Counter()
         #: Serializes chunk reads. Otherwise each event loop iteration would serve all readers and delay other RPCs.
         self._read_lock = asyncio.Lock()
         #: Recently read chunks, keyed by digest, inode and offset, so that readers at the same offset share them.
         self._chunk_cache: OrderedDict[tuple[str, int, int], _HashedChunk] = OrderedDict()
         #: The error message and monotonic time of each failed download.
         self._failures: OrderedDict[str, tuple[str, float]] = OrderedDict()
-        self._fetches: dict[str, asyncio.Task[None]] = {}
+        self._fetch_tasks: dict[str, asyncio.Task[None]] = {}
         #: The bytes remaining in each incoming transfer.
         self._remaining_bytes: dict[str, int] = {}
 
     async def stop(self) -> None:
         """Cancels all downloads. They resume on the next request."""
-        for fetch in self._fetches.values():
+        for fetch in self._fetch_tasks.values():
             fetch.cancel()
-        await asyncio.gather(*self._fetches.values(), return_exceptions=True)
+        await asyncio.gather(*self._fetch_tasks.values(), return_exceptions=True)
 
     @property
     def downloads(self) -> int:
         """The number of downloads that are being served."""
-        return self._readers.total()
+        return self._reader_counts.total()
 
     @property
     def missing(self) -> list[payload_pb2.Payload]:
@@ -205,7 +205,7 @@ class Payloads:
         await self._store_from_source(digest, source, CACHED)
 
     async def _store_from_source(self, digest: str, source: Source, area: str) -> None:
-        while (fetch := self._fetches.get(digest)) is not None:
+        while (fetch := self._fetch_tasks.get(digest)) is not None:
             await asyncio.sleep(0)  # Let the task start, or cancellation would skip its cleanup.
             fetch.cancel()
             await asyncio.wait({fetch})
@@ -234,7 +234,7 @@ class Payloads:
             and await run_disk_io(self.store.excess_bytes, size_bytes) > 0
         ):
             owners_by_digest = await self.rollback_payloads()
-        in_use = {*self._transfers, *self._readers, *needed_digests, *owners_by_digest}
+        in_use = {*self._transfers, *self._reader_counts, *needed_digests, *owners_by_digest}
         try:
             await run_disk_io(self.store.ensure_space, size_bytes, in_use)
         except InsufficientSpace as error:
@@ -265,7 +265,7 @@ class Payloads:
             raise PayloadUnavailable(
                 f"too many concurrent payload downloads (limit {MAX_READERS}); retry later"
             )
-        self._readers[digest] += 1
+        self._reader_counts[digest] += 1
         try:
             transfer = self._get_or_start_transfer(digest)
             await transfer.wait_beyond(0)
@@ -274,8 +274,8 @@ class Payloads:
                 async for chunk in self._stream_chunks(digest, transfer, file, offset, chunk_bytes):
                     yield chunk
         finally:
-            self._readers -= Counter([digest])
-            if digest not in self._readers:
+            self._reader_counts -= Counter([digest])
+            if digest not in self._reader_counts:
                 self._drop_cached_chunks(digest)
 
     async def _open(self, digest: str, transfer: _Transfer) -> BinaryIO:
@@ -348,7 +348,7 @@ class Payloads:
         if digest not in self._transfers:
             transfer = self._transfers[digest] = _Transfer()
             coroutine = self._run_transfer(digest, transfer, source or self._source, CACHED)
-            self._fetches[digest] = spawn(coroutine, on_failure=None)
+            self._fetch_tasks[digest] = spawn(coroutine, on_failure=None)
         return self._transfers[digest]
 
     async def _run_transfer(
@@ -373,7 +373,7 @@ class Payloads:
             error = PayloadUnavailable(f"failed to store payload {digest}: {failure}")
         finally:
             del self._transfers[digest]
-            self._fetches.pop(digest, None)
+            self._fetch_tasks.pop(digest, None)
             transfer.end(error)
             self.record_result(digest, error)
 

@@ -49,7 +49,7 @@ class ModuleProcess:
         self._worker: tuple[subprocess.Popen[bytes], socket.socket] | None = None
         #: The send time of the outstanding request, and the part of its response received so far.
         self._request_time_s: float | None = None
-        self._received = b""
+        self._receive_buffer = b""
         #: The current PIN with its file's mtime, and the last rejected (PIN, mtime) with its error message.
         self._pin = ("", 0)
         self._rejected_pin: tuple[tuple[str, int], str] | None = None
@@ -94,7 +94,12 @@ class ModuleProcess:
 
     def stop(self) -> None:
         """Kills the worker process, even if it is busy."""
-        worker, self._worker, self._request_time_s, self._received = self._worker, None, None, b""
+        worker, self._worker, self._request_time_s, self._receive_buffer = (
+            self._worker,
+            None,
+            None,
+            b"",
+        )
         if worker is not None:
             process, channel = worker
             channel.close()
@@ -125,11 +130,15 @@ class ModuleProcess:
 
     def _read_response(self, channel: socket.socket, wait_s: float) -> bytes:
         channel.settimeout(wait_s)
-        while not self._received.endswith(b"\n"):
+        while not self._receive_buffer.endswith(b"\n"):
             if not (chunk := channel.recv(4096)):
                 raise ConnectionError("it exited unexpectedly")
-            self._received += chunk
-        response, self._received, self._request_time_s = json.loads(self._received), b"", None
+            self._receive_buffer += chunk
+        response, self._receive_buffer, self._request_time_s = (
+            json.loads(self._receive_buffer),
+            b"",
+            None,
+        )
         if "result" in response:
             return bytes.fromhex(response["result"])
         # Modules cache stale slots and sessions, so only a fresh process reliably detects a reconnected token.

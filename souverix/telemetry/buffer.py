@@ -63,7 +63,7 @@ class Buffer:
         self._used_bytes = {True: 0, False: 0}
         self._queue: deque[_Request] = deque()
         self._last_number = 0
-        self._dropped = 0
+        self._dropped_count = 0
         self._is_failing = False
         self._is_closed = False
         self._changed = threading.Condition()
@@ -111,12 +111,12 @@ class Buffer:
         self._queue.append(request)
         self._used_bytes[is_on_disk] += request.size_bytes
         while self._used_bytes[is_on_disk] > self._max_bytes[is_on_disk]:
-            if not self._dropped:
+            if not self._dropped_count:
                 _log.warning(
                     "telemetry buffer is full; dropping the oldest data",
                     extra={"signal": self._signal},
                 )
-            self._dropped += 1
+            self._dropped_count += 1
             self._remove(
                 next(
                     queued_request
@@ -184,9 +184,9 @@ class Buffer:
         elif self._is_failing and not failure:
             _log.info(
                 "telemetry receiver available again",
-                extra={"signal": self._signal, "dropped_requests": self._dropped},
+                extra={"signal": self._signal, "dropped_requests": self._dropped_count},
             )
-            self._dropped = 0
+            self._dropped_count = 0
         self._is_failing = bool(failure)
 
 

@@ -120,13 +120,13 @@ class _RecordedSpan(Span):
             f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
         )
         self._span = span
-        self._failed = False
+        self._has_failed = False
 
     def set(self, name: str, value: str | int | float | bool) -> None:
         self._span.set_attribute(name, value)
 
     def set_error(self, error_type: str) -> None:
-        self._failed = True
+        self._has_failed = True
         self._span.set_status(trace.StatusCode.ERROR)
         self._span.set_attribute("error.type", error_type)
 
@@ -135,7 +135,7 @@ class _RecordedSpan(Span):
 
     def __exit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> None:
         super().__exit__(kind, error, traceback)
-        if kind is not None and not self._failed:
+        if kind is not None and not self._has_failed:
             self.set_error(kind.__name__)
         self._span.end()
 

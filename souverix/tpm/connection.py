@@ -87,7 +87,7 @@ class Connection:
         self._path = path
         self._descriptor = descriptor
         self._deadline_s = deadline_s
-        self._loaded: set[int] = set()
+        self._loaded_handles: set[int] = set()
 
     def call(
         self,
@@ -119,7 +119,7 @@ class Connection:
         A TPM may have space for as few as three objects and three sessions.
         """
         handle = self._run(command, handles, parameters, sessions).read_uint(4)
-        self._loaded.add(handle)
+        self._loaded_handles.add(handle)
         return handle
 
     def create_primary(self, template: bytes) -> int:
@@ -150,8 +150,8 @@ class Connection:
 
     def unload(self, handle: int) -> None:
         """Flushes a handle returned by `load`. Does nothing for a persistent key."""
-        if handle in self._loaded:
-            self._loaded.remove(handle)
+        if handle in self._loaded_handles:
+            self._loaded_handles.remove(handle)
             self.call(Command.FLUSH_CONTEXT, (), handle.to_bytes(4))
 
     def unload_all(self) -> None:

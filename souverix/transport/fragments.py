@@ -66,12 +66,12 @@ class Reassembler:
         self._max_message_bytes = max_message_bytes
         self._max_messages = max_messages
         self._max_bytes = max(max_bytes, max_message_bytes)
-        self._incomplete: dict[bytes, bytearray] = {}
+        self._partial_messages: dict[bytes, bytearray] = {}
 
     @property
     def received_sizes(self) -> dict[bytes, int]:
         """The bytes received for each incomplete message, keyed by digest, with the most recently updated last."""
-        return {digest: len(data) for digest, data in self._incomplete.items()}
+        return {digest: len(data) for digest, data in self._partial_messages.items()}
 
     def add(self, fragment: Fragment) -> bytes | None:
         """Adds a fragment and returns the message if it is now complete. Fragments may overlap.
@@ -80,7 +80,7 @@ class Reassembler:
         digest does not match.
         """
         digest, total_bytes, offset, data = fragment
-        message = self._incomplete.pop(digest, None) or bytearray()
+        message = self._partial_messages.pop(digest, None) or bytearray()
         if total_bytes > self._max_message_bytes:
             raise FragmentError(
                 f"message is too large ({total_bytes} bytes, limit {self._max_message_bytes})"
@@ -96,12 +96,12 @@ class Reassembler:
             if _compute_digest(message) != digest:
                 raise FragmentError("a reassembled message does not match its digest")
             return bytes(message)
-        self._incomplete[digest] = message
+        self._partial_messages[digest] = message
         while (
-            len(self._incomplete) > self._max_messages
-            or sum(map(len, self._incomplete.values())) > self._max_bytes
+            len(self._partial_messages) > self._max_messages
+            or sum(map(len, self._partial_messages.values())) > self._max_bytes
         ):
-            del self._incomplete[next(iter(self._incomplete))]
+            del self._partial_messages[next(iter(self._partial_messages))]
         return None
 
 

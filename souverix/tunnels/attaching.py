@@ -78,17 +78,17 @@ class _DialledStream:
 
     def __init__(self, attacher: Attacher, call: Any) -> None:
         self._attacher, self._call = attacher, call
-        self._incoming = asyncio.Queue[TunnelFrame](1)
-        self._outgoing = asyncio.Queue[TunnelFrame](1)
+        self._incoming_frames = asyncio.Queue[TunnelFrame](1)
+        self._outgoing_frames = asyncio.Queue[TunnelFrame](1)
 
     async def receive(self) -> TunnelFrame:
-        frame = await self._incoming.get()
+        frame = await self._incoming_frames.get()
         await self._charge_uplink(frame.ByteSize() + _FRAME_OVERHEAD_BYTES)
         return frame
 
     async def send(self, frame: TunnelFrame) -> None:
         await self._charge_uplink(frame.ByteSize() + _FRAME_OVERHEAD_BYTES)
-        await self._outgoing.put(frame)
+        await self._outgoing_frames.put(frame)
 
     async def run(self, handler: TunnelHandler) -> None:
         try:
@@ -116,14 +116,14 @@ class _DialledStream:
             end = TunnelEnd(status_code=error.code.value[0], message=str(error))
         # Wait for the upstream hop to close the RPC after reading everything. Closing first would lose data in flight.
         async with asyncio.timeout(STALL_TIMEOUT_S if end.status_code else None):
-            await self._outgoing.put(TunnelFrame(end=end))
+            await self._outgoing_frames.put(TunnelFrame(end=end))
             while True:
-                await self._incoming.get()
+                await self._incoming_frames.get()
 
     async def _read(self) -> None:
         while (response := await self._call.read()) is not grpc.aio.EOF:
-            await self._incoming.put(response.frame)
+            await self._incoming_frames.put(response.frame)
 
     async def _write(self) -> None:
         while True:
-            await self._call.write(AttachTunnelRequest(frame=await self._outgoing.get()))
+            await self._call.write(AttachTunnelRequest(frame=await self._outgoing_frames.get()))

@@ -59,9 +59,9 @@ class Endpoint:
         self._stream, self._local = stream, local
         self._window = ReceiveWindow(0, STALL_TIMEOUT_S, 0, time.monotonic(), MAX_WINDOW_BYTES)
         self._grant = TunnelGrant()
-        self._unwritten = bytearray()
+        self._write_buffer = bytearray()
         self._has_eof = False
-        self._granted, self._arrived = asyncio.Event(), asyncio.Event()
+        self._granted, self._data_arrived = asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
         """Runs until both directions are closed. Raises `TunnelError` and any error from the local side."""
@@ -89,18 +89,18 @@ class Endpoint:
                 raise TunnelError("the tunnel peer exceeded its flow control window")
             if not received_bytes:
                 self._window.record_progress(0, _UNKNOWN_SIZE_BYTES, time.monotonic())
-            self._unwritten += data
+            self._write_buffer += data
             self._has_eof |= frame.eof
-            self._arrived.set()
+            self._data_arrived.set()
 
     async def _write(self) -> None:
         written_bytes = 0
-        while self._unwritten or not self._has_eof:
-            if not self._unwritten:
-                self._arrived.clear()
-                await self._arrived.wait()
+        while self._write_buffer or not self._has_eof:
+            if not self._write_buffer:
+                self._data_arrived.clear()
+                await self._data_arrived.wait()
                 continue
-            data, self._unwritten = bytes(self._unwritten), bytearray()
+            data, self._write_buffer = bytes(self._write_buffer), bytearray()
             await self._local.write(data)
             written_bytes += len(data)
             if self._window.record_progress(written_bytes, _UNKNOWN_SIZE_BYTES, time.monotonic()):

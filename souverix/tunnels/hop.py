@@ -38,7 +38,7 @@ class ServedStream:
 
     def __init__(self, requests: AsyncIterator[Any], disconnect_message: str) -> None:
         self._requests, self._disconnect_message = requests, disconnect_message
-        self._outgoing = asyncio.Queue[TunnelFrame | None]()
+        self._outgoing_frames = asyncio.Queue[TunnelFrame | None]()
         self._buffer_slots = asyncio.Semaphore(2)
         self._closed = asyncio.Event()
 
@@ -53,16 +53,16 @@ class ServedStream:
     async def send(self, frame: TunnelFrame) -> None:
         """Queues a frame for `responses`, waiting for buffer space if necessary."""
         await self._buffer_slots.acquire()
-        self._outgoing.put_nowait(frame)
+        self._outgoing_frames.put_nowait(frame)
 
     def close(self) -> None:
         """Ends `responses` after the queued frames."""
-        self._outgoing.put_nowait(None)
+        self._outgoing_frames.put_nowait(None)
 
     async def responses(self, response: Callable[..., T]) -> AsyncGenerator[T, None]:
         """Yields the queued frames, wrapped in the `response` message type."""
         try:
-            while (frame := await self._outgoing.get()) is not None:
+            while (frame := await self._outgoing_frames.get()) is not None:
                 self._buffer_slots.release()
                 yield response(frame=frame) if frame.WhichOneof("kind") else response()
         finally:

@@ -52,7 +52,7 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
             replica.submit(write_transfers, _ignore)
     if pending_timestamp_caps(state, replica.controller.domain):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
-    if state.reappend_queue.masked:
+    if state.reappend_queue.masked_writes:
         replica.submit(reappend_masked, _ignore)
     if any(pending_drop_records(state, replica.controller.domain)):
         replica.submit(write_drops, _ignore)

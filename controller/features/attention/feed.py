@@ -103,7 +103,7 @@ class AttentionFeed:
             _ALL_NODES: self._mark_all_nodes,
         }
         #: Scheduled re-evaluations, with deadlines in milliseconds since the epoch.
-        self._requeued: DeadlineQueue[str] = DeadlineQueue()
+        self._requeue_deadlines: DeadlineQueue[str] = DeadlineQueue()
         #: For each node check, the root domains of the subtrees in which it must run again.
         self._dirty_subtrees: dict[NodeCheck, set[str]] = {}
         #: The most recently processed vulnerability signal, and its items by source.
@@ -159,7 +159,9 @@ class AttentionFeed:
 
     def _longest_wait_s(self) -> float:
         """Returns the seconds until the next scheduled check, capped at the probe interval."""
-        next_ms = min(self._requeued.next_deadline() or math.inf, self._screening.next_due_ms)
+        next_ms = min(
+            self._requeue_deadlines.next_deadline() or math.inf, self._screening.next_due_ms
+        )
         remaining_s = (next_ms - wall_clock_ms()) / 1000 if self.has_caught_up else 0.0
         return min(max(0.0, remaining_s), PROBE_INTERVAL_S)
 
@@ -224,7 +226,7 @@ class AttentionFeed:
     def _evaluate(self, sources: Iterable[str], max_described: int) -> None:
         """Runs the checks for `sources`, rebuilds the changed attention items, and notifies watchers."""
         now_ms, initial_revision = wall_clock_ms(), self.queue.revision
-        while (due_source := self._requeued.pop_due(now_ms)) is not None:
+        while (due_source := self._requeue_deadlines.pop_due(now_ms)) is not None:
             self._sources.add(due_source)
         self._evaluator.start_slice(now_ms)
         self._enqueue_vulnerability_changes()
@@ -271,9 +273,9 @@ class AttentionFeed:
     def _store_result(self, source: str, result: CheckResult) -> None:
         """Stores a check's conditions in the attention queue, and schedules the next check if one was requested."""
         if result.requeue_at_ms is None:
-            self._requeued.drop(source)
+            self._requeue_deadlines.drop(source)
         else:
-            self._requeued.put(source, result.requeue_at_ms)
+            self._requeue_deadlines.put(source, result.requeue_at_ms)
         if result.conditions:
             self._screening.record_conditions(source)
         retired_domains = self._state.authority.retired

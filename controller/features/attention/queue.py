@@ -136,14 +136,14 @@ class AttentionQueue:
         self._buckets: dict[tuple[AttentionKind, str], _Bucket] = {}
         self._causes_by_source: dict[str, tuple[Cause, ...]] = {}
         #: Conditions of nodes behind a relay, and an index of their causes by the relay's (domain, subject).
-        self._relayed: dict[Cause, _Member] = {}
+        self._relayed_members: dict[Cause, _Member] = {}
         self._causes_by_relay: dict[tuple[str, str], set[Cause]] = {}
         self._item_ids: dict[tuple[AttentionKind, str], tuple[str, ...]] = {}
-        self._dirty: dict[tuple[AttentionKind, str], None] = {}
+        self._dirty_buckets: dict[tuple[AttentionKind, str], None] = {}
         self._items: dict[str, QueueItem] = {}
         self._revisions: dict[str, int] = {}
         #: Maps each ended item's ID to the revision at which it ended and its domain.
-        self._ended: dict[str, tuple[int, str]] = {}
+        self._ended_items: dict[str, tuple[int, str]] = {}
         #: Incremented whenever an item changes.
         self.revision = 0
         #: Items that ended at or before this revision may have been evicted, so watches cannot resume from earlier
@@ -205,10 +205,10 @@ class AttentionQueue:
 
     def _add(self, cause: Cause, member: _Member) -> None:
         """Stores a condition. Conditions of nodes behind an offline relay are folded into the relay's item."""
-        if member.relay or cause in self._relayed:
+        if member.relay or cause in self._relayed_members:
             self._drop(cause)
         if member.relay:
-            self._relayed[cause] = member
+            self._relayed_members[cause] = member
             self._causes_by_relay.setdefault((cause.domain, member.relay), set()).add(cause)
             if self._touch_relay(cause.domain, member.relay):
                 return
@@ -219,7 +219,7 @@ class AttentionQueue:
     def _drop(self, cause: Cause) -> None:
         """Removes a condition. If a relay is back online, the offline nodes behind it get their own items again."""
         self._bucket_for_update(cause).drop(cause.subject)
-        if (member := self._relayed.pop(cause, None)) is not None:
+        if (member := self._relayed_members.pop(cause, None)) is not None:
             key = cause.domain, member.relay
             self._causes_by_relay[key].remove(cause)
             if not self._causes_by_relay[key]:
@@ -228,7 +228,7 @@ class AttentionQueue:
         elif (causes := self._causes_behind(cause)) and not self._touch_relay(*cause[1:]):
             for relayed_cause in causes:
                 self._bucket_for_update(relayed_cause).put(
-                    relayed_cause.subject, self._relayed[relayed_cause]
+                    relayed_cause.subject, self._relayed_members[relayed_cause]
                 )
 
     def _touch_relay(self, domain: str, relay: str) -> bool:
@@ -237,7 +237,7 @@ class AttentionQueue:
             bucket = self._buckets.get((kind, domain))
             member = bucket.members.get(relay) if bucket is not None else None
             if member is not None and not member.relay:
-                self._dirty[kind, domain] = None
+                self._dirty_buckets[kind, domain] = None
                 return True
         return False
 
@@ -246,14 +246,14 @@ class AttentionQueue:
 
         The result is empty if `cause` is not about an offline relay. Relays are never nested.
         """
-        is_relay = cause.kind in _OFFLINE_KINDS and cause not in self._relayed
+        is_relay = cause.kind in _OFFLINE_KINDS and cause not in self._relayed_members
         return self._causes_by_relay.get(cause[1:], ()) if is_relay else ()
 
     def start_time_ms(self, cause: Cause) -> int | None:
         """Returns when a condition started, or None if it does not exist."""
         bucket = self._buckets.get((cause.kind, cause.domain))
         member = bucket.members.get(cause.subject) if bucket is not None else None
-        member = member or self._relayed.get(cause)
+        member = member or self._relayed_members.get(cause)
         return member.since_ms if member is not None else None
 
     def is_active(self, cause: Cause) -> bool:
@@ -275,14 +275,14 @@ class AttentionQueue:
     @property
     def is_refreshed(self) -> bool:
         """Whether the items reflect all current conditions."""
-        return not self._dirty
+        return not self._dirty_buckets
 
     def refresh(self, max_described: float = math.inf) -> None:
         """Rebuilds the items of every bucket that has changed.
 
         At most `max_described` descriptions are computed. After that, ungrouped buckets are left for a later call.
         """
-        for bucket_key in list(self._dirty):
+        for bucket_key in list(self._dirty_buckets):
             bucket = self._buckets[bucket_key]
             if not self._is_group(bucket_key):
                 bucket.is_grouped = False
@@ -290,7 +290,7 @@ class AttentionQueue:
                     max_described -= self._describe_members(bucket_key, max_described)
                 if max_described <= 0:
                     continue
-            del self._dirty[bucket_key]
+            del self._dirty_buckets[bucket_key]
             current_items = {item.id: item for item in self._build_items(bucket_key)}
             for old_id in self._item_ids.get(bucket_key, ()):
                 if old_id not in current_items:
@@ -310,7 +310,7 @@ class AttentionQueue:
         if id_ in self._items:
             self.revision += 1
             self._revisions[id_] = self.revision
-            self._ended.pop(id_, None)
+            self._ended_items.pop(id_, None)
 
     def get(self, id_: str) -> QueueItem | None:
         """Returns an item, or None if the ID is unknown."""
@@ -343,23 +343,25 @@ class AttentionQueue:
     def ended_after(self, revision: int) -> dict[str, str]:
         """Returns a map from item ID to domain for the items that ended after `revision`."""
         return {
-            id_: domain for id_, (ended_at, domain) in self._ended.items() if ended_at > revision
+            id_: domain
+            for id_, (ended_at, domain) in self._ended_items.items()
+            if ended_at > revision
         }
 
     def _remove_item(self, id_: str) -> None:
         domain = self._items.pop(id_).domain
         del self._revisions[id_]
         self.revision += 1
-        self._ended.pop(id_, None)
-        self._ended[id_] = (self.revision, domain)
-        if len(self._ended) > MAX_ENDED_ITEMS:
-            oldest_id = next(iter(self._ended))
-            self.compacted_revision, _ = self._ended.pop(oldest_id)
+        self._ended_items.pop(id_, None)
+        self._ended_items[id_] = (self.revision, domain)
+        if len(self._ended_items) > MAX_ENDED_ITEMS:
+            oldest_id = next(iter(self._ended_items))
+            self.compacted_revision, _ = self._ended_items.pop(oldest_id)
 
     def _bucket_for_update(self, cause: Cause) -> _Bucket:
         """Returns the bucket for a condition's kind and domain, creating it if necessary, and marks it as dirty."""
         bucket_key = cause[:2]
-        self._dirty[bucket_key] = None
+        self._dirty_buckets[bucket_key] = None
         bucket = self._buckets.get(bucket_key)
         if bucket is None:
             bucket = self._buckets[bucket_key] = _Bucket()
@@ -391,7 +393,8 @@ class AttentionQueue:
     def _severities_behind(self, cause: Cause) -> list[int]:
         """Returns the severities of the offline nodes behind the relay identified by `cause`."""
         return [
-            self._relayed[relayed_cause].severity for relayed_cause in self._causes_behind(cause)
+            self._relayed_members[relayed_cause].severity
+            for relayed_cause in self._causes_behind(cause)
         ]
 
     def _describe_members(self, bucket_key: tuple[AttentionKind, str], limit: float) -> int:

@@ -93,7 +93,7 @@ class BackupSchedule:
         self._interval_s = self._settings.interval_h * 3600
         # The test restore doubles the space needed. A change-triggered backup must also leave space for a scheduled
         # backup.
-        self._scheduled = _BackupSeries("", self._settings.keep, space_factor=2)
+        self._scheduled_series = _BackupSeries("", self._settings.keep, space_factor=2)
         self._on_change = _BackupSeries("-change", CHANGE_BACKUPS_KEPT, space_factor=3)
         self._changes = UnsavedChanges(replica)
         self._scratch = self._directory / f".{self._prefix}scratch"
@@ -113,14 +113,16 @@ class BackupSchedule:
         """Creates backups until cancelled, resuming the schedule from the existing backup files."""
         await self._replica.wait_until_replayed()
         with self._changes.track():
-            all_series = (self._scheduled, self._on_change)
+            all_series = (self._scheduled_series, self._on_change)
             times_s = [
                 await asyncio.to_thread(self._latest_backup_time_s, series) for series in all_series
             ]
             await self._changes.load(max(time_s or 0.0 for time_s in times_s))
             while True:
-                newest_s = await asyncio.to_thread(self._latest_backup_time_s, self._scheduled)
-                problem = self._scheduled.problem or self._on_change.problem
+                newest_s = await asyncio.to_thread(
+                    self._latest_backup_time_s, self._scheduled_series
+                )
+                problem = self._scheduled_series.problem or self._on_change.problem
                 self.status = BackupSignal(newest_s, self._interval_s, problem)
                 await self._attempt(await self._wait_until_due(newest_s))
 
@@ -129,7 +131,7 @@ class BackupSchedule:
         wait_s = (
             last_backup_s + self._interval_s - time.time() if last_backup_s is not None else 0.0
         )
-        scheduled_s = max(time.monotonic() + wait_s, self._scheduled.not_before_s)
+        scheduled_s = max(time.monotonic() + wait_s, self._scheduled_series.not_before_s)
         with suppress(TimeoutError):
             async with asyncio.timeout(scheduled_s - time.monotonic()):
                 changed_s = await self._changes.wait_for_change()
@@ -137,7 +139,7 @@ class BackupSchedule:
                 await asyncio.sleep(due_s - time.monotonic())
                 if time.monotonic() < scheduled_s:
                     return self._on_change
-        return self._scheduled
+        return self._scheduled_series
 
     async def _attempt(self, series: _BackupSeries) -> None:
         """Creates a backup, and records the outcome."""
@@ -200,7 +202,7 @@ class BackupSchedule:
         """Gives a tested backup its final name and prunes old backups. Returns the backup's size in bytes."""
         untested_path.rename(path)
         self._delete_oldest(series)
-        if series is self._scheduled:
+        if series is self._scheduled_series:
             for superseded_path in self._list_files(self._on_change):
                 superseded_path.unlink()
         sync_directory(self._directory)

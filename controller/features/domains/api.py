@@ -225,7 +225,7 @@ class DomainMethods(ServicePart):
         self._peers = peers
         self._lags = lags
         self._counts = counts
-        self._summaries = DomainSummaryBuilder(replica)
+        self._summary_builder = DomainSummaryBuilder(replica)
 
     async def get_domain(
         self, request: domain_pb2.GetDomainRequest, caller: Caller
@@ -448,12 +448,14 @@ class DomainMethods(ServicePart):
             historical_summaries = (
                 None
                 if is_basic_view
-                else await self._summaries.build_historical(request, domains, is_visible, freshness)
+                else await self._summary_builder.build_historical(
+                    request, domains, is_visible, freshness
+                )
             )
             return DomainReader(state_view, freshness, historical_summaries)
         if is_basic_view:
             return DomainReader(self._state, current_freshness(replica), None)
-        summaries = await self._summaries.build_current(request, domains, is_visible)
+        summaries = await self._summary_builder.build_current(request, domains, is_visible)
         lags, baselines = self._lags.latest, self._counts.baselines
         return DomainReader(self._state, summaries.freshness, summaries, lags, baselines)
 

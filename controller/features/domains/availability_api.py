@@ -109,9 +109,9 @@ class _AvailabilityReport:
         self._tallies: dict[str, tuple[str, AvailabilityTally]] = {}
         #: A heap with the next event to read for each of those nodes. Log offsets are negated to pop the newest first.
         self._event_heap: list[tuple[int, EventRef]] = []
-        self._finished: list[availability_pb2.NodeAvailability] = []
+        self._finished_nodes: list[availability_pb2.NodeAvailability] = []
         #: The intervals in which each domain's controller had no leader and therefore did not observe its nodes.
-        self._unobserved: dict[str, list[tuple[int, int]]] = {}
+        self._unobserved_periods: dict[str, list[tuple[int, int]]] = {}
 
     async def stream_responses(
         self,
@@ -123,7 +123,7 @@ class _AvailabilityReport:
             as_of_time=self._freshness.oldest_as_of(self._domains),
         )
         for domain in self._domains:
-            self._unobserved[domain] = await self._read_outages(domain)
+            self._unobserved_periods[domain] = await self._read_outages(domain)
         subjects = [
             (domain_id, subject)
             for domain_id in self._domains
@@ -136,11 +136,11 @@ class _AvailabilityReport:
                 started_count = min(started_count + SLICE_SIZE, len(subjects))
             else:
                 await self._read_queued_events()
-            for node in self._finished:
+            for node in self._finished_nodes:
                 summary.nodes += 1
                 summary.incomplete_nodes += node.earlier_events_missing
                 yield availability_pb2.ReportAvailabilityResponse(node=node)
-            self._finished = []
+            self._finished_nodes = []
             if time.monotonic() >= next_progress_s:
                 next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
                 progress = availability_pb2.AvailabilityProgress(
@@ -187,7 +187,7 @@ class _AvailabilityReport:
             if not exists(scan, domain, subject) and (tombstone := scan.winner(existence)):
                 end_ms = min(end_ms, effective_ms(scan, existence, tombstone))
             if end_ms > self._start_ms:
-                tally = AvailabilityTally(self._start_ms, end_ms, self._unobserved[domain])
+                tally = AvailabilityTally(self._start_ms, end_ms, self._unobserved_periods[domain])
                 tally.add_unknown(self._freshness.as_of_ms(domain) or 0)
                 self._tallies[subject] = domain, tally
                 self._add_transition(EventRef(key, write.dot), write.event())
@@ -235,4 +235,4 @@ class _AvailabilityReport:
         set_duration(node.up, tally.up_ms)
         set_duration(node.down, tally.down_ms)
         set_duration(node.unknown, tally.unknown_ms)
-        self._finished.append(node)
+        self._finished_nodes.append(node)

@@ -18,7 +18,7 @@ class ConfigMismatchReporter:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._logged: list[ConfigMismatch] = []
+        self._logged_mismatches: list[ConfigMismatch] = []
 
     async def run(self) -> None:
         """Logs new mismatches until cancelled."""
@@ -35,7 +35,7 @@ class ConfigMismatchReporter:
         config, state = self._replica.config, self._replica.state
         mismatches = [*find_config_mismatches(config, state), *find_ca_mismatches(config, state)]
         for mismatch in mismatches:
-            if mismatch not in self._logged:
+            if mismatch not in self._logged_mismatches:
                 fields = {"setting": mismatch.setting, "reason": mismatch.message}
                 _log.warning("configured value differs from the replicated state", extra=fields)
-        self._logged = mismatches
+        self._logged_mismatches = mismatches

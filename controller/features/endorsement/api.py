@@ -46,7 +46,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         super().__init__(replica)
         self._index = NodeKeyIndex()
         #: The entries that still have to be indexed, or None until the index is first used.
-        self._unindexed: list[tuple[str, str]] | None = None
+        self._unindexed_entries: list[tuple[str, str]] | None = None
         self._subscriptions = contextlib.ExitStack()
 
     async def import_endorsement_keys(
@@ -144,12 +144,12 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         context.write(domain, subject, ENDORSEMENT_KEY, entry)
 
     async def _ensure_index(self) -> None:
-        if self._unindexed is None:
-            self._unindexed = [*self._state.subjects_in_all_domains(hardware.ENTRIES)]
+        if self._unindexed_entries is None:
+            self._unindexed_entries = [*self._state.subjects_in_all_domains(hardware.ENTRIES)]
             self._subscriptions.enter_context(self._replica.changes.listen(self._on_commit))
-        while self._unindexed:
-            self._index.add(self._state, *self._unindexed.pop())
-            if len(self._unindexed) % MAX_ENTRIES == 0:
+        while self._unindexed_entries:
+            self._index.add(self._state, *self._unindexed_entries.pop())
+            if len(self._unindexed_entries) % MAX_ENTRIES == 0:
                 await asyncio.sleep(0)
 
     def _on_commit(self, applied: AppliedCommit) -> None:

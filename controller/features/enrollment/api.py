@@ -466,16 +466,16 @@ class LazyEnrollmentIndex:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._counts: EnrollmentIndex | None = None
-        self._listening = contextlib.ExitStack()
+        self._index: EnrollmentIndex | None = None
+        self._subscriptions = contextlib.ExitStack()
 
     def get(self) -> EnrollmentIndex:
         """Returns the index, which is built on the first call and then updated with every commit."""
-        if self._counts is None:
-            self._counts = EnrollmentIndex(self._replica.state)
-            self._listening.enter_context(self._replica.changes.listen(self._counts.on_commit))
-        return self._counts
+        if self._index is None:
+            self._index = EnrollmentIndex(self._replica.state)
+            self._subscriptions.enter_context(self._replica.changes.listen(self._index.on_commit))
+        return self._index
 
     async def stop(self) -> None:
         """Stops updating the index."""
-        self._listening.close()
+        self._subscriptions.close()

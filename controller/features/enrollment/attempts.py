@@ -55,7 +55,7 @@ class NonceIssuer:
     def __init__(self, key: bytes, lifetime_ms: int = NONCE_LIFETIME_MS) -> None:
         self._lifetime_ms = lifetime_ms
         self._key = key
-        self._used: OrderedDict[bytes, int] = OrderedDict()
+        self._used_nonces: OrderedDict[bytes, int] = OrderedDict()
 
     def issue(self, random_bytes: bytes, now_ms: int) -> bytes:
         """Returns a new nonce. `random_bytes` is `RANDOM_BYTES` bytes of random data."""
@@ -71,7 +71,7 @@ class NonceIssuer:
             len(nonce) != NONCE_BYTES
             or not is_authentic
             or not 0 <= age_ms < self._lifetime_ms
-            or nonce in self._used
+            or nonce in self._used_nonces
         ):
             raise EnrollmentRejected(
                 "RECOVERY_NONCE_UNKNOWN",
@@ -80,11 +80,12 @@ class NonceIssuer:
 
     def mark_used(self, nonce: bytes, now_ms: int) -> None:
         """Marks a nonce as used."""
-        while self._used and (
-            len(self._used) >= MAX_USED_NONCES or next(iter(self._used.values())) <= now_ms
+        while self._used_nonces and (
+            len(self._used_nonces) >= MAX_USED_NONCES
+            or next(iter(self._used_nonces.values())) <= now_ms
         ):
-            self._used.popitem(last=False)
-        self._used[nonce] = now_ms + self._lifetime_ms
+            self._used_nonces.popitem(last=False)
+        self._used_nonces[nonce] = now_ms + self._lifetime_ms
 
     def _mac(self, prefix: bytes) -> bytes:
         mac = hmac.digest(self._key, prefix, hashlib.sha256)

@@ -207,8 +207,8 @@ class BundleMethods(ServicePart):
                     while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL_S))[0]:
                         progress = controller_pb2.ImportProgress(
                             phase=importer.phase,
-                            done=importer.done,
-                            total=importer.total,
+                            done=importer.bytes_processed,
+                            total=importer.total_bytes,
                         )
                         yield controller_pb2.ImportBundleResponse(progress=progress)
                     with contextlib.nullcontext() if check_only else partial_write("the import"):
@@ -219,9 +219,11 @@ class BundleMethods(ServicePart):
                     raise
                 finally:
                     await cancel_and_wait(task)
-                    if importer.imported is not None and not check_only:
+                    if importer.import_result is not None and not check_only:
                         with partial_write("the import"):
-                            await run_uninterrupted(self._audit_import(caller, importer.imported))
+                            await run_uninterrupted(
+                                self._audit_import(caller, importer.import_result)
+                            )
             if not check_only:
                 await self._import_feeds(result.exporter, importer.feed_packs)
             yield controller_pb2.ImportBundleResponse(result=result)

@@ -69,8 +69,8 @@ class FederationReconciler(Reconciler[str]):
         self._next_observed_s = 0.0
         #: The value of `DroppedEvents.change_count` when all dropped events were last fully recorded.
         self._drops_reported = 0
-        self._listening = contextlib.ExitStack()
-        self._listening.enter_context(replica.changes.listen(self._pending_audit.record_commit))
+        self._subscriptions = contextlib.ExitStack()
+        self._subscriptions.enter_context(replica.changes.listen(self._pending_audit.record_commit))
         self._handlers: dict[str, Callable[[], ReconcileResult]] = {
             "membership copies": self._copy_membership,
             "dropped events": self._record_drops,
@@ -97,7 +97,7 @@ class FederationReconciler(Reconciler[str]):
             or self.state.lost_changes
             or self.state.dropped.change_count != self._drops_reported
             or self.state.confirmations.unconfirmed
-            or self.state.reappend_queue.masked
+            or self.state.reappend_queue.masked_writes
             or pending_timestamp_caps(self.state, self._own_domain)
             or self.replica.membership_copies.has_work()
             or applied.keys_for(AUTHORITY_RELEASE)
@@ -185,7 +185,7 @@ class FederationReconciler(Reconciler[str]):
                 return
 
     def _reappend_masked(self) -> ReconcileResult:
-        return reappend_masked if self.state.reappend_queue.masked else None
+        return reappend_masked if self.state.reappend_queue.masked_writes else None
 
     # Conflicts.
 

@@ -81,7 +81,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
     def __init__(self, replica: Replica, links: Links) -> None:
         super().__init__(replica)
         self._engine = Engine(self.state, self.controller_id, replica.nodes)
-        self._unreachable: dict[str, list[str]] = {}
+        self._unreachable_children: dict[str, list[str]] = {}
         #: The domain and assignment outline of each node whose steps can be advanced by a report.
         self._tracked_nodes: dict[str, tuple[str, bytes]] = {}
         self._assignments: dict[str, Assignments] = {}
@@ -180,8 +180,8 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         unreachable_children = [
             child for child in disconnected_children if not freshness.schedules(child)
         ]
-        if unreachable_children != self._unreachable.get(domain, []):
-            self._unreachable[domain] = unreachable_children
+        if unreachable_children != self._unreachable_children.get(domain, []):
+            self._unreachable_children[domain] = unreachable_children
             self.queue.add_all(self._engine.active_runs_in(domain))
         return unreachable_children
 

@@ -37,7 +37,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
     ) -> None:
         super().__init__(replica)
         self._domain = replica.config.controller.domain
-        self._payloads, self._rights, self._blobs = payloads, payload_authorizer, blobs
+        self._payloads, self._payload_authorizer, self._blobs = payloads, payload_authorizer, blobs
 
     def enqueue_initial(self) -> None:
         """Enqueues all artifacts."""
@@ -113,7 +113,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
             else:
                 is_stored = (await self._payloads.stat(digest)).uploaded
             # The domain can read the record, which must not reveal the uploads of other domains.
-            if is_stored and await self._rights.is_allowed(reader_domains, digest):
+            if is_stored and await self._payload_authorizer.is_allowed(reader_domains, digest):
                 stored_digests.add(digest)
         return stored_digests
 

@@ -34,7 +34,7 @@ class ImageChainVerifier:
     ) -> None:
         self._replica = replica
         self._payloads = payloads
-        self._rights = payload_authorizer
+        self._payload_authorizer = payload_authorizer
 
     async def find_problem(
         self, domain: str, spec: artifact_pb2.ArtifactSpec
@@ -73,7 +73,9 @@ class ImageChainVerifier:
         """Reads a payload, stopping once it exceeds the document size limit. Raises `PayloadError` or `OSError`."""
         table = self._replica.state.authority
         if not table.is_within(self._replica.config.controller.domain, domain):
-            await self._rights.require_access({domain, *table.subtree_of(domain)}, digest)
+            await self._payload_authorizer.require_access(
+                {domain, *table.subtree_of(domain)}, digest
+            )
         data = bytearray()
         async with aclosing(self._payloads.read(digest, 0)) as chunks:
             async for chunk in chunks:

@@ -62,7 +62,7 @@ class PayloadMethods(ServicePart):
         super().__init__(replica)
         self._blobs = blobs
         self._payloads = payloads
-        self._rights = payload_authorizer
+        self._payload_authorizer = payload_authorizer
         self._on_change = on_change
         self._delta_budgets: dict[str, TokenBucket] = {}
 
@@ -102,7 +102,7 @@ class PayloadMethods(ServicePart):
 
         await self._payloads.store_upload(first_request.digest, read_chunks)
         pending_replicas = self._payloads.additions.lagging_replicas()
-        await record_owner(self._rights.owners, owner, [first_request.digest])
+        await record_owner(self._payload_authorizer.owners, owner, [first_request.digest])
         self._on_change(first_request.digest)
         await audit_upload(
             self._replica, caller, first_request, owner, f"payloads/{first_request.digest}"
@@ -158,11 +158,14 @@ class PayloadMethods(ServicePart):
         for delta in self._payloads.deltas_with_digest(digest):
             delta_digests = (delta.base_digest, delta.payload_digest)
             if all(
-                [await self._rights.is_allowed(readers, endpoint) for endpoint in delta_digests]
+                [
+                    await self._payload_authorizer.is_allowed(readers, endpoint)
+                    for endpoint in delta_digests
+                ]
             ):
                 return
         try:
-            await self._rights.require_access(readers, digest)
+            await self._payload_authorizer.require_access(readers, digest)
         except PayloadError as error:
             self._payloads.record_result(digest, error)
             raise
@@ -182,7 +185,8 @@ class PayloadMethods(ServicePart):
         bases = [
             base
             for base in request.base_digests[:MAX_BASES]
-            if base in valid_bases and (not readers or await self._rights.is_allowed(readers, base))
+            if base in valid_bases
+            and (not readers or await self._payload_authorizer.is_allowed(readers, base))
         ]
         delta = await self._payloads.find(
             request.digest, bases, partial(self._try_consume_delta_token, caller)
@@ -203,12 +207,13 @@ class PayloadMethods(ServicePart):
         """Returns the domains in the calling controller's subtree that own a payload."""
         check_digest(request.digest, "digest")
         self._require_caller_in_subtree(caller)
-        problem = await self._rights.fetch_upstream_owners(request.digest) or incomplete_reason(
-            self._blobs.additions
-        )
+        problem = await self._payload_authorizer.fetch_upstream_owners(
+            request.digest
+        ) or incomplete_reason(self._blobs.additions)
         subtree_root = caller.issued_by or self._own_domain
         return payload_pb2.GetPayloadOwnersResponse(
-            domains=await self._rights.owners_within(subtree_root, request.digest), problem=problem
+            domains=await self._payload_authorizer.owners_within(subtree_root, request.digest),
+            problem=problem,
         )
 
     def _reader_domains(self, caller: Caller) -> set[str]:

@@ -71,7 +71,7 @@ class Assignments:
             name: history for name, history in self.histories.items() if history.is_staged
         }
         self._policies: dict[frozenset[tuple[str, str]], list[PolicyAtRevision]] = {}
-        self._merged: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
+        self._merge_cache: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
 
     def read_node(self, subject: str) -> AssignedNode:
         """Reads the assignment of a node ("nodes/{id}")."""
@@ -113,9 +113,9 @@ class Assignments:
         if node.override.ByteSize():
             return node.merge(policies, self.supply_policy)
         key = tuple((policy.domain, policy.policy, policy.revision) for policy in policies)
-        if key not in self._merged:
-            self._merged[key] = node.merge(policies, self.supply_policy)
-        return self._merged[key]
+        if key not in self._merge_cache:
+            self._merge_cache[key] = node.merge(policies, self.supply_policy)
+        return self._merge_cache[key]
 
 
 class AssignedNode:
@@ -126,7 +126,7 @@ class AssignedNode:
         self.facts, self.domain = assignments.state_view, assignments.domain
         #: A copy of the stored assignment, which the caller may modify and write.
         self.record = read_assignment(self.facts, self.domain, subject)
-        self._merged: dict[tuple[str, ...], EffectiveState] = {}
+        self._merge_cache: dict[tuple[str, ...], EffectiveState] = {}
         #: Caches the assigned revision of each staged policy, keyed by the serialized `record`.
         self._pins: dict[bytes, dict[str, str]] = {}
 
@@ -248,9 +248,9 @@ class AssignedNode:
             name: revision_overrides.get(name, pin)
             for name, pin in self._pins[record_bytes].items()
         }
-        if (key := tuple(pins.values())) not in self._merged:
-            self._merged[key] = self.assignments.merge(self.declaration, pins)
-        return self._merged[key]
+        if (key := tuple(pins.values())) not in self._merge_cache:
+            self._merge_cache[key] = self.assignments.merge(self.declaration, pins)
+        return self._merge_cache[key]
 
     def _render(self, effective: EffectiveState) -> RenderedSpec:
         return render(effective, self.report.actual, self.assignments.supply_policy, self.domain)

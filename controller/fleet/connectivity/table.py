@@ -122,8 +122,8 @@ class ConnectivityTable:
     ) -> None:
         domains = domains or {}
         self.default = default or Thresholds()
-        self._configured = [self.default, *domains.values()]
-        self._set_profiles(self._configured)
+        self._configured_profiles = [self.default, *domains.values()]
+        self._set_profiles(self._configured_profiles)
         self._rtt_weight = RTT_WEIGHT
         self._profile_by_domain = {domain: number for number, domain in enumerate(domains, 1)}
         self._rows: dict[str, int] = {}
@@ -156,7 +156,9 @@ class ConnectivityTable:
 
     def apply_timing(self, timing: LinkTiming) -> None:
         """Adapts the thresholds to the heartbeat timing, and keeps the RTT smoothing period constant."""
-        self._set_profiles([timing.adapt_thresholds(profile) for profile in self._configured])
+        self._set_profiles(
+            [timing.adapt_thresholds(profile) for profile in self._configured_profiles]
+        )
         self._rtt_weight = 1 - (1 - RTT_WEIGHT) ** (timing.interval_s / timing.min_interval_s)
 
     def _set_profiles(self, profiles: list[Thresholds]) -> None:

@@ -356,8 +356,8 @@ class EnrollmentIndex:
     def __init__(self, state: FederationState) -> None:
         self._state = state
         #: domain -> subject -> expiry, in milliseconds since the epoch.
-        self._tokens: dict[str, dict[str, int]] = {}
-        self._pending: dict[tuple[str, ApprovalQueue], dict[str, int]] = {}
+        self._token_expiries: dict[str, dict[str, int]] = {}
+        self._pending_expiries: dict[tuple[str, ApprovalQueue], dict[str, int]] = {}
         #: The queue of each enrollment whose stored stage is PENDING.
         self._queues: dict[Key, ApprovalQueue] = {}
         #: The endorsement key entries that refer, or once referred, to each node. Built on first use.
@@ -395,11 +395,11 @@ class EnrollmentIndex:
 
     def count_usable_tokens(self, domain: str, now_ms: int) -> int:
         """Returns the number of usable tokens in a domain."""
-        return _prune_and_count(self._tokens.get(domain, {}), now_ms)
+        return _prune_and_count(self._token_expiries.get(domain, {}), now_ms)
 
     def count_pending(self, domain: str, now_ms: int, queue: ApprovalQueue = _TOKEN_QUEUE) -> int:
         """Returns the number of machines awaiting approval in one of a domain's queues."""
-        return _prune_and_count(self._pending.get((domain, queue), {}), now_ms)
+        return _prune_and_count(self._pending_expiries.get((domain, queue), {}), now_ms)
 
     def _update_counts(self, key: Key) -> None:
         """Updates the index after a join token or an enrollment has changed."""
@@ -410,7 +410,7 @@ class EnrollmentIndex:
             token = winner.body_as(JOIN_TOKEN)
             is_active = not (tokens.is_used_up(token) or token.revoked)
             expire_time = token.spec.expire_time
-            expiries = self._tokens.setdefault(key.domain, {})
+            expiries = self._token_expiries.setdefault(key.domain, {})
         else:
             record = winner.body_as(ENROLLMENT)
             is_active, expire_time = (
@@ -418,11 +418,11 @@ class EnrollmentIndex:
                 record.expire_time,
             )
             if previous_queue := self._queues.pop(key, None):
-                self._pending[key.domain, previous_queue].pop(key.subject, None)
+                self._pending_expiries[key.domain, previous_queue].pop(key.subject, None)
             if not is_active:
                 return
             queue = self._queues[key] = select_queue(record)
-            expiries = self._pending.setdefault((key.domain, queue), {})
+            expiries = self._pending_expiries.setdefault((key.domain, queue), {})
         if is_active:
             expiries[key.subject] = expire_time.ToMilliseconds()
         else:

@@ -162,9 +162,9 @@ class TpmAdmission:
         self._has_node_token = self._token is not None and bool(self._token.spec.node)
         self._node = self._resolve_node_name()
         self._subject = f"nodes/{self._node}"
-        self._home = find_node_placement(state_view, self._subject, context.domain)
-        if self._home is not None:
-            self._domain = self._home.domain
+        self._placement = find_node_placement(state_view, self._subject, context.domain)
+        if self._placement is not None:
+            self._domain = self._placement.domain
             # A domain's allowlist cannot admit TPMs for nodes outside that domain's subtree.
             self._allowlist_entries = {
                 key: listing
@@ -446,7 +446,7 @@ class TpmAdmission:
             state_view, context.domain, f"{tokens.COLLECTION}/{self._unfinished_request.token}"
         )
         has_node_token = token is not None and token.spec.node == node
-        if not has_node_token and (self._home is not None or context.lists_node(node)):
+        if not has_node_token and (self._placement is not None or context.lists_node(node)):
             raise name_taken_error(node)
 
     def _check_not_rejected(self) -> None:
@@ -515,7 +515,7 @@ class TpmAdmission:
         is_enrolling = token_enrollment is not None and (
             token_enrollment.certificate or self._is_unfinished(token_enrollment)
         )
-        if self._home is not None or is_enrolling or context.lists_node(node):
+        if self._placement is not None or is_enrolling or context.lists_node(node):
             raise name_taken_error(node)
 
     def _awaits_hardware(self) -> bool:

@@ -159,7 +159,9 @@ class AdmissionPolicy:
         self.index = ReleaseIndex(state_view)
         self._now_ms = now_ms
         self._policies: dict[str, artifact_pb2.SupplyPolicySpec] = {}
-        self._ranked: dict[tuple[str, str, str], list[tuple[Coverage, DeclaredArtifact]]] = {}
+        self._ranked_artifacts: dict[
+            tuple[str, str, str], list[tuple[Coverage, DeclaredArtifact]]
+        ] = {}
 
     def mode(self, domain: str) -> int:
         """Returns a domain's effective `EnforcementMode`."""
@@ -263,9 +265,9 @@ class AdmissionPolicy:
     ) -> list[tuple[Coverage, DeclaredArtifact]]:
         """Returns a version's artifacts with their verification status, preferred artifact first."""
         key = (domain, version, component)
-        if key not in self._ranked:
+        if key not in self._ranked_artifacts:
             firmware = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
-            self._ranked[key] = sorted(
+            self._ranked_artifacts[key] = sorted(
                 (
                     (self.evaluate(domain, artifact), artifact)
                     for artifact in self.index.artifacts(*key)
@@ -273,7 +275,7 @@ class AdmissionPolicy:
                 # Prefer software over firmware with the same version.
                 key=lambda pair: (pair[1].kind == firmware, not pair[0].is_verified, pair[1].name),
             )
-        return self._ranked[key]
+        return self._ranked_artifacts[key]
 
     def _policy(self, domain: str) -> artifact_pb2.SupplyPolicySpec:
         supply_policy_spec = self._policies.get(domain)

@@ -85,7 +85,7 @@ class ReleaseIndex:
         self._state_view = state_view
         self._claims: dict[str, dict[str, list[VersionClaim]]] = {}
         self._content_digests: dict[VersionClaim, tuple[str, ...]] = {}
-        self._irreversible: dict[tuple[str, str], dict[str, str]] = {}
+        self._irreversible_cache: dict[tuple[str, str], dict[str, str]] = {}
         self._artifacts: dict[str, dict[str, list[DeclaredArtifact]]] = {}
 
     def path(self, domain: str) -> tuple[str, ...]:
@@ -136,8 +136,8 @@ class ReleaseIndex:
         """Maps a component's irreversible versions, in both short and qualified form, to their
         `irreversible_reason`.
         """
-        if (domain, component) not in self._irreversible:
-            self._irreversible[domain, component] = {
+        if (domain, component) not in self._irreversible_cache:
+            self._irreversible_cache[domain, component] = {
                 alias: reason
                 for owner in self.path(domain)
                 for artifact in self.all_artifacts(owner)
@@ -146,7 +146,7 @@ class ReleaseIndex:
                 and not self.claim_conflict_reason(artifact.claim)
                 for alias in _version_aliases(artifact.claim)
             }
-        return self._irreversible[domain, component]
+        return self._irreversible_cache[domain, component]
 
     def claim_conflict_reason(self, artifact: VersionClaim) -> str:
         """Describes how an artifact conflicts with the winning claim on its version, or returns an empty string."""

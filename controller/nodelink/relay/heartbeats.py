@@ -27,8 +27,8 @@ class RelayHeartbeats:
         self._table = table
         self._layout = table.layout_version
         self._links: list[Link | None] = []
-        self._used = np.zeros(0, np.bool_)
-        self._linked = np.zeros(0, np.bool_)
+        self._is_used = np.zeros(0, np.bool_)
+        self._is_linked = np.zeros(0, np.bool_)
         self._rows = np.zeros(0, np.int64)
 
     def reserve_index(self, index: int) -> None:
@@ -38,15 +38,15 @@ class RelayHeartbeats:
                 self._links
             )
             self._links += [None] * extra_capacity
-            self._used = np.concatenate([self._used, np.zeros(extra_capacity, np.bool_)])
-            self._linked = np.concatenate([self._linked, np.zeros(extra_capacity, np.bool_)])
+            self._is_used = np.concatenate([self._is_used, np.zeros(extra_capacity, np.bool_)])
+            self._is_linked = np.concatenate([self._is_linked, np.zeros(extra_capacity, np.bool_)])
             self._rows = np.concatenate([self._rows, np.full(extra_capacity, -1, np.int64)])
-        self._used[index] = True
+        self._is_used[index] = True
 
     def attach_link(self, index: int, link: Link) -> None:
         """Associates an open link with its node index."""
         self._links[index] = link
-        self._linked[index] = True
+        self._is_linked[index] = True
         self._rows[index] = self._table.find_rows([link.node])[0]
 
     def has_link(self, index: int) -> bool:
@@ -56,7 +56,7 @@ class RelayHeartbeats:
     def detach_link(self, index: int) -> None:
         """Detaches the closed link from a node index. Later heartbeats for the index are ignored."""
         self._links[index] = None
-        self._linked[index] = False
+        self._is_linked[index] = False
         self._rows[index] = -1
 
     def extend_timeouts(self, now_s: float) -> None:
@@ -66,7 +66,7 @@ class RelayHeartbeats:
 
     def release_index(self, index: int) -> None:
         """Marks an index as free."""
-        self._used[index] = False
+        self._is_used[index] = False
 
     def apply_batch(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
         """Applies a heartbeat batch. If a node appears twice, the last entry wins.
@@ -97,7 +97,7 @@ class RelayHeartbeats:
             link = links[index]
             if link is not None:
                 link.record_activity(now_s)
-        for index in nodes[self._linked[nodes] & (self._rows[nodes] < 0)].tolist():
+        for index in nodes[self._is_linked[nodes] & (self._rows[nodes] < 0)].tolist():
             # A new node is only assigned a table row when its first frame after the welcome arrives.
             if (link := links[index]) is not None:
                 self.attach_link(index, link)
@@ -112,7 +112,7 @@ class RelayHeartbeats:
     def _check_indices(self, nodes: npt.NDArray[np.int64]) -> None:
         in_range = nodes < len(self._links)
         is_invalid = ~in_range
-        is_invalid[in_range] = ~self._used[nodes[in_range]]
+        is_invalid[in_range] = ~self._is_used[nodes[in_range]]
         if is_invalid.any():
             index = int(nodes[np.argmax(is_invalid)])
             raise LinkProtocolError(f"received a heartbeat for unknown node index {index}")
@@ -120,6 +120,6 @@ class RelayHeartbeats:
     def _refresh_rows(self) -> None:
         """Looks up all rows again. The table may have reused rows after nodes were removed from it."""
         self._layout = self._table.layout_version
-        linked_indices = np.flatnonzero(self._linked)
+        linked_indices = np.flatnonzero(self._is_linked)
         names = [link.node for link in self._links if link is not None]
         self._rows[linked_indices] = self._table.find_rows(names)

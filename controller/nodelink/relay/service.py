@@ -222,12 +222,12 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 case "requests":
                     await stream.handle_requests(request.requests)
                 case "deposit":
-                    if stream.deposits >= MAX_CONCURRENT_DEPOSITS:
+                    if stream.deposit_count >= MAX_CONCURRENT_DEPOSITS:
                         raise LinkProtocolError(
                             "too many concurrent report batches from the relay (limit "
                             f"{MAX_CONCURRENT_DEPOSITS})"
                         )
-                    stream.deposits += 1
+                    stream.deposit_count += 1
                     deposit_tasks.create_task(
                         self._handle_deposit(stream, journal, request.deposit)
                     )
@@ -246,5 +246,5 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         try:
             ack = await self._deposits.handle(stream.relay, stream.peer, journal, deposit)
         finally:
-            stream.deposits -= 1
+            stream.deposit_count -= 1
         stream.respond(Response(deposit=ack))

@@ -83,7 +83,7 @@ class _NodeStream:
         self.task: asyncio.Task[None] | None = None
         self._queue: deque[nodelink_pb2.ConnectRequest] = deque()
         self._is_closed = False
-        self._changed = asyncio.Event()
+        self._change_event = asyncio.Event()
         self._has_capacity = asyncio.Event()
 
     def __aiter__(self) -> _NodeStream:
@@ -93,8 +93,8 @@ class _NodeStream:
         while not self._queue:
             if self._is_closed:
                 raise StopAsyncIteration
-            self._changed.clear()
-            await self._changed.wait()
+            self._change_event.clear()
+            await self._change_event.wait()
         self._has_capacity.set()
         return self._queue.popleft()
 
@@ -104,12 +104,12 @@ class _NodeStream:
             self._has_capacity.clear()
             await self._has_capacity.wait()
         self._queue.append(request)
-        self._changed.set()
+        self._change_event.set()
 
     def close(self) -> None:
         """Closes the input. Frames that are already queued can still be read."""
         self._is_closed = True
-        self._changed.set()
+        self._change_event.set()
         self._has_capacity.set()
 
 
@@ -125,7 +125,7 @@ class RelayStream:
         self.flow: Flow[Response, Request] = Flow(
             Response, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES)
         )
-        self.deposits = 0
+        self.deposit_count = 0
         self.peer = peer
         self._link_manager = link_manager
         self._heartbeats = RelayHeartbeats(link_manager.replica.connectivity)

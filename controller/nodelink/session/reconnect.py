@@ -68,11 +68,11 @@ class Reconnect:
         )
         self._link_manager = link_manager
         self._public_key = public_key
-        self._staging: StagedBacklog | None = None
+        self._staged_backlog: StagedBacklog | None = None
         self._result: asyncio.Future[int | BacklogViolation] | None = None
         self._last_seen_s = 0.0
         self._is_resumed = False
-        self._remaining = link.backlog_reports
+        self._remaining_reports = link.backlog_reports
         #: Evidence from a rejected chunk.
         self._evidence: reconnect_pb2.BacklogEvidence | None = None
         self._replay = ReplayStatus(link.node, link.domain, link.backlog_reports, time.monotonic())
@@ -83,7 +83,7 @@ class Reconnect:
     async def run(self) -> None:
         """Replays the node's backlog, if it has one, then waits until cancelled."""
         while self.link.session.state is SessionState.ADMITTED:
-            is_small = self._remaining <= SMALL_BACKLOG
+            is_small = self._remaining_reports <= SMALL_BACKLOG
             async with contextlib.nullcontext() if is_small else self._link_manager.replay_slots:
                 await self._replay_backlog()
         if self.link.session.state is SessionState.LIVE:
@@ -92,14 +92,16 @@ class Reconnect:
 
     def stage_chunk(self, chunk: nodelink_pb2.ReplayChunk) -> None:
         """Verifies and stages one chunk of the backlog."""
-        staging, result = self._staging, self._result
+        staging, result = self._staged_backlog, self._result
         if staging is None or result is None or result.done():
             return
         self._last_seen_s = time.monotonic()
         if chunk.number == 1 and self._is_resumed:
             # The agent no longer has the reports that were staged before the link broke, and has restarted the replay.
             # None of the staged reports were applied.
-            staging = self._staging = StagedBacklog(staging.node, staging.source, staging.first)
+            staging = self._staged_backlog = StagedBacklog(
+                staging.node, staging.source, staging.first
+            )
         self._is_resumed = False
         progress = staging.progress
         try:
@@ -124,9 +126,9 @@ class Reconnect:
 
     def suspend(self) -> None:
         """Saves the staged reports so that the node's next link can resume. Safe to call more than once."""
-        if self._staging is not None:
-            self._link_manager.suspended_replays.suspend(self._staging, time.monotonic())
-            self._staging = None
+        if self._staged_backlog is not None:
+            self._link_manager.suspended_replays.suspend(self._staged_backlog, time.monotonic())
+            self._staged_backlog = None
         self._link_manager.replays.set_state(self._replay, SessionState.ENDED, time.monotonic())
 
     async def _replay_backlog(self) -> None:
@@ -136,7 +138,7 @@ class Reconnect:
         staged_backlog = link_manager.suspended_replays.resume(
             link.node, link.source, self.intake.last_sequence + 1, self._last_seen_s
         )
-        self._staging = staged_backlog
+        self._staged_backlog = staged_backlog
         self._is_resumed = staged_backlog.next_chunk > 1
         self._result = asyncio.get_running_loop().create_future()
         link_manager.replica.connectivity.record_replay_start(link.node, self._last_seen_s)
@@ -159,8 +161,8 @@ class Reconnect:
             await self._isolate(result)
         elif result is not None:
             self._transition(SessionTrigger.END_VERIFIED)
-            self._staging = None
-            self._remaining = result
+            self._staged_backlog = None
+            self._remaining_reports = result
             async with link_manager.admission.slots.acquire(ReconnectStage.REPLAY):
                 await self.intake.replay(staged_backlog.reports)
             if result:
@@ -204,7 +206,7 @@ class Reconnect:
     async def _isolate(self, violation: BacklogViolation) -> None:
         """Quarantines the node because its backlog failed verification."""
         link = self.link
-        self._staging = None
+        self._staged_backlog = None
         incident = reconnect_pb2.ReconnectIncident(
             kind=reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED,
             evidence=violation.evidence,

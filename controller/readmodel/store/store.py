@@ -126,16 +126,16 @@ class Store:
         self._written_offset = 0
         #: True if the last write failed, for example because the disk is full.
         self._is_disk_failing = False
-        self._changed: dict[SubjectKey, None] = {}
-        self._writing: frozenset[SubjectKey] = frozenset()
+        self._changed_subjects: dict[SubjectKey, None] = {}
+        self._in_flight_subjects: frozenset[SubjectKey] = frozenset()
         #: Cached subjects that match the file, with their flags, least recently used first.
-        self._clean: OrderedDict[SubjectKey, int] = OrderedDict()
+        self._clean_subjects: OrderedDict[SubjectKey, int] = OrderedDict()
         self._eviction_scheduled = False
         self._folds: dict[str, Fold] = {}
         self._fold_parts: dict[str, bytes] = {}
         self._failure: StoreFileCorrupt | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="store")
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
         self._write_finished = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
@@ -213,7 +213,7 @@ class Store:
     async def close(self) -> None:
         """Flushes pending changes and closes the file."""
         self._closing = True
-        self._wake.set()
+        self._wake_event.set()
         try:
             if self._task is not None:
                 await self._task
@@ -230,12 +230,12 @@ class Store:
             StoreFileCorrupt: If the store is corrupt.
         """
         while (
-            len(self._changed) > MAX_CHANGED_SUBJECTS
+            len(self._changed_subjects) > MAX_CHANGED_SUBJECTS
             and not self._closing
             and not self._is_disk_failing
         ):
             self._write_finished.clear()
-            self._wake.set()
+            self._wake_event.set()
             await self._write_finished.wait()
             self._raise_failure()
 
@@ -247,22 +247,22 @@ class Store:
         """
         self._raise_failure()
         self._recorder.record_commit(applied)
-        changed_subjects = self._changed
+        changed_subjects = self._changed_subjects
         for key in applied.keys:
             changed_subjects[key[:2]] = None
         for key, _ in applied.transitions:
             changed_subjects[key[:2]] = None
         self._position = LogPosition(applied.offset + 1, log_hash)
         if len(changed_subjects) >= BATCH_SUBJECTS:
-            self._wake.set()
+            self._wake_event.set()
 
     # Reads for the replication core and node histories.
 
     def load(self, domain: str, subject: str) -> Aspects:
         """Loads an evicted subject back into memory. Raises `StoreFileCorrupt` if it cannot be read."""
         aspects, flags = self._read(domain, subject)
-        self._clean[domain, subject] = flags
-        if len(self._clean) > self._max_hot and not self._eviction_scheduled:
+        self._clean_subjects[domain, subject] = flags
+        if len(self._clean_subjects) > self._max_hot and not self._eviction_scheduled:
             self._eviction_scheduled = True
             asyncio.get_running_loop().call_soon(self._evict)
         return aspects
@@ -321,15 +321,15 @@ class Store:
         while not self._closing:
             try:
                 async with asyncio.timeout(WRITE_INTERVAL_S):
-                    await self._wake.wait()
+                    await self._wake_event.wait()
             except TimeoutError:
                 pass
-            self._wake.clear()
+            self._wake_event.clear()
             if self._is_caught_up():
                 continue
             # Check before writing, so that summaries that change during the write wait for the next interval.
             if self._count_unsaved() > BATCH_SUMMARIES:
-                self._wake.set()
+                self._wake_event.set()
             if not await self._write(self._collect_batch()):
                 return
             self._write_finished.set()
@@ -348,12 +348,12 @@ class Store:
     def _collect_batch(self) -> StoreBatch:
         table = self._state.table
         rows = []
-        for domain, subject in self._changed:
+        for domain, subject in self._changed_subjects:
             aspects = table.get_if_hot(domain, subject)
             if aspects is not None:
                 rows.append((domain, subject, dict(aspects)))
-        self._writing = frozenset(self._changed)
-        self._changed = {}
+        self._in_flight_subjects = frozenset(self._changed_subjects)
+        self._changed_subjects = {}
         parts = self._recorder.collect_changes()
         for name, fold in self._folds.items():
             data = fold.serialize()
@@ -384,12 +384,12 @@ class Store:
                 return False
         self._is_disk_failing = False
         self._written_offset = batch.position.next_offset
-        self._writing = frozenset()
+        self._in_flight_subjects = frozenset()
         self._histories.mark_saved()
         for subject_key, flags in flags_by_subject.items():
             if subject_key[1].partition("/")[0] in EVICTABLE_KINDS:
-                self._clean[subject_key] = flags
-                self._clean.move_to_end(subject_key)
+                self._clean_subjects[subject_key] = flags
+                self._clean_subjects.move_to_end(subject_key)
         self._evict()
         return True
 
@@ -397,9 +397,12 @@ class Store:
         """Evicts least recently used subjects down to the limit. Modified subjects stay until they are written."""
         self._eviction_scheduled = False
         table = self._state.table
-        while len(self._clean) > self._max_hot:
-            subject_key, flags = self._clean.popitem(last=False)
-            if subject_key not in self._changed and subject_key not in self._writing:
+        while len(self._clean_subjects) > self._max_hot:
+            subject_key, flags = self._clean_subjects.popitem(last=False)
+            if (
+                subject_key not in self._changed_subjects
+                and subject_key not in self._in_flight_subjects
+            ):
                 table.evict(*subject_key, flags)
 
     # Startup.

@@ -183,8 +183,8 @@ class AdmissionChecker:
         self._caller = caller
         self._request = request
         self._checked_mark = proposal.mark()
-        self._granted: set[tuple[Role, str]] = set()
-        self._computed: dict[Hashable, Any] = {}
+        self._granted_roles: set[tuple[Role, str]] = set()
+        self._memoized_values: dict[Hashable, Any] = {}
 
     def __call__(self, context: WriteContext) -> None:
         """Checks the writes drafted since the last successful call.
@@ -213,7 +213,7 @@ class AdmissionChecker:
                 self._request,
                 self._authorizer,
                 self._nodes,
-                self._computed,
+                self._memoized_values,
                 self._reviews,
             )
             autonomy_checks.check_change(change, rule.permissions)
@@ -226,12 +226,12 @@ class AdmissionChecker:
         if key.aspect == DOMAIN_SPEC and domain not in proposal.state.authority.records:
             # A new domain is not in the tree until it is committed, so authorize against its parent.
             domain = DOMAIN_SPEC.require(proposal, domain, key.subject).parent
-        if (role, domain) not in self._granted:
+        if (role, domain) not in self._granted_roles:
             action = (
                 f"{method_for_request(self._request)} (writing the {key.aspect} of {key.subject})"
             )
             self._authorizer.require(role, action, self._caller, domain)
-            self._granted.add((role, domain))
+            self._granted_roles.add((role, domain))
 
 
 def _changed_keys(proposal: Proposal, state_before: ProposalSnapshot) -> Iterator[Key]:

@@ -135,7 +135,7 @@ _Contents = Iterator[bundle_pb2.Content]
 class BundleImporter:
     """A bundle import in progress.
 
-    `phase`, `done` and `total` report the progress in bytes. `imported` is the result, or None until the whole volume
+    `phase`, `bytes_processed` and `total_bytes` report the progress in bytes. `import_result` is the result, or None until the whole volume
     is verified. `private_key` decrypts encrypted bundles, and is None if this controller has no such key.
     """
 
@@ -149,9 +149,9 @@ class BundleImporter:
         now_ms: int,
     ) -> None:
         self.phase = controller_pb2.IMPORT_PHASE_VERIFYING
-        self.done = 0
-        self.total = 0
-        self.imported: controller_pb2.ImportResult | None = None
+        self.bytes_processed = 0
+        self.total_bytes = 0
+        self.import_result: controller_pb2.ImportResult | None = None
         #: Digests of the parent's advisory packs that this volume completes. Set after the import.
         self.feed_packs: list[str] = []
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
@@ -169,7 +169,7 @@ class BundleImporter:
 
         Raises `InvalidBundle`, `ServiceError`, `NotFound`, `JournalError`, `LogError`, `PayloadError`, `OSError`.
         """
-        self.total = (await asyncio.to_thread(path.stat)).st_size
+        self.total_bytes = (await asyncio.to_thread(path.stat)).st_size
         with await open_in_thread(path, "rb") as file:
             reader = await open_bundle(file, self._replica.state, self._replica.config.parent)
             manifest = reader.manifest
@@ -190,7 +190,7 @@ class BundleImporter:
                     self._replica, fork_detector.start(manifest.held, previously_rejected)
                 )
             checker = BundleChecker(scope)
-            result = self.imported = await self._verify(
+            result = self.import_result = await self._verify(
                 reader, peer, checker, own_stream_checker, fork_detector
             )
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
@@ -201,7 +201,7 @@ class BundleImporter:
                 )
                 await self._blobs.owners.uploaded.add(owners)
             if result.outcome == controller_pb2.IMPORT_OUTCOME_VALID:
-                self.phase, self.done = controller_pb2.IMPORT_PHASE_APPLYING, 0
+                self.phase, self.bytes_processed = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
                 await self._payloads.ensure_space(result.payloads)
                 contents = reader.contents(self._private_key)
@@ -332,7 +332,7 @@ class BundleImporter:
                         f"the bundle from {peer.controller} {message} ({stream}, events "
                         f"{run.first_sequence} to {run.seal.sequence})",
                     )
-            self.done = reader.read_bytes
+            self.bytes_processed = reader.read_bytes
         if own_stream_checker is not None:
             await own_stream_checker.repair()
         if fork_detector is not None:
@@ -398,7 +398,7 @@ class BundleImporter:
         position = part.offset
         while position < part.offset + part.length:
             content = await asyncio.to_thread(next, contents)
-            self.done = reader.read_bytes
+            self.bytes_processed = reader.read_bytes
             yield PayloadChunk(position, content.payload, part.size_bytes)
             position += len(content.payload)
 
@@ -428,7 +428,7 @@ class BundleImporter:
                     in_flight.append(asyncio.create_task(propose))
                     # Let the task start now, so that the proposals reach the journal in this order.
                     await asyncio.sleep(0)
-                self.done = reader.read_bytes
+                self.bytes_processed = reader.read_bytes
             while in_flight:
                 await self._wait_for_oldest(in_flight, result)
         finally:

@@ -71,7 +71,7 @@ async def select_payloads(
 
     Args:
         payloads: The local payload store.
-        needed: Digests that the recipient needs. Missing payloads are fetched from the parent if possible.
+        needed_digests: Digests that the recipient needs. Missing payloads are fetched from the parent if possible.
         requested: Digests that the user explicitly asked to include.
         excluded: Digests to omit, even if they are needed or requested.
 

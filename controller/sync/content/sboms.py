@@ -117,7 +117,7 @@ class SbomExchange:
         self._blobs = blobs
         self._budgets = budgets
         self._audit_denial = audit_denial
-        self._wanted: OrderedDict[DeclaredSbom, None] = OrderedDict()
+        self._wanted_sboms: OrderedDict[DeclaredSbom, None] = OrderedDict()
         self._peers: dict[SessionDriver, _PeerTransfers] = {}
 
     async def read(self, sbom: DeclaredSbom) -> bytes | None:
@@ -126,10 +126,10 @@ class SbomExchange:
         if content is not None:
             self._forget(sbom)
             return content
-        self._wanted[sbom] = None
-        self._wanted.move_to_end(sbom)
-        if len(self._wanted) > MAX_WANTED:
-            self._forget(next(iter(self._wanted)))
+        self._wanted_sboms[sbom] = None
+        self._wanted_sboms.move_to_end(sbom)
+        if len(self._wanted_sboms) > MAX_WANTED:
+            self._forget(next(iter(self._wanted_sboms)))
         for driver in self._peers:
             self._fetch_if_due(driver, [sbom])
         return None
@@ -146,13 +146,13 @@ class SbomExchange:
 
     async def wanted_from(self, scope: LinkScope) -> list[DeclaredSbom]:
         """Returns the missing SBOMs that can be requested from a peer. Raises `OSError`."""
-        candidates = [sbom for sbom in self._wanted if may_request(scope, sbom.domain)]
+        candidates = [sbom for sbom in self._wanted_sboms if may_request(scope, sbom.domain)]
         return [sbom for sbom in candidates if await self._missing_chunks(sbom)]
 
     def on_session_started(self, driver: SessionDriver) -> None:
         """Registers a new session and requests any missing SBOMs over it."""
         self._peers[driver] = _PeerTransfers()
-        self._fetch_if_due(driver, self._wanted)
+        self._fetch_if_due(driver, self._wanted_sboms)
 
     def on_session_closed(self, driver: SessionDriver) -> None:
         """Unregisters a session and cancels its transfers. Stored chunks are not requested again."""
@@ -174,8 +174,8 @@ class SbomExchange:
             peer.chunks.put_nowait(chunk)
 
     def _forget(self, sbom: DeclaredSbom) -> None:
-        if sbom in self._wanted:
-            del self._wanted[sbom]
+        if sbom in self._wanted_sboms:
+            del self._wanted_sboms[sbom]
             for peer in self._peers.values():
                 peer.retries.pop(sbom, None)
 
@@ -215,7 +215,7 @@ class SbomExchange:
 
     async def _fetch_all(self, driver: SessionDriver, peer: _PeerTransfers) -> None:
         try:
-            while (sbom := self._next_due(driver, self._wanted)) is not None:
+            while (sbom := self._next_due(driver, self._wanted_sboms)) is not None:
                 _, delay_s = peer.retries.get(sbom, (0.0, INITIAL_BACKOFF_S))
                 peer.retries[sbom] = (time.monotonic() + delay_s, min(2 * delay_s, MAX_BACKOFF_S))
                 try:

@@ -17,9 +17,9 @@ class BackupWriter:
     def __init__(self, manifest: Backup) -> None:
         self._manifest = MessageToJson(manifest).encode()
         self._modified_s = manifest.create_time.seconds
-        self._sums: list[str] = []
+        self._checksum_lines: list[str] = []
         self._name = ""
-        self._size = self._written = 0
+        self._member_size_bytes = self._written_bytes = 0
         self._hasher = hashlib.sha256()
 
     def start(self) -> bytes:
@@ -32,7 +32,7 @@ class BackupWriter:
 
     def start_member(self, name: str, size: int) -> bytes:
         """Returns a member's header. Add the content with `put`."""
-        self._name, self._size, self._written = name, size, 0
+        self._name, self._member_size_bytes, self._written_bytes = name, size, 0
         self._hasher = hashlib.sha256()
         entry = tarfile.TarInfo(name)
         entry.size, entry.mtime, entry.mode = size, self._modified_s, 0o600
@@ -40,17 +40,19 @@ class BackupWriter:
 
     def put(self, data: bytes) -> bytes:
         """Encodes the next bytes of the current member. Raises `ValueError` if they exceed its declared size."""
-        self._written += len(data)
-        if self._written > self._size:
-            raise ValueError(f"{self._name} exceeds its declared size of {self._size} bytes")
+        self._written_bytes += len(data)
+        if self._written_bytes > self._member_size_bytes:
+            raise ValueError(
+                f"{self._name} exceeds its declared size of {self._member_size_bytes} bytes"
+            )
         self._hasher.update(data)
-        if self._written == self._size:
-            data += bytes(-self._size % tarfile.BLOCKSIZE)
+        if self._written_bytes == self._member_size_bytes:
+            data += bytes(-self._member_size_bytes % tarfile.BLOCKSIZE)
             if not self._name.startswith(CONTENT_ADDRESSED):
-                self._sums.append(f"{self._hasher.hexdigest()}  {self._name}\n")
+                self._checksum_lines.append(f"{self._hasher.hexdigest()}  {self._name}\n")
         return data
 
     def finish(self) -> bytes:
         """Returns the checksum list and the end-of-archive marker."""
-        sums = "".join(self._sums).encode()
+        sums = "".join(self._checksum_lines).encode()
         return self.encode_member(SUMS, sums) + bytes(2 * tarfile.BLOCKSIZE)

@@ -144,12 +144,12 @@ class UnverifiedBundle:
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        self._signed, self._manifest = _parse_manifest(_read_signed_manifest(file))
+        self._signed_manifest, self._manifest = _parse_manifest(_read_signed_manifest(file))
 
     def key_proof(self, is_known: Callable[[KeyName], bool]) -> KeyProof:
         """Returns the endorsement chain from the nearest known key to the signing key. Raises `InvalidBundle`."""
         manifest = self._manifest
-        key = KeyName(manifest.exporter, manifest.exporter_domain, self._signed.key_id)
+        key = KeyName(manifest.exporter, manifest.exporter_domain, self._signed_manifest.key_id)
         proof = find_proof(key, manifest.key_endorsements, is_known)
         if proof is None:
             raise InvalidBundle(
@@ -168,7 +168,9 @@ class UnverifiedBundle:
                 "an endorsement of the signing key has an invalid signature",
             )
         self._file.seek(0)
-        return BundleReader(self._file, _ProvenKey(key, signed_form(self._signed.manifest)))
+        return BundleReader(
+            self._file, _ProvenKey(key, signed_form(self._signed_manifest.manifest))
+        )
 
 
 def open_with_key(file: BinaryIO, public_key: bytes) -> BundleReader:

@@ -51,7 +51,7 @@ class AddressBook:
         """Stores the replica addresses that the controller at `route` advertised in an authenticated frame."""
         if route is None:
             return
-        known_addresses, settings = self._stored.learned, self._settings
+        known_addresses, settings = self._stored_addresses.learned, self._settings
         direct = is_direct(route, known_addresses.controllers, advertised_addresses.controllers)
         controllers, enrollment = (
             tuple(
@@ -68,11 +68,11 @@ class AddressBook:
                 (settings.enrollment, known_addresses.enrollment, advertised_addresses.enrollment),
             )
         )
-        self._activate(replace(self._stored, learned=_Addresses(controllers, enrollment)))
+        self._activate(replace(self._stored_addresses, learned=_Addresses(controllers, enrollment)))
         if controllers != known_addresses.controllers:
             self._log.info("addresses_learned", controllers=",".join(self.controllers))
         try:
-            self._write(self._stored)
+            self._write(self._stored_addresses)
         except OSError as error:  # Retried on the next connection.
             self._log.error("disk_write_failed", cause=error)
 
@@ -86,7 +86,7 @@ class AddressBook:
 
     def _activate(self, stored_addresses: _StoredAddresses) -> None:
         """Rebuilds the controller and enrollment address lists from the stored and configured addresses."""
-        self._stored, settings = stored_addresses, self._settings
+        self._stored_addresses, settings = stored_addresses, self._settings
         assigned_addresses, learned_addresses = stored_addresses.assigned, stored_addresses.learned
         self.controllers[:] = dict.fromkeys(
             (*assigned_addresses.controllers, *settings.controllers, *learned_addresses.controllers)

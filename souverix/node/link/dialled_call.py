@@ -37,11 +37,11 @@ class DialledCall:
         self.is_welcomed = False
         self._call: Any = None
         self._is_rejected = False
-        self._opening = asyncio.create_task(self._open(pending_connection, start_call))
+        self._open_task = asyncio.create_task(self._open(pending_connection, start_call))
 
     async def wait_connected(self) -> Connection:
         """Waits for the connection. Raises `souverix.dial.dialer.Unreachable`."""
-        return await asyncio.shield(self._opening)
+        return await asyncio.shield(self._open_task)
 
     async def read(self) -> Any:
         """Returns the next frame or grpc.aio.EOF. Raises grpc.aio.AioRpcError."""
@@ -75,14 +75,14 @@ class DialledCall:
 
     def cancel(self) -> None:
         """Cancels the stream or the connection attempt."""
-        self._opening.cancel()
+        self._open_task.cancel()
         if self._call is not None:
             self._call.cancel()
 
     async def close(self) -> None:
         """Cancels the call and waits for the connection attempt to finish. The caller must close the connection."""
         self.cancel()
-        await asyncio.gather(self._opening, return_exceptions=True)
+        await asyncio.gather(self._open_task, return_exceptions=True)
         keeps_route, self._plan.keeps_route = self._plan.keeps_route, False
         if self.connection is not None and not (self._is_rejected or keeps_route):
             self._dialer.record_disconnect(self.connection.route)

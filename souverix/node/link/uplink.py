@@ -49,25 +49,27 @@ class LossEstimator:
 
     def __init__(self) -> None:
         self.percent: float | None = None
-        self._previous: CountsByConnection = {}
-        self._total = SegmentCounts()
+        self._previous_counts: CountsByConnection = {}
+        self._total_counts = SegmentCounts()
 
     def update(self, connections: CountsByConnection) -> None:
         """Updates the estimate from the open connections' current counters."""
         for name, current_counts in connections.items():
-            previous_counts = self._previous.get(name, SegmentCounts())
+            previous_counts = self._previous_counts.get(name, SegmentCounts())
             if current_counts.sent < previous_counts.sent:
                 previous_counts = SegmentCounts()  # A new connection has reused the same ports.
-            self._total = SegmentCounts(
-                self._total.sent + current_counts.sent - previous_counts.sent,
-                self._total.retransmitted
+            self._total_counts = SegmentCounts(
+                self._total_counts.sent + current_counts.sent - previous_counts.sent,
+                self._total_counts.retransmitted
                 + current_counts.retransmitted
                 - previous_counts.retransmitted,
             )
-        self._previous = connections
-        if self._total.sent >= MIN_SAMPLE_SEGMENTS:
-            self.percent = round(100 * self._total.retransmitted / self._total.sent, 1)
-            self._total = SegmentCounts()
+        self._previous_counts = connections
+        if self._total_counts.sent >= MIN_SAMPLE_SEGMENTS:
+            self.percent = round(
+                100 * self._total_counts.retransmitted / self._total_counts.sent, 1
+            )
+            self._total_counts = SegmentCounts()
 
 
 class Uplink:
@@ -81,7 +83,7 @@ class Uplink:
         controllers: Sequence[str] = (),
     ) -> None:
         self._controllers = controllers or settings.controllers
-        self._preferred = ""
+        self._preferred_address = ""
         self._tls = tls
         self._loss = LossEstimator()
         self._kbps = 0
@@ -94,7 +96,7 @@ class Uplink:
 
     async def attach(self, node: str, id: bytes, handler: TunnelHandler) -> None:
         """Attaches to a node's tunnel at the controller, trying the preferred address first. See `Attacher.attach`."""
-        addresses = dict.fromkeys(filter(None, (self._preferred, *self._controllers)))
+        addresses = dict.fromkeys(filter(None, (self._preferred_address, *self._controllers)))
         await self._attacher.attach(list(addresses), node, id, handler)
 
     def prefer(self, address: str) -> None:
@@ -102,7 +104,7 @@ class Uplink:
 
         Otherwise a malicious server at another address could block downloads by repeatedly sending corrupt data.
         """
-        self._preferred = address
+        self._preferred_address = address
 
     def describe(self, state: node_pb2.ActualState) -> None:
         """Adds the link quality measurements to a report."""
@@ -119,7 +121,7 @@ class Uplink:
         return await find_delta(self._addresses(), self._tls, digest, base_digests)
 
     def _addresses(self) -> list[str]:
-        return sorted(self._controllers, key=lambda address: address != self._preferred)
+        return sorted(self._controllers, key=lambda address: address != self._preferred_address)
 
     async def _fetch(
         self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS

@@ -62,29 +62,29 @@ class ProxySlots:
 
     def __init__(self) -> None:
         self._slots_by_host: Counter[str] = Counter()
-        self._waiting: dict[asyncio.Event, str] = {}
+        self._waiters: dict[asyncio.Event, str] = {}
 
     @contextlib.asynccontextmanager
     async def request(self, host: str) -> AsyncIterator[asyncio.Event]:
         """Yields an event that is set when the client gets a slot. The slot is released when the block exits."""
         slot_granted = asyncio.Event()
-        self._waiting[slot_granted] = host
+        self._waiters[slot_granted] = host
         self._grant()
         try:
             yield slot_granted
         finally:
-            if self._waiting.pop(slot_granted, None) is None:
+            if self._waiters.pop(slot_granted, None) is None:
                 self._slots_by_host -= Counter([host])
                 self._grant()
 
     def _grant(self) -> None:
         """Assigns free slots to waiting clients, newest first, within the per-host limit."""
-        for slot_granted, host in reversed(list(self._waiting.items())):
+        for slot_granted, host in reversed(list(self._waiters.items())):
             if self._slots_by_host.total() == MAX_PROXIED:
                 return
             if self._slots_by_host[host] < MAX_PROXIED_PER_HOST:
                 self._slots_by_host[host] += 1
-                del self._waiting[slot_granted]
+                del self._waiters[slot_granted]
                 slot_granted.set()
 
 
@@ -98,7 +98,7 @@ class EnrollmentTunnel:
         self._slots = ProxySlots()
         #: Maps each open connection, oldest first, to whether it is being proxied.
         self._connections: dict[asyncio.Task[None], bool] = {}
-        self._leader: Route | None = None
+        self._leader_route: Route | None = None
         self._leader_until_s = -math.inf
         self._lookup_lock = asyncio.Lock()
 
@@ -180,16 +180,16 @@ class EnrollmentTunnel:
                 try:
                     async with Dialer(OPTIONS) as dialer:
                         anonymous_tls = ClientTls(tls.roots_pem, tls.server_name)
-                        self._leader = await dialer.call_with_failover(
+                        self._leader_route = await dialer.call_with_failover(
                             self._listeners, anonymous_tls, probe
                         )
                 except grpc.aio.AioRpcError as error:
-                    self._leader = None
+                    self._leader_route = None
                     self._log.warning("enrollment_not_forwarded", cause=format_rpc_error(error))
                 self._leader_until_s = time.monotonic() + (
-                    LEADER_TTL_S if self._leader else RETRY_S
+                    LEADER_TTL_S if self._leader_route else RETRY_S
                 )
-            return self._leader
+            return self._leader_route
 
 
 async def _read_until_closed(reader: asyncio.StreamReader, buffer: bytearray) -> bool:

@@ -99,8 +99,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self._clock = clock
         self._log = EventLog(relay)
         self._welcomes: dict[str, StoredWelcome] = {}
-        self._unwritten: list[StoredBatch] = []
-        self._written = asyncio.Event()
+        self._unwritten_batches: list[StoredBatch] = []
+        self._batches_written = asyncio.Event()
         #: Set when the controller reconnects, so that agents in store-and-forward mode redial.
         self._reconnected = asyncio.Event()
         #: Nodes that must wait until their stored reports have been offered to the controller.
@@ -109,7 +109,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         #: waiting and is sending the reports itself.
         self._queued_batches: set[tuple[str, str]] = set()
         self._skipped_batches: set[tuple[str, str]] = set()
-        self._forwarding: asyncio.Task[None] | None = None
+        self._forward_task: asyncio.Task[None] | None = None
         #: When the upstream session last opened or closed, and the latest reconnect time assigned to an agent.
         self._changed_s = self._last_retry_slot_s = clock.monotonic_s()
 
@@ -252,10 +252,10 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 continue
             if self._store.is_full:
                 return
-            while len(self._unwritten) >= MAX_UNWRITTEN_BATCHES:
-                self._written.clear()
-                await self._written.wait()
-            self._unwritten.append(
+            while len(self._unwritten_batches) >= MAX_UNWRITTEN_BATCHES:
+                self._batches_written.clear()
+                await self._batches_written.wait()
+            self._unwritten_batches.append(
                 StoredBatch(hello.node, hello.source, self._clock.wall_us(), batch)
             )
 
@@ -265,9 +265,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         If the write fails, the data is dropped. No reports are lost, because agents keep them until they are
         acknowledged.
         """
-        batches, self._unwritten = self._unwritten, []
+        batches, self._unwritten_batches = self._unwritten_batches, []
         welcomes, self._welcomes = self._welcomes, {}
-        self._written.set()
+        self._batches_written.set()
         try:
             if batches:
                 self._store.store_batches(batches)
@@ -281,9 +281,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     def _on_session_change(self) -> None:
         """Handles the opening or closing of the upstream session."""
         self._changed_s = self._clock.monotonic_s()
-        if self._forwarding is not None:
-            self._forwarding.cancel()
-            self._forwarding = None
+        if self._forward_task is not None:
+            self._forward_task.cancel()
+            self._forward_task = None
         for node in list(self._blocked_nodes):
             self._blocked_nodes.pop(node).set()
         if self.upstream.session is None:
@@ -297,7 +297,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             return
         self._blocked_nodes = {node: asyncio.Event() for node, _ in batch_keys}
         self._queued_batches, self._skipped_batches = set(batch_keys), set()
-        self._forwarding = spawn(self._forward_stored_batches(batch_keys), on_failure=None)
+        self._forward_task = spawn(self._forward_stored_batches(batch_keys), on_failure=None)
         self._reconnected.set()
         self._reconnected = asyncio.Event()
 

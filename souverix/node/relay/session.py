@@ -83,7 +83,7 @@ class AgentStream:
     """The queue of frames to send to one agent."""
 
     def __init__(self) -> None:
-        self._waiting: deque[nodelink_pb2.ConnectResponse] = deque()
+        self._queued_frames: deque[nodelink_pb2.ConnectResponse] = deque()
         #: Whether the controller's side of the stream is closed.
         self.is_closed = False
         #: Whether the controller has answered the agent's hello.
@@ -113,19 +113,19 @@ class AgentStream:
     async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse, None]:
         """Yields the frames for the agent until the stream ends."""
         while True:
-            while self._waiting:
-                yield self._waiting.popleft()
+            while self._queued_frames:
+                yield self._queued_frames.popleft()
             if self.is_closed:
                 return
             self._changed.clear()
             await self._changed.wait()
 
     def _put(self, response: nodelink_pb2.ConnectResponse) -> None:
-        if len(self._waiting) >= MAX_WAITING_FRAMES:
+        if len(self._queued_frames) >= MAX_WAITING_FRAMES:
             self.is_closed = True
-            self._waiting.clear()
+            self._queued_frames.clear()
         elif not self.is_closed:
-            self._waiting.append(response)
+            self._queued_frames.append(response)
         self._changed.set()
 
 
@@ -173,7 +173,7 @@ class RelaySession:
         self._batch_number = 0
         self._batch_at_s = self._keepalive_at_s = now_s
         self._batching_until_s = now_s
-        self._unanswered: dict[int, _PendingHeartbeats] = {}
+        self._unanswered_heartbeats: dict[int, _PendingHeartbeats] = {}
 
     def __len__(self) -> int:
         return sum(stream is not None for stream in self._streams.values())
@@ -306,9 +306,9 @@ class RelaySession:
             for index, heartbeat in zip(indices, heartbeats, strict=True)
             if (stream := self._streams.get(index)) is not None
         ]
-        self._unanswered[self._batch_number] = _PendingHeartbeats(now_s, pings)
-        if len(self._unanswered) > MAX_UNANSWERED_BATCHES:
-            del self._unanswered[next(iter(self._unanswered))]
+        self._unanswered_heartbeats[self._batch_number] = _PendingHeartbeats(now_s, pings)
+        if len(self._unanswered_heartbeats) > MAX_UNANSWERED_BATCHES:
+            del self._unanswered_heartbeats[next(iter(self._unanswered_heartbeats))]
         return batch
 
     # Messages from the controller.
@@ -329,7 +329,7 @@ class RelaySession:
             case "deposit":
                 return response.deposit
             case "heartbeats":
-                if batch := self._unanswered.pop(response.heartbeats.number, None):
+                if batch := self._unanswered_heartbeats.pop(response.heartbeats.number, None):
                     self._flow.record_round_trip(now_s - batch.sent_s, now_s)
                     for stream, ping_ms in batch.pings:
                         stream.deliver_heartbeat_ack(ping_ms)
@@ -345,7 +345,9 @@ class RelaySession:
     def _send_keepalives(self, now_s: float) -> None:
         """Sends keepalives to agents whose heartbeat acks are delayed while controller data is still arriving."""
         late_s = now_s - LATE_S - (self._flow.path.min_round_trip_s or 0.0)
-        late_batches = takewhile(lambda batch: batch.sent_s < late_s, self._unanswered.values())
+        late_batches = takewhile(
+            lambda batch: batch.sent_s < late_s, self._unanswered_heartbeats.values()
+        )
         for stream in {stream for batch in late_batches for stream, _ in batch.pings}:
             self._keepalive_at_s = now_s + KEEPALIVE_S
             stream.deliver_heartbeat_ack(0)
@@ -371,7 +373,7 @@ class RelaySession:
             if stream is not None:
                 stream.close()
         self._streams.clear()
-        self._unanswered.clear()
+        self._unanswered_heartbeats.clear()
 
 
 def _rtt_us(heartbeat: nodelink_pb2.AgentHeartbeat) -> int:

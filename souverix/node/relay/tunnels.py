@@ -23,7 +23,7 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
 
     def __init__(self, relay: str, uplink: Uplink, certificate: AgentCertificate | None) -> None:
         self._relay, self._uplink, self._certificate = relay, uplink, certificate
-        self._open = Counter[str]()
+        self._open_tunnel_counts = Counter[str]()
 
     async def AttachTunnel(  # noqa: N802 gRPC method name
         self, requests: AsyncIterator[tunnel_pb2.AttachTunnelRequest], context: Any
@@ -40,7 +40,7 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
             self._uplink.attach(node, first.id, partial(Hop().run, downstream=downstream)),
             on_failure=None,
         )
-        self._open[node] += 1
+        self._open_tunnel_counts[node] += 1
         task.add_done_callback(lambda _: self._on_closed(node, downstream))
         # The task outlives this RPC, so that it can notify the controller if the agent disconnects.
         async for response in downstream.responses(tunnel_pb2.AttachTunnelResponse):
@@ -49,9 +49,12 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
     def _check_allowed(self, node: str, context: Any) -> None:
         if problem := self._certificate and self._certificate.check_agent(context, node):
             raise TunnelError(problem, StatusCode.PERMISSION_DENIED)
-        if self._open.total() >= MAX_TUNNELS or self._open[node] >= MAX_ATTACHED:
+        if (
+            self._open_tunnel_counts.total() >= MAX_TUNNELS
+            or self._open_tunnel_counts[node] >= MAX_ATTACHED
+        ):
             raise TunnelError("the relay has too many open tunnels", StatusCode.RESOURCE_EXHAUSTED)
 
     def _on_closed(self, node: str, downstream: ServedStream) -> None:
         downstream.close()
-        self._open -= Counter([node])
+        self._open_tunnel_counts -= Counter([node])

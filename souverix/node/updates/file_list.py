@@ -41,13 +41,17 @@ class FileChecker:
         self._monotonic_s = monotonic_s
         self._read_all_s = monotonic_s()
         #: Inode fingerprints of the files known to be intact, and of the last file found modified.
-        self._intact: set[int] = set()
+        self._intact_fingerprints: set[int] = set()
         self._changed: int | None = None
 
     def find_corruption(self, files: FileList) -> str:
         """Describes the first corrupt file, or returns an empty string. Raises ValueError if the check itself fails."""
         if self._monotonic_s() - self._read_all_s >= READ_ALL_INTERVAL_S:
-            self._read_all_s, self._intact, self._changed = self._monotonic_s(), set(), None
+            self._read_all_s, self._intact_fingerprints, self._changed = (
+                self._monotonic_s(),
+                set(),
+                None,
+            )
         intact_fingerprints: set[int] = set()
         try:
             with open(files.path, "rb") as lines:
@@ -63,7 +67,7 @@ class FileChecker:
         except OSError as error:
             raise ValueError(f"failed to check the installed files: {error}") from error
         finally:
-            self._intact = intact_fingerprints
+            self._intact_fingerprints = intact_fingerprints
 
     def _check_entry(self, root: bytes, entry: bytes, intact_fingerprints: set[int]) -> str:
         """Describes the problem with one entry's file, or returns an empty string. Raises OSError."""
@@ -101,7 +105,7 @@ class FileChecker:
             (kind, file_stat.st_dev, file_stat.st_ino, file_stat.st_size, file_stat.st_ctime_ns)
         )
         if fingerprint == self._changed or (
-            fingerprint not in self._intact and _hash_file(path) != kind
+            fingerprint not in self._intact_fingerprints and _hash_file(path) != kind
         ):
             self._changed = fingerprint
             return "was changed"

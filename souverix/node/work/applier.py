@@ -79,8 +79,8 @@ class Applier:
         self._fetch = fetch
         self._is_linked = is_linked
         self._log = EventLog(reporter.identity.node)
-        self._desired: action_pb2.ResolvedConfig | None = None
-        self._received = asyncio.Event()
+        self._desired_state: action_pb2.ResolvedConfig | None = None
+        self._state_received = asyncio.Event()
         #: Serializes changes, so that reconciliation cannot replace the target of a running command.
         self._lock = asyncio.Lock()
         self._is_report_due = False
@@ -88,20 +88,20 @@ class Applier:
     @property
     def has_desired_state(self) -> bool:
         """Whether the node is enforcing a desired state, including one received before a restart."""
-        if self._desired is not None:
-            return bool(self._desired.ByteSize())
+        if self._desired_state is not None:
+            return bool(self._desired_state.ByteSize())
         return any(map(self._components.persistent_target, self._components.names))
 
     @property
     def desired_state_digest(self) -> bytes:
         """The digest of the last received desired state. Empty if there is none or it must be sent again."""
-        desired_state = None if self.secrets.has_decryption_errors else self._desired
+        desired_state = None if self.secrets.has_decryption_errors else self._desired_state
         return b"" if desired_state is None else desired_state_digest(desired_state)
 
     @property
     def is_working(self) -> bool:
         """Whether a change is in progress, or a new desired state is waiting to be processed."""
-        return self._lock.locked() or self._received.is_set()
+        return self._lock.locked() or self._state_received.is_set()
 
     async def apply(self, request: action_pb2.ResolvedConfig, command: str) -> Output:
         """Applies a command's configuration once. `command` is an ID that is stable across restarts.
@@ -156,22 +156,22 @@ class Applier:
 
     def receive(self, desired_state: action_pb2.ResolvedConfig) -> None:
         """Sets the desired state to enforce. An empty message stops enforcement."""
-        if desired_state != self._desired:
-            self._desired = desired_state
-            self._received.set()
+        if desired_state != self._desired_state:
+            self._desired_state = desired_state
+            self._state_received.set()
 
     async def run(self, stop: asyncio.Event) -> None:
         """Reconciles the node with its desired state until `stop` is set."""
         last_cause = ""
         while not stop.is_set():
-            self._received.clear()
-            if self._desired is not None:
+            self._state_received.clear()
+            if self._desired_state is not None:
                 cause = ""
                 try:
                     async with self._lock:
                         # A download can take hours, so cancel it when the desired state changes.
-                        interruption = wait_for_any(stop, self._received, timeout_s=None)
-                        await first_done(self._reconcile(self._desired), interruption)
+                        interruption = wait_for_any(stop, self._state_received, timeout_s=None)
+                        await first_done(self._reconcile(self._desired_state), interruption)
                 except AgentError as error:
                     cause = str(error)
                     self._log.error("desired_state_not_applied", cause=cause)
@@ -179,7 +179,7 @@ class Applier:
                     events = self.reporter.events
                     events.emit("desired_state_not_applied", cause, severity=WARNING)
                 last_cause = cause
-            await wait_for_any(stop, self._received, timeout_s=RECONCILE_INTERVAL_S)
+            await wait_for_any(stop, self._state_received, timeout_s=RECONCILE_INTERVAL_S)
 
     async def _reconcile(self, desired_state: action_pb2.ResolvedConfig) -> None:
         """Updates the components that differ from the desired state."""

@@ -77,7 +77,7 @@ class Attestations:
     def __post_init__(self) -> None:
         self._log = EventLog(self.identity.node)
         self._challenge: tuple[str, AttestationChallenge] | None = None
-        self._challenged = asyncio.Event()
+        self._challenge_received = asyncio.Event()
         self._statement = AttestationStatement()
         #: Whether a challenge is waiting for its statement.
         self.is_working = False
@@ -86,7 +86,7 @@ class Attestations:
         """Queues a controller's challenge, replacing any unanswered one."""
         self._challenge = (controller, challenge)
         self.is_working = True
-        self._challenged.set()
+        self._challenge_received.set()
 
     def statement(self, nonce: bytes) -> AttestationStatement | None:
         """Returns the statement for a challenge nonce, or None if it has been superseded."""
@@ -95,8 +95,8 @@ class Attestations:
     async def run(self, stop: asyncio.Event) -> None:
         """Answers challenges until `stop` is set."""
         while not stop.is_set():
-            await wait_for_any(stop, self._challenged, timeout_s=None)
-            self._challenged.clear()
+            await wait_for_any(stop, self._challenge_received, timeout_s=None)
+            self._challenge_received.clear()
             challenge, self._challenge = self._challenge, None
             if challenge is None or stop.is_set():
                 continue
@@ -133,8 +133,8 @@ class Attestations:
             except TpmUnavailableError:
                 if not delays_s:
                     raise
-                await wait_for_any(stop, self._challenged, timeout_s=delays_s.pop(0))
-                if stop.is_set() or self._challenged.is_set():
+                await wait_for_any(stop, self._challenge_received, timeout_s=delays_s.pop(0))
+                if stop.is_set() or self._challenge_received.is_set():
                     raise
             else:
                 return statement

@@ -74,7 +74,7 @@ class Commands:
         #: The traceparent of each pending command. Not persisted across restarts.
         self._traces: dict[str, str] = {}
         #: Commands, in arrival order, and cancellations that have not been written to the ledger yet.
-        self._unrecorded: dict[str, _ReceivedCommand] = {}
+        self._buffered_commands: dict[str, _ReceivedCommand] = {}
         self._pending_cancellations: set[str] = set()
         self._reporter = self.workers.applier.reporter
         self._clock = self._reporter.clock
@@ -121,12 +121,12 @@ class Commands:
         if 0 < min(times) <= max(times) <= LAST_VALID_SECOND:
             lifetime_us = frame.expire_time.ToMicroseconds() - frame.send_time.ToMicroseconds()
             expire_us = now_us + lifetime_us - round(delay_s * US_PER_S)
-        self._unrecorded.setdefault(command_id, _ReceivedCommand(frame, now_us, expire_us))
+        self._buffered_commands.setdefault(command_id, _ReceivedCommand(frame, now_us, expire_us))
         self._wake.set()
         if cause := self._persist_buffered_commands():
             self._log.error("command_write_failed", command=command_id, cause=cause)
-        if len(self._unrecorded) > MAX_UNFINISHED_COMMANDS:
-            self._unrecorded.popitem()
+        if len(self._buffered_commands) > MAX_UNFINISHED_COMMANDS:
+            self._buffered_commands.popitem()
             raise StateUnavailable(
                 f"too many commands are waiting to be written to disk (limit {MAX_UNFINISHED_COMMANDS}): {cause}"
             )
@@ -136,7 +136,7 @@ class Commands:
 
         Raises StateUnavailable if the cancellation cannot be recorded. No command starts until it has been recorded.
         """
-        if command_id in self._unrecorded or self.ledger.has_command(command_id):
+        if command_id in self._buffered_commands or self.ledger.has_command(command_id):
             self._pending_cancellations.add(command_id)
             self._wake.set()
             self._record_cancels()
@@ -241,13 +241,13 @@ class Commands:
         """Writes buffered commands to the ledger in order. Returns an error message, or an empty string on success."""
         now_us = self._clock.wall_us()
         try:
-            for command_id, received_command in list(self._unrecorded.items()):
+            for command_id, received_command in list(self._buffered_commands.items()):
                 self._record(received_command, now_us)
-                del self._unrecorded[command_id]
+                del self._buffered_commands[command_id]
         except DiskUnwritable as error:
-            self._unrecorded = {
+            self._buffered_commands = {
                 command_id: received_command
-                for command_id, received_command in self._unrecorded.items()
+                for command_id, received_command in self._buffered_commands.items()
                 if (received_command.expire_us or 0) > now_us
             }
             return str(error)
@@ -277,7 +277,7 @@ class Commands:
 
     def _record_cancels(self) -> None:
         """Applies the buffered cancellations to recorded commands. Raises StateUnavailable."""
-        for command_id in self._pending_cancellations - self._unrecorded.keys():
+        for command_id in self._pending_cancellations - self._buffered_commands.keys():
             was_cancelled = self._finish_pending(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
             self._pending_cancellations.remove(command_id)
             self._log.info("cancel_requested", command=command_id, granted=was_cancelled)

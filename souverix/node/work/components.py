@@ -426,18 +426,18 @@ class StableValueWatcher:
 
     def __init__(self, values: Mapping[tuple[str, str], str]) -> None:
         #: Each value, and when it last changed.
-        self._previous = {name: (value, -math.inf) for name, value in values.items()}
+        self._previous_values = {name: (value, -math.inf) for name, value in values.items()}
 
     def have_changed(self, values: Mapping[tuple[str, str], str], now_s: float) -> bool:
         """Returns whether a value has changed since the last call after being stable for at least `MIN_STABLE_S`."""
-        previous, self._previous = self._previous, {}
+        previous, self._previous_values = self._previous_values, {}
         has_changed = False
         for name, value in values.items():
             previous_value, changed_s = previous.get(name, (value, -math.inf))
             if value != previous_value:
                 has_changed = has_changed or now_s - changed_s >= MIN_STABLE_S
                 changed_s = now_s
-            self._previous[name] = value, changed_s
+            self._previous_values[name] = value, changed_s
         return has_changed
 
 

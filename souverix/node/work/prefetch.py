@@ -39,7 +39,7 @@ class Prefetcher:
         self._log = EventLog()
         self._interrupted = asyncio.Event()
         #: Held while prefetching.
-        self._fetching = asyncio.Lock()
+        self._fetch_lock = asyncio.Lock()
 
     def receive(self, upcoming: action_pb2.ResolvedConfig | None = None) -> None:
         """Replaces the set of versions to prefetch. None clears it."""
@@ -60,7 +60,7 @@ class Prefetcher:
                 wait_s = BUSY_POLL_S
             elif self._components.upcoming:
                 try:
-                    async with self._fetching:
+                    async with self._fetch_lock:
                         interruption = wait_for_any(stop, self._interrupted, timeout_s=None)
                         await first_done(self._fetch_all(), interruption)
                     backoff_s = INITIAL_BACKOFF_S
@@ -91,6 +91,6 @@ class Prefetcher:
     async def fetch_now(self, digest: str, directory: Path) -> object:
         """Downloads a payload for a change. Stops prefetching first, because it may be writing the same file."""
         self._interrupted.set()
-        async with self._fetching:
+        async with self._fetch_lock:
             pass
         return await self._fetch(digest, directory)

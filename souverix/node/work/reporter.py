@@ -62,7 +62,7 @@ class Reporter:
         self.events = LocalEvents(self.identity.node, self.backlog, self.clock, self.on_append)
         self._log = EventLog(self.identity.node)
         self._health = (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, "")
-        self._requested = asyncio.Event()
+        self._report_requested = asyncio.Event()
         self._has_reconnected = False
         #: The result of `_clock_origin_s` at the last state check.
         self._seen_origin_s = self._clock_origin_s()
@@ -73,7 +73,7 @@ class Reporter:
         """Inspects the node at startup, every `interval_s` and on request, until `stop` is set."""
         while not stop.is_set():
             has_reconnected, self._has_reconnected = self._has_reconnected, False
-            self._requested.clear()
+            self._report_requested.clear()
             self.is_working = True
             self.events.report_rejected()
             try:
@@ -86,11 +86,11 @@ class Reporter:
                 self._log.error("report_write_failed", cause=error)
             self.is_working = False
             delay_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.random_source() - 1))
-            await wait_for_any(stop, self._requested, timeout_s=delay_s)
+            await wait_for_any(stop, self._report_requested, timeout_s=delay_s)
 
     def report_soon(self) -> None:
         """Triggers an inspection without waiting for the interval."""
-        self._requested.set()
+        self._report_requested.set()
 
     def on_reconnected(self) -> None:
         """Triggers a report after a long outage, even if nothing has changed, or after a clock step.

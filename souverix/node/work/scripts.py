@@ -23,7 +23,7 @@ class Scripts:
     """One node's scripts. `allowed` maps script names to paths."""
 
     def __init__(self, allowed_scripts: Mapping[str, str], state_dir: Path) -> None:
-        self._allowed = allowed_scripts
+        self._allowed_scripts = allowed_scripts
         self._runner = HookRunner(state_dir / DIRECTORY)
 
     async def run(self, name: str) -> dict[str, Json]:
@@ -31,12 +31,12 @@ class Scripts:
 
         Raises CommandRejected if the script is not allowed, StepFailed or StateUnavailable.
         """
-        if name not in self._allowed:
-            allowed_names = ", ".join(sorted(self._allowed)) or "none"
+        if name not in self._allowed_scripts:
+            allowed_names = ", ".join(sorted(self._allowed_scripts)) or "none"
             raise CommandRejected(
                 f"script {name[:63]!r} is not allowed on this node (allowed: {allowed_names})"
             )
-        result = await self._runner.call(Path(self._allowed[name]), name, TIMEOUT_S)
+        result = await self._runner.call(Path(self._allowed_scripts[name]), name, TIMEOUT_S)
         if result.exit_code != 0:
             raise StepFailed(f"{name} failed: {result.reason}")
         tail = result.output.encode()[-MAX_OUTPUT_BYTES:]

@@ -307,7 +307,9 @@ def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
     region.write_policy("region-a", "x1")
     below, above = connected(region, root)
     repaired(below, above)
-    assert [o.write.body().version for o in region.state.reappend_queue.masked.values()] == ["v1"]
+    assert [o.write.body().version for o in region.state.reappend_queue.masked_writes.values()] == [
+        "v1"
+    ]
     region.submit(reappend_masked)
     assert not region.state.reappend_queue
     connected(region, root)

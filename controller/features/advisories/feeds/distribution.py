@@ -26,9 +26,9 @@ from controller.features.supply.sboms.index import LiveSboms
 from controller.replica import content_feed
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
-from controller.sync.content.payloads import ParentPayloadClient, tls_to_parent
 from controller.sync.content.stored_sboms import DeclaredSbom
 from controller.sync.strategy import effective_sync_strategy
+from controller.sync.upstream_payloads import ParentPayloadClient, tls_to_parent
 from souverix.internal.v1.feeds_pb2 import FeedState, WantedFeeds
 from souverix.payloads.download import download
 from souverix.payloads.errors import PayloadCorrupt, PayloadError, PayloadUnavailable

@@ -45,9 +45,9 @@ class FeedPackService(ServicePart):
         self._payloads = host.payloads
         self._public_digests = host.payload_rights.public
         #: Pack sizes in bytes, keyed by digest, least recently used first.
-        self._sizes: OrderedDict[str, int] = OrderedDict()
+        self._pack_sizes: OrderedDict[str, int] = OrderedDict()
         #: Pack digests, keyed by serialized pack header.
-        self._digests: dict[bytes, str] = {}
+        self._pack_digests: dict[bytes, str] = {}
         #: Packs are built one at a time. The per-caller locks keep a single caller from filling the queue.
         self._build_lock = asyncio.Lock()
         self._caller_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -83,19 +83,19 @@ class FeedPackService(ServicePart):
                 }
                 async with self._build_lock:
                     digests.append(await self._get_or_build_pack(local_state, base_imports))
-        return sorted(digests, key=lambda digest: self._sizes.get(digest, 0))
+        return sorted(digests, key=lambda digest: self._pack_sizes.get(digest, 0))
 
     async def mark_used(self, digest: str) -> None:
         """Marks a stored pack as recently used, and evicts the oldest packs if the cache is full."""
-        sizes = self._sizes
+        sizes = self._pack_sizes
         sizes[digest] = (await self._payloads.stat(digest)).stored_bytes
         sizes.move_to_end(digest)
         while len(sizes) > (MAX_PACKS if sum(sizes.values()) <= MAX_PACK_BYTES else MIN_PACKS):
             oldest_digest, _ = sizes.popitem(last=False)
             self._public_digests.discard(oldest_digest)
-            self._digests = {
+            self._pack_digests = {
                 key: cached_digest
-                for key, cached_digest in self._digests.items()
+                for key, cached_digest in self._pack_digests.items()
                 if cached_digest != oldest_digest
             }
             if not (await self._payloads.stat(oldest_digest)).uploaded:
@@ -104,7 +104,7 @@ class FeedPackService(ServicePart):
     async def _get_or_build_pack(self, state: FeedState, base: dict[str, int]) -> str:
         """Returns the digest of a pack with the advisories imported since the version vector `base`."""
         key = feeds_pb2.FeedPackHeader(base=base, state=state).SerializeToString(deterministic=True)
-        digest, store = self._digests.get(key), self._feeds.store
+        digest, store = self._pack_digests.get(key), self._feeds.store
         if digest is None or await run_disk_io(self._payloads.store.file, digest) is None:
             with tempfile.TemporaryFile(dir=store.path.parent) as file:
                 try:
@@ -112,7 +112,7 @@ class FeedPackService(ServicePart):
                 except sqlite3.Error as error:
                     raise PayloadUnavailable(f"{store.path.name}: {error}") from error
                 digest = await self._payloads.cache_file(file)
-        self._digests[key] = digest
+        self._pack_digests[key] = digest
         self._public_digests.add(digest)
         await self.mark_used(digest)
         return digest

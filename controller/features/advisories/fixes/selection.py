@@ -108,16 +108,16 @@ class VulnerabilitySelection:
         self._pending_since_startup: set[tuple[str, str]] = (
             scan.locations_with_pending_sbom() | scan.locations_without_feed()
         )
-        self._shown = {(item.domain, item.subject) for item in self.affected}
-        self._shown |= {(domain, OVERFLOW_SUBJECT) for domain in self.overflow}
-        self._once_shown: set[tuple[str, str]] = set(self._shown)
+        self._shown_keys = {(item.domain, item.subject) for item in self.affected}
+        self._shown_keys |= {(domain, OVERFLOW_SUBJECT) for domain in self.overflow}
+        self._once_shown: set[tuple[str, str]] = set(self._shown_keys)
         if previous is not None:
             self._pending_since_startup &= previous._pending_since_startup
             self._once_shown |= {key for key in previous._once_shown if self._is_pending(*key)}
 
     def may_exist(self, domain: str, subject: str) -> bool:
         """Returns whether an item's cause may persist, even if the item was displaced or predates this process."""
-        if self._is_present(domain, subject) or (domain, subject) in self._shown:
+        if self._is_present(domain, subject) or (domain, subject) in self._shown_keys:
             return True
         return (domain, subject) not in self._once_shown and self._is_pending(domain, subject)
 

@@ -99,7 +99,7 @@ class Matcher:
         self._by_origin: defaultdict[PackageOrigin, list[int]] = defaultdict(list)
         self._coverage_markers: dict[str, list[int]] = {}
         #: The advisories whose verdicts changed during the current update.
-        self._touched: defaultdict[PackageKey, set[str]] = defaultdict(set)
+        self._touched_ids: defaultdict[PackageKey, set[str]] = defaultdict(set)
 
     def update(self, changed_ids: Collection[str] = ()) -> Matches:
         """Matches new SBOMs and the advisories whose IDs are in `changed_ids`. The first call matches everything.
@@ -115,7 +115,7 @@ class Matcher:
         components, document_count = self._sboms.components_after(self._last_component)
         if components:
             self._add_components(components)
-        if self._touched:
+        if self._touched_ids:
             self._rebuild_vulnerabilities()
         if document_count > (previous_matches := self._matches).documents:
             self._matches = dataclasses.replace(
@@ -135,7 +135,7 @@ class Matcher:
         self._modified_ms.pop(advisory_id, None)
         for key in self._advisory_packages.pop(advisory_id, ()):
             del self._packages[key].evaluated[advisory_id]
-            self._touched[key].add(advisory_id)
+            self._touched_ids[key].add(advisory_id)
 
     def _evaluate(
         self, advisory: Advisory, key: PackageKey, components: Mapping[int, SbomComponent]
@@ -166,14 +166,14 @@ class Matcher:
                 key,
             )
             self._modified_ms.setdefault(advisory_id, advisory.modified_ms)
-            self._touched[key].add(advisory_id)
+            self._touched_ids[key].add(advisory_id)
         elif verdicts or stream_components:
             package.evaluated[advisory_id] = _AdvisoryResult(
                 previous_result.advisory,
                 {**previous_result.verdicts, **verdicts},
                 previous_result.stream_components + stream_components,
             )
-            self._touched[key].add(advisory_id)
+            self._touched_ids[key].add(advisory_id)
 
     def _add_components(self, components: Mapping[int, SbomComponent]) -> None:
         """Indexes newly seen package versions and evaluates the relevant advisories against them."""
@@ -235,8 +235,8 @@ class Matcher:
     def _rebuild_vulnerabilities(self) -> None:
         """Rebuilds the vulnerabilities of changed advisories, and of advisories that were regrouped as a result."""
         stale_names = set[str]()
-        while self._touched:
-            key, touched_ids = self._touched.popitem()
+        while self._touched_ids:
+            key, touched_ids = self._touched_ids.popitem()
             package = self._packages[key]
             names = vulnerability_names([result.advisory for result in package.evaluated.values()])
             for id_ in touched_ids.union(id_ for id_, _ in names.items() - package.names.items()):

@@ -62,7 +62,7 @@ class DocumentRanks:
     """Maps each SBOM document to its exposure rank for one package query."""
 
     def __init__(self, matches: PackageMatches) -> None:
-        self._count = matches.documents
+        self._document_count = matches.documents
         ranks = matches.uncovered * RANK[artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED]
         ranks = np.maximum(ranks, matches.unknown * RANK[artifact_pb2.EXPOSURE_UNKNOWN_VERSION])
         ranks = np.maximum(ranks, matches.affected * RANK[artifact_pb2.EXPOSURE_AFFECTED])
@@ -74,11 +74,11 @@ class DocumentRanks:
 
     def lookup(self, documents: npt.NDArray[np.int32]) -> Ranks:
         """Returns the ranks for an array of document numbers or sentinels."""
-        return self._ranks.take(np.minimum(documents, self._count))
+        return self._ranks.take(np.minimum(documents, self._document_count))
 
     def exposure(self, document: int) -> artifact_pb2.Exposure:
         """Returns the exposure for a document number or sentinel."""
-        return EXPOSURES_BY_RANK[self._ranks.item(min(document, self._count))]
+        return EXPOSURES_BY_RANK[self._ranks.item(min(document, self._document_count))]
 
 
 class _DocumentSets:

@@ -122,7 +122,7 @@ class LiveSboms:
         self._queue: WorkQueue[str | DeclaredSbom | Key] = WorkQueue(type(self).__name__, errors)
         self._documents: OrderedDict[ContentClaim, IndexedSbom] = OrderedDict()
         #: Maps each missing host SBOM to the nodes that reference it.
-        self._waiting: dict[_Claim, set[str]] = {}
+        self._pending_claims: dict[_Claim, set[str]] = {}
         self._release_documents: OrderedDict[DeclaredSbom, IndexedSbom] = OrderedDict()
         #: Maps each missing release SBOM to the domains whose nodes need it.
         self._waiting_releases: dict[DeclaredSbom, set[str]] = {}
@@ -295,7 +295,7 @@ class LiveSboms:
             self._requeue_domains(self._releases.invalidate(key.domain, key.subject))
         elif key == HOST_SBOMS_KEY:
             await self._index_pending()
-            return not self._waiting
+            return not self._pending_claims
         else:
             await self._index_node(key)
         return True
@@ -325,8 +325,8 @@ class LiveSboms:
                 observations.append(
                     SbomObservation(host_sbom.digest, document, host_sbom.observed_ms)
                 )
-            elif claim in self._waiting or len(self._waiting) < MAX_WAITING:
-                self._waiting.setdefault(claim, set()).add(subject)
+            elif claim in self._pending_claims or len(self._pending_claims) < MAX_WAITING:
+                self._pending_claims.setdefault(claim, set()).add(subject)
                 self._queue.add(HOST_SBOMS_KEY)
         self.lineage.observe(subject, observations)
 
@@ -392,11 +392,11 @@ class LiveSboms:
     async def _index_pending(self) -> None:
         """Indexes the pending host SBOMs whose chunks have arrived."""
         batch: dict[_Claim, Sbom | str] = {}
-        for claim in list(islice(self._waiting, MAX_CHECKS_PER_ATTEMPT)):
+        for claim in list(islice(self._pending_claims, MAX_CHECKS_PER_ATTEMPT)):
             content = await self._read_content(claim)
             if content is None:
                 # Move it to the back, so that other documents are tried first next time.
-                self._waiting[claim] = self._waiting.pop(claim)
+                self._pending_claims[claim] = self._pending_claims.pop(claim)
                 continue
             parsed_sbom = await asyncio.to_thread(verify_and_parse, content, claim[1].digest)
             if parsed_sbom is None:
@@ -426,7 +426,7 @@ class LiveSboms:
 
         The digest is not recorded as invalid, because the genuine document may be valid.
         """
-        for subject in self._waiting.pop(claim, ()):
+        for subject in self._pending_claims.pop(claim, ()):
             row = self._find_row(subject)
             if row is not None:
                 self.nodes.put_host(row, INVALID, 0)
@@ -442,7 +442,7 @@ class LiveSboms:
         for claim, content_claim in content_claims.items():
             if content_claim.digest in entries:
                 self._cache_document(content_claim, entries[content_claim.digest])
-                self._queue.add_all(self._waiting.pop(claim, ()))
+                self._queue.add_all(self._pending_claims.pop(claim, ()))
 
     async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, IndexedSbom]:
         added_documents = await asyncio.to_thread(self.store.add, documents)

@@ -147,8 +147,8 @@ class SbomStore:
         self._max_bytes = max_bytes
         self._lock = threading.Lock()
         self._db = self._open()
-        self._packages: dict[Package, int] = {}
-        self._components: dict[tuple[int, str, int, str, str], int] = {}
+        self._package_ids: dict[Package, int] = {}
+        self._component_ids: dict[tuple[int, str, int, str, str], int] = {}
 
     def close(self) -> None:
         """Closes the file."""
@@ -419,9 +419,9 @@ class SbomStore:
             component.source_version,
             component.distro_release,
         )
-        id_ = self._components.get(key)
+        id_ = self._component_ids.get(key)
         if id_ is None:
-            id_ = self._components[key] = self._get_or_insert(
+            id_ = self._component_ids[key] = self._get_or_insert(
                 "component (package, version, source, source_version, distro_release)",
                 "package = ? AND version = ? AND source = ? AND source_version = ? AND distro_release = ?",
                 key,
@@ -429,9 +429,9 @@ class SbomStore:
         return id_
 
     def _package_id(self, package: Package) -> int:
-        id_ = self._packages.get(package)
+        id_ = self._package_ids.get(package)
         if id_ is None:
-            id_ = self._packages[package] = self._get_or_insert(
+            id_ = self._package_ids[package] = self._get_or_insert(
                 "package (type, namespace, name)",
                 "type = ? AND namespace = ? AND name = ?",
                 package,

@@ -306,8 +306,8 @@ def watch_graph(session: Session, request: graph_pb2.WatchGraphRequest) -> None:
         if view.is_first_bookmark:
             session.output.show(draw_tree(view.snapshot()))
             print_data_age(session, reply.bookmark)
-        if reply.bookmark.truncated and not view.warned:
-            view.warned = True
+        if reply.bookmark.truncated and not view.has_warned:
+            view.has_warned = True
             session.output.warn(
                 "the result is truncated to the nearest 1,000 vertices; start from a subdomain, or "
                 "narrow the watch with --type, --kind or --depth"
@@ -321,14 +321,14 @@ class _GraphView:
         self._items: dict[GraphItemKey, Any] = {}
         #: Items from a previous stream that the current stream has not resent yet. None until the current stream's
         #: first response arrives.
-        self._unconfirmed: set[GraphItemKey] | None = None
-        self._drawn = False
+        self._unconfirmed_keys: set[GraphItemKey] | None = None
+        self._is_drawn = False
         self.is_first_bookmark = False
-        self.warned = False
+        self.has_warned = False
 
     def on_stream_opened(self) -> None:
         """Handles the start of a new stream, which either resumes the previous stream or resends the whole graph."""
-        self._unconfirmed = None
+        self._unconfirmed_keys = None
 
     def snapshot(self) -> graph_pb2.GetGraphResponse:
         """Returns the whole graph, nearest vertices first."""
@@ -340,24 +340,24 @@ class _GraphView:
     def apply(self, response: graph_pb2.WatchGraphResponse) -> Iterator[Text]:
         """Applies a watch response. Once the initial graph has been drawn, yields one line per change."""
         kind = response.WhichOneof("step")
-        if self._unconfirmed is None:
-            self._unconfirmed = set() if kind == "bookmark" else set(self._items)
+        if self._unconfirmed_keys is None:
+            self._unconfirmed_keys = set() if kind == "bookmark" else set(self._items)
         self.is_first_bookmark = False
         if kind == "vertex" or kind == "edge":
             item = getattr(response, kind)
             key = _item_key(item)
             previous_item = self._items.get(key)
             self._items[key] = item
-            self._unconfirmed.discard(key)
-            if self._drawn and previous_item != item:
+            self._unconfirmed_keys.discard(key)
+            if self._is_drawn and previous_item != item:
                 yield Text("~ " if previous_item else "+ ").append_text(
                     _format_item(item, previous_item)
                 )
         elif kind == "bookmark":
-            for removed_key in sorted(self._unconfirmed, key=str):
+            for removed_key in sorted(self._unconfirmed_keys, key=str):
                 yield from self._drop(removed_key)
-            self._unconfirmed.clear()
-            self.is_first_bookmark, self._drawn = not self._drawn, True
+            self._unconfirmed_keys.clear()
+            self.is_first_bookmark, self._is_drawn = not self._is_drawn, True
         elif kind is not None:
             yield from self._drop(response.removed_vertex or _item_key(response.removed_edge))
 

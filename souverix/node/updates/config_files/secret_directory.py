@@ -39,7 +39,7 @@ class SecretDirectory:
         self._parent, self._encrypted_file, self.secrets = parent, copy, node_secrets
         # The name is random, so that a file can be found only by users who can read its symlink.
         self._name = secrets.token_hex(16)
-        self._saved: dict[str, File] | None = None
+        self._saved_files: dict[str, File] | None = None
         with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
             self._name = bytes.fromhex(json.loads(copy.read_bytes())["name"]).hex()
         self.path = parent / self._name
@@ -77,7 +77,7 @@ class SecretDirectory:
             if stat.S_ISREG(file_stats[entry_path].st_mode)
         )
         files = {path: file for path in paths if (file := Directory(self.path).read(path))}
-        if files != self._saved:
+        if files != self._saved_files:
             encrypted_copy = {
                 "name": self._name,
                 "files": {path: asdict(replace(file, content="")) for path, file in files.items()},
@@ -87,7 +87,7 @@ class SecretDirectory:
             }
             self._encrypted_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_durably(self._encrypted_file, json.dumps(encrypted_copy).encode(), private=True)
-            self._saved = files
+            self._saved_files = files
 
     def move_to_tmpfs(self, directory: Directory, path: str, *, needs_restart: bool) -> None:
         """Moves a file from disk to tmpfs and leaves a symlink in its place. Skips unreadable files."""

@@ -24,7 +24,7 @@ def test_an_offset_has_16_hex_digits() -> None:
 @pytest.mark.parametrize("name", [b"", b"1", b"00000000000000FF", b"-000000000000001", b"notes"])
 def test_unexpected_key_among_commits_is_reported(name: bytes) -> None:
     with pytest.raises(LogCorrupt, match="unexpected etcd key"):
-        LAYOUT.parse_offset(LAYOUT.commits + name)
+        LAYOUT.parse_offset(LAYOUT.commits_prefix + name)
 
 
 def test_rejections_are_distinguished_from_outages() -> None:
