@@ -58,8 +58,12 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
     site = await client.call(controller_pb2.GetSiteRequest())
     if not site.home_domain:
         return Navigation()
-    reply = await client.fetch_all(domain_pb2.ListDomainsRequest(include_subtree=True))
-    domains = {domain.id: domain for domain in reply.domains if domain.path}
+    domains: dict[str, domain_pb2.Domain] = {}
+    for root in site.visible_domains:
+        reply = await client.fetch_all(
+            domain_pb2.ListDomainsRequest(domain=root, include_subtree=True)
+        )
+        domains |= {domain.id: domain for domain in reply.domains if domain.path}
     selected_domain = request.cookies.get(_cookie_name(request), "")
     if selected_domain not in domains:
         selected_domain = site.home_domain

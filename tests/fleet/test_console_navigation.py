@@ -133,3 +133,12 @@ def test_the_root_shows_a_disconnected_zone_as_an_outage_with_unknown_drift(flee
 
 def test_the_audit_log_shows_seconds(tree: Fleet) -> None:
     assert re.search(r"\d\d:\d\d:\d\d UTC</time>", console_page(tree, "/domains/east/audit").text)
+
+
+def test_a_user_with_two_zones_can_pick_either(tree: Fleet) -> None:
+    user = tree.add_user("eva", "viewer", "east")
+    tree.root.ctl("create role-binding west --role viewer --member user:eva")
+
+    page = console_page(tree, "/", user=user)
+
+    assert re.findall(r">(\w+)</option>", page.text) == ["east", "west"]
