@@ -266,10 +266,10 @@ class CertificateAuthenticator:
 
         Args:
             der: The certificate, in DER.
-            recovery_period: How far outside its validity period the certificate is still accepted. This applies at both ends,
-                because the issuer's clock may have been ahead.
-            withdrawn_ca: A withdrawn CA to accept as the issuer. Pass it only if the client has given other proof of its
-                identity.
+            recovery_period: How far outside its validity period the certificate is still accepted. This applies at both
+                ends, because the issuer's clock may have been ahead.
+            withdrawn_ca: A withdrawn CA to accept as the issuer. Pass it only if the client has given other proof of
+                its identity.
 
         Raises:
             ClientRejected: If the certificate is not accepted.

@@ -96,7 +96,8 @@ class NodeSums:
 
 
 class Totals:
-    """Totals for all domains. `change_count` is incremented on every update, so that callers can cache derived values."""
+    """Totals for all domains. `change_count` is incremented on every update, so that callers can cache derived
+    values."""
 
     def __init__(self) -> None:
         self.change_count = 0

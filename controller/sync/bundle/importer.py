@@ -135,8 +135,9 @@ _Contents = Iterator[bundle_pb2.Content]
 class BundleImporter:
     """A bundle import in progress.
 
-    `phase`, `bytes_processed` and `total_bytes` report the progress in bytes. `import_result` is the result, or None until the whole volume
-    is verified. `private_key` decrypts encrypted bundles, and is None if this controller has no such key.
+    `phase`, `bytes_processed` and `total_bytes` report the progress in bytes. `import_result` is the result, or None
+    until the whole volume is verified. `private_key` decrypts encrypted bundles, and is None if this controller has no
+    such key.
     """
 
     def __init__(

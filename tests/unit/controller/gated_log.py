@@ -20,8 +20,8 @@ class LeasedLog(SqliteLog):
         super().__init__(path, fresh_identity)
         self.leases: list[SqliteLeadershipLease] = []
 
-    async def campaign(self, candidate: str, ttl_s: float) -> SqliteLeadershipLease:
-        self.leases.append(await super().campaign(candidate, ttl_s))
+    async def campaign(self, candidate_id: str, ttl_s: float) -> SqliteLeadershipLease:
+        self.leases.append(await super().campaign(candidate_id, ttl_s))
         return self.leases[-1]
 
 
@@ -82,8 +82,8 @@ class GatedLog:
     def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         return self.log.follow(first_offset)
 
-    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
-        return await self.log.campaign(candidate, ttl_s)
+    async def campaign(self, candidate_id: str, ttl_s: float) -> LeadershipLease:
+        return await self.log.campaign(candidate_id, ttl_s)
 
     async def current_leader(self) -> str | None:
         return await self.log.current_leader()

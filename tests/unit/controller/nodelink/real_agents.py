@@ -25,5 +25,5 @@ async def give_way(first: Controller, second: Controller) -> None:
     await until(lambda: second.host.node_links.link_manager.is_serving)
 
 
-async def _never(candidate: str, ttl_s: float) -> Any:
+async def _never(candidate_id: str, ttl_s: float) -> Any:
     await asyncio.Event().wait()

@@ -37,8 +37,8 @@ class ObservedLog(GatedLog):
         super().__init__(path)
         self.leases: list[LeadershipLease] = []
 
-    async def campaign(self, candidate: str, ttl_s: float) -> LeadershipLease:
-        lease = await super().campaign(candidate, ttl_s)
+    async def campaign(self, candidate_id: str, ttl_s: float) -> LeadershipLease:
+        lease = await super().campaign(candidate_id, ttl_s)
         self.leases.append(lease)
         return lease
 
