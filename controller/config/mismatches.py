@@ -37,7 +37,7 @@ def find_config_mismatches(
     if file_value == log_value:
         return []
     advice = (
-        "the event log takes precedence, so remove the [sync] section"
+        "the event log takes precedence; remove the [sync] section"
         if record.sync.overrides_settings
         else f"the file takes precedence until you set a strategy with `souverixctl set authority {domain} --sync`"
     )

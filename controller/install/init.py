@@ -58,7 +58,7 @@ PASSPHRASE_BYTES = 24
 )
 @option(
     "--passphrase-file FILE",
-    "File whose first line is the passphrase for the root keys. Default: generate a passphrase in "
+    "File containing the passphrase for the root keys. Default: generate a passphrase in "
     "--offline-dir.",
     type=click.File("rb"),
 )

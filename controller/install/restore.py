@@ -116,7 +116,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
                     "its directory writable by the service user or choose a path in the "
                     "configuration directory, then rerun this command"
                 )
-    _print_restored(restore_result, config)
+    _print_restore_result(restore_result, config)
     start_command = f"systemctl enable --now {service.unit.removesuffix('.service')}"
     click.echo(
         f"next step: {start_command if service.unit else f'souverix-controller run --config {path}'}"
@@ -157,7 +157,7 @@ def _prepare_directories(config: ControllerConfig, service: Service) -> None:
                 )
 
 
-def _print_restored(restore_result: RestoreResult, config: ControllerConfig) -> None:
+def _print_restore_result(restore_result: RestoreResult, config: ControllerConfig) -> None:
     if restore_result.later_commits:
         click.echo(
             f"the event log already exists and has {restore_result.later_commits} commits newer than the "

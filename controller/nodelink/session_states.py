@@ -46,59 +46,72 @@ class SessionTrigger(enum.Enum):
     LOST = "the link was lost"
 
 
-_S, _T = SessionState, SessionTrigger
-
 #: The transition table. A trigger that has no entry for the current state is ignored.
 TRANSITIONS: Final[Transitions[SessionState, SessionTrigger]] = {
-    (_S.GREETED, _T.CAPACITY_FREE): Transition(
-        _S.CHALLENGED, "the controller asks the agent to prove its identity"
+    (SessionState.GREETED, SessionTrigger.CAPACITY_FREE): Transition(
+        SessionState.CHALLENGED, "the controller asks the agent to prove its identity"
     ),
-    (_S.GREETED, _T.RATE_LIMITED): Transition(
-        _S.DEFERRED, "the node could not be admitted before its handshake timeout"
+    (SessionState.GREETED, SessionTrigger.RATE_LIMITED): Transition(
+        SessionState.DEFERRED, "the node could not be admitted before its handshake timeout"
     ),
-    (_S.GREETED, _T.REJECTED): Transition(_S.REJECTED, "the goodbye frame explains the rejection"),
-    (_S.CHALLENGED, _T.PROVED_IN_SYNC): Transition(_S.LIVE, "there is nothing to reconcile"),
-    (_S.CHALLENGED, _T.PROVED_WITH_BACKLOG): Transition(
-        _S.ADMITTED, "the session is locked: no commands are sent until the backlog is applied"
+    (SessionState.GREETED, SessionTrigger.REJECTED): Transition(
+        SessionState.REJECTED, "the goodbye frame explains the rejection"
     ),
-    (_S.CHALLENGED, _T.PROVED_ISOLATED): Transition(
-        _S.QUARANTINED, "an operator has not released the node yet"
+    (SessionState.CHALLENGED, SessionTrigger.PROVED_IN_SYNC): Transition(
+        SessionState.LIVE, "there is nothing to reconcile"
     ),
-    (_S.CHALLENGED, _T.REJECTED): Transition(
-        _S.REJECTED, "the goodbye frame explains the rejection"
+    (SessionState.CHALLENGED, SessionTrigger.PROVED_WITH_BACKLOG): Transition(
+        SessionState.ADMITTED,
+        "the session is locked: no commands are sent until the backlog is applied",
     ),
-    (_S.ADMITTED, _T.SLOT_GRANTED): Transition(
-        _S.REPLAYING, "replay slots are granted in arrival order, so that no node starves"
+    (SessionState.CHALLENGED, SessionTrigger.PROVED_ISOLATED): Transition(
+        SessionState.QUARANTINED, "an operator has not released the node yet"
     ),
-    (_S.REPLAYING, _T.CHUNK_STAGED): Transition(
-        _S.REPLAYING, "staged reports are not applied until the final signature is verified"
+    (SessionState.CHALLENGED, SessionTrigger.REJECTED): Transition(
+        SessionState.REJECTED, "the goodbye frame explains the rejection"
     ),
-    (_S.REPLAYING, _T.END_VERIFIED): Transition(
-        _S.RECONCILING, "the backlog is authentic and in order, so it can be applied"
+    (SessionState.ADMITTED, SessionTrigger.SLOT_GRANTED): Transition(
+        SessionState.REPLAYING, "replay slots are granted in arrival order, so that no node starves"
     ),
-    (_S.REPLAYING, _T.VIOLATION): Transition(
-        _S.QUARANTINED, "the staged reports are discarded, and an operator must investigate"
+    (SessionState.REPLAYING, SessionTrigger.CHUNK_STAGED): Transition(
+        SessionState.REPLAYING,
+        "staged reports are not applied until the final signature is verified",
     ),
-    (_S.RECONCILING, _T.MORE_BACKLOG): Transition(
-        _S.ADMITTED, "a large backlog is replayed in parts, so that other nodes can use the slot"
+    (SessionState.REPLAYING, SessionTrigger.END_VERIFIED): Transition(
+        SessionState.RECONCILING, "the backlog is authentic and in order, so it can be applied"
     ),
-    (_S.RECONCILING, _T.BACKLOG_APPLIED): Transition(
-        _S.LIVE, "the session is unlocked, and commands can be sent"
+    (SessionState.REPLAYING, SessionTrigger.VIOLATION): Transition(
+        SessionState.QUARANTINED,
+        "the staged reports are discarded, and an operator must investigate",
     ),
-    (_S.QUARANTINED, _T.RELEASED): Transition(
-        _S.ENDED, "the node reconnects, and is checked again"
+    (SessionState.RECONCILING, SessionTrigger.MORE_BACKLOG): Transition(
+        SessionState.ADMITTED,
+        "a large backlog is replayed in parts, so that other nodes can use the slot",
+    ),
+    (SessionState.RECONCILING, SessionTrigger.BACKLOG_APPLIED): Transition(
+        SessionState.LIVE, "the session is unlocked, and commands can be sent"
+    ),
+    (SessionState.QUARANTINED, SessionTrigger.RELEASED): Transition(
+        SessionState.ENDED, "the node reconnects, and is checked again"
     ),
     **{
-        (state, _T.LOST): Transition(
-            _S.ENDED, "staged reports are retained temporarily, so that the replay can resume"
+        (state, SessionTrigger.LOST): Transition(
+            SessionState.ENDED,
+            "staged reports are retained temporarily, so that the replay can resume",
         )
-        for state in (_S.ADMITTED, _S.REPLAYING)
+        for state in (SessionState.ADMITTED, SessionState.REPLAYING)
     },
     **{
-        (state, _T.LOST): Transition(
-            _S.ENDED, "the next session continues after the last committed report"
+        (state, SessionTrigger.LOST): Transition(
+            SessionState.ENDED, "the next session continues after the last committed report"
         )
-        for state in (_S.GREETED, _S.CHALLENGED, _S.RECONCILING, _S.LIVE, _S.QUARANTINED)
+        for state in (
+            SessionState.GREETED,
+            SessionState.CHALLENGED,
+            SessionState.RECONCILING,
+            SessionState.LIVE,
+            SessionState.QUARANTINED,
+        )
     },
 }
 
@@ -106,18 +119,18 @@ _ALWAYS = frozenset({"heartbeat", "goodbye"})
 
 #: Frames allowed in each state after the handshake. Any other frame is a protocol error.
 ALLOWED_FRAMES: Final[Mapping[SessionState, frozenset[str]]] = {
-    _S.ADMITTED: _ALWAYS,
-    _S.REPLAYING: _ALWAYS | {"replay_chunk"},
-    _S.RECONCILING: _ALWAYS | {"chunk"},
-    _S.LIVE: _ALWAYS | {"report", "chunk", "result", "attestation", "leave_request"},
+    SessionState.ADMITTED: _ALWAYS,
+    SessionState.REPLAYING: _ALWAYS | {"replay_chunk"},
+    SessionState.RECONCILING: _ALWAYS | {"chunk"},
+    SessionState.LIVE: _ALWAYS | {"report", "chunk", "result", "attestation", "leave_request"},
     # Chunks of the rejected backlog may still be in transit.
-    _S.QUARANTINED: _ALWAYS | {"result", "replay_chunk", "attestation", "leave_request"},
+    SessionState.QUARANTINED: _ALWAYS | {"result", "replay_chunk", "attestation", "leave_request"},
 }
 
 #: States in which commands may be sent. An isolated node gets only the commands that its lifecycle allows.
-UNLOCKED_STATES: Final = frozenset({_S.LIVE, _S.QUARANTINED})
+UNLOCKED_STATES: Final = frozenset({SessionState.LIVE, SessionState.QUARANTINED})
 
-FINAL_STATES: Final = frozenset({_S.DEFERRED, _S.REJECTED, _S.ENDED})
+FINAL_STATES: Final = frozenset({SessionState.DEFERRED, SessionState.REJECTED, SessionState.ENDED})
 
 
 class NodeSession:

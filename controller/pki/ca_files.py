@@ -74,7 +74,7 @@ def find_ca_mismatches(
         yield ConfigMismatch(
             "trust.certificate_authority",
             f"{file.path} contains a CA for {file.domain} that is not in the event log; the event log "
-            "takes precedence, so remove the setting and use `souverixctl pki rotation` to replace "
+            "takes precedence; remove the setting and use `souverixctl pki rotation` to replace "
             "the CA",
             f"souverixctl get rotation {file.domain}",
         )

@@ -39,7 +39,9 @@ def sample_policy_nodes(
     outdated_subjects = live.outdated_subjects()
     if outdated_subjects is None:
         yield from (
-            (domain, node_at.subject) for domain in domains for node_at in nodes_in(state, domain)
+            (domain, node_snapshot.subject)
+            for domain in domains
+            for node_snapshot in nodes_in(state, domain)
         )
         return
     columns = live.columns
@@ -65,9 +67,9 @@ def sample_policy_nodes(
         *columns.subjects(rows[np.unique(classes, return_index=True)[1]]),
         *outdated_subjects,
     ):
-        node_at = find_node(state_view, subject)
-        if node_at is not None and node_at.home.domain in domains:
-            yield node_at.home.domain, subject
+        node_snapshot = find_node(state_view, subject)
+        if node_snapshot is not None and node_snapshot.home.domain in domains:
+            yield node_snapshot.home.domain, subject
     yield from (node for node in _collision_losers(state_view) if node[0] in domains)
 
 

@@ -25,7 +25,7 @@ SEAL_TAG = b"souverix.seal.v1\0"
 GENESIS_TAG = b"souverix.genesis.v1\0"
 
 #: Placeholder for an event that pruning has removed from a run (see `federation.storage.retention`).
-REMOVED = b""
+PRUNED_EVENT = b""
 
 #: Lanes that can be pruned. The control and audit lanes are kept in full, as proof of permissions and actions.
 PRUNABLE_LANES = frozenset({Lane.STATE, Lane.TELEMETRY})
@@ -90,7 +90,7 @@ def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
 
 def has_removed_events(run: event_pb2.Run) -> bool:
     """Returns whether pruning has removed events from the run."""
-    return REMOVED in run.events and int(run.stream.lane) in PRUNABLE_LANES
+    return PRUNED_EVENT in run.events and int(run.stream.lane) in PRUNABLE_LANES
 
 
 def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from federation.errors import InvalidWrite
-from federation.events.chain import REMOVED, extend_chain
+from federation.events.chain import PRUNED_EVENT, extend_chain
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.rules.stream_index import StreamIndex
@@ -105,7 +105,9 @@ class StreamState:
             if run.first_sequence <= sequence < run.seal.sequence and run.previous_hash:
                 events = run.events[: sequence - run.first_sequence + 1]
                 return (
-                    expected_hash if REMOVED in events else extend_chain(run.previous_hash, events)
+                    expected_hash
+                    if PRUNED_EVENT in events
+                    else extend_chain(run.previous_hash, events)
                 )
         return None
 

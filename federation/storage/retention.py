@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import PRUNABLE_LANES, REMOVED
+from federation.events.chain import PRUNABLE_LANES, PRUNED_EVENT
 from federation.events.codec import event_aspect, stream_from_message
 from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.state.state import FederationState
@@ -144,7 +144,7 @@ def _remove_events(run: event_pb2.Run, superseded_sequences: Collection[int]) ->
     """Returns the run with its superseded events replaced by placeholders."""
     first, events = run.first_sequence, run.events
     remaining_events = [
-        REMOVED if sequence in superseded_sequences else event
+        PRUNED_EVENT if sequence in superseded_sequences else event
         for sequence, event in enumerate(events, first)
     ]
     if not superseded_sequences or remaining_events == events:
@@ -168,7 +168,7 @@ def _join_runs(empty_run: event_pb2.Run | None, run: event_pb2.Run) -> event_pb2
     """
     if (
         empty_run is None
-        or REMOVED not in run.events
+        or PRUNED_EVENT not in run.events
         or empty_run.seal.key_id != run.seal.key_id
         or len(empty_run.events) + len(run.events) > MAX_JOINED_EVENTS
     ):

@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from federation.events.chain import REMOVED, extend_chain, matches_seal
+from federation.events.chain import PRUNED_EVENT, extend_chain, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
@@ -57,7 +57,9 @@ class _StreamFork:
             return point.chain_hash == run.seal.chain_hash
         previous_hash = self.runs[index - 1].seal.chain_hash if index else self.base.chain_hash
         events = run.events[: point.sequence - run.first_sequence + 1]
-        return REMOVED not in events and extend_chain(previous_hash, events) == point.chain_hash
+        return (
+            PRUNED_EVENT not in events and extend_chain(previous_hash, events) == point.chain_hash
+        )
 
 
 class ChildForkDetector:

@@ -34,7 +34,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from federation.errors import PeerError
-from federation.events.chain import REMOVED, chain_start, extend_chain, matches_seal
+from federation.events.chain import PRUNED_EVENT, chain_start, extend_chain, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.keys import KEY_SUPERSEDED
@@ -131,7 +131,7 @@ def chain_hash_at(
     if run.seal.sequence == sequence:
         return run.seal.chain_hash
     events = run.events[: sequence - run.first_sequence + 1]
-    if REMOVED in events:
+    if PRUNED_EVENT in events:
         return None
     previous_hash = yield from chain_hash_at(state, stream, run.first_sequence - 1)
     return previous_hash and extend_chain(previous_hash, events)
@@ -421,7 +421,7 @@ def _fetch_revoked(
         run = yield from _fetch_run_after(stream, after)
         is_key_known = state.keys.has_key(stream.origin.controller, run.seal.key_id)
         if (
-            REMOVED in run.events
+            PRUNED_EVENT in run.events
             or not _is_continuation(run, stream, after, chain_hash)
             or (is_key_known and not state.keys.is_seal_valid(stream, run.seal))
         ):

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
 
-from federation.events.chain import REMOVED
+from federation.events.chain import PRUNED_EVENT
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
@@ -381,7 +381,7 @@ class Outbox:
             events = events[sent_sequence + 1 - first_sequence :]
             first_sequence = sent_sequence + 1
         size_bytes = sum(map(len, events))
-        is_pruned = REMOVED in events
+        is_pruned = PRUNED_EVENT in events
         batch = batches.get(stream)
         if batch is not None and (
             batch.seal.key_id != seal.key_id

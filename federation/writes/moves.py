@@ -61,34 +61,40 @@ class MovePhase(enum.IntEnum):
 class MoveTrigger(enum.Enum):
     """A condition that lets the coordinator advance a move."""
 
-    PARENT_OFFERS = "the new parent has offered to accept the domain"
+    OFFER_RECEIVED = "the new parent has offered to accept the domain"
     SOURCE_CLOSED = "the source domain has stopped writing, and the coordinator has all its events"
     ALL_COPIED = "all nodes and declarations have been copied"
-    SUCCESSOR_SERVES = "the successor's controller has received all copied data"
+    SUCCESSOR_READY = "the successor's controller has received all copied data"
     CANCEL = "an operator cancels the move"
 
 
-_P, _T = MovePhase, MoveTrigger
-
 #: The allowed transitions. A move cannot be cancelled once the successor exists.
 TRANSITIONS: Final[Transitions[MovePhase, MoveTrigger]] = {
-    (_P.ORDERED, _T.PARENT_OFFERS): Transition(
-        _P.OFFERED, "the new parent's offer is forwarded to the source domain"
+    (MovePhase.ORDERED, MoveTrigger.OFFER_RECEIVED): Transition(
+        MovePhase.OFFERED, "the new parent's offer is forwarded to the source domain"
     ),
-    (_P.OFFERED, _T.SOURCE_CLOSED): Transition(_P.COPYING, "the successor domain is created"),
-    (_P.COPYING, _T.ALL_COPIED): Transition(
-        _P.COPIED, "the source domain's controller can discard its event log"
+    (MovePhase.OFFERED, MoveTrigger.SOURCE_CLOSED): Transition(
+        MovePhase.COPYING, "the successor domain is created"
     ),
-    (_P.COPIED, _T.SUCCESSOR_SERVES): Transition(_P.DONE, "the source domain is retired"),
-    (_P.ORDERED, _T.CANCEL): Transition(_P.CANCELLED, "nothing has changed yet"),
-    (_P.OFFERED, _T.CANCEL): Transition(_P.CANCELLED, "the source domain resumes accepting writes"),
+    (MovePhase.COPYING, MoveTrigger.ALL_COPIED): Transition(
+        MovePhase.COPIED, "the source domain's controller can discard its event log"
+    ),
+    (MovePhase.COPIED, MoveTrigger.SUCCESSOR_READY): Transition(
+        MovePhase.DONE, "the source domain is retired"
+    ),
+    (MovePhase.ORDERED, MoveTrigger.CANCEL): Transition(
+        MovePhase.CANCELLED, "nothing has changed yet"
+    ),
+    (MovePhase.OFFERED, MoveTrigger.CANCEL): Transition(
+        MovePhase.CANCELLED, "the source domain resumes accepting writes"
+    ),
 }
 
 #: The non-terminal phases.
 OPEN_PHASES: Final = frozenset(phase for phase, _ in TRANSITIONS)
 
 #: The phases in which the successor exists. Writes from before the cutoff are copied even after the move is done.
-COPYING_PHASES: Final = frozenset({_P.COPYING, _P.COPIED, _P.DONE})
+COPYING_PHASES: Final = frozenset({MovePhase.COPYING, MovePhase.COPIED, MovePhase.DONE})
 
 #: Maximum number of stream cutoffs recorded per step. A writer normally has a few streams per incarnation, but a
 #: malicious one could invent enough to push the move record over the event size limit.
@@ -139,14 +145,16 @@ def start_move(proposal: Proposal, move: DomainMove) -> None:
 def next_trigger(state: FederationState, move: DomainMove) -> MoveTrigger | None:
     """Returns the trigger for the move's next step, or None. Call it only when no nodes remain to be moved."""
     match move.phase:
-        case _P.ORDERED if read_reply(state, move, move.parent).HasField("offer"):
-            return _T.PARENT_OFFERS
-        case _P.OFFERED if is_source_drained(state, move) and can_create_successor(state, move):
-            return _T.SOURCE_CLOSED
-        case _P.COPYING if not declarations_to_copy(state, move):
-            return _T.ALL_COPIED
-        case _P.COPIED if read_reply(state, move, move.successor).HasField("serves"):
-            return _T.SUCCESSOR_SERVES
+        case MovePhase.ORDERED if read_reply(state, move, move.parent).HasField("offer"):
+            return MoveTrigger.OFFER_RECEIVED
+        case MovePhase.OFFERED if is_source_drained(state, move) and can_create_successor(
+            state, move
+        ):
+            return MoveTrigger.SOURCE_CLOSED
+        case MovePhase.COPYING if not declarations_to_copy(state, move):
+            return MoveTrigger.ALL_COPIED
+        case MovePhase.COPIED if read_reply(state, move, move.successor).HasField("serves"):
+            return MoveTrigger.SUCCESSOR_READY
     return None
 
 
@@ -184,20 +192,20 @@ def advance(proposal: Proposal, move: DomainMove, trigger: MoveTrigger) -> None:
         )
     state, other_domains = proposal.state, [move.successor]
     match trigger:
-        case _T.PARENT_OFFERS:
+        case MoveTrigger.OFFER_RECEIVED:
             move.offer.CopyFrom(read_reply(state, move, move.parent).offer)
             other_domains = []
-        case _T.SOURCE_CLOSED:
+        case MoveTrigger.SOURCE_CLOSED:
             _declare_successor(proposal, move)
-        case _T.ALL_COPIED:
+        case MoveTrigger.ALL_COPIED:
             move.ends.extend(_local_stream_ends(proposal, move.successor))
-        case _T.SUCCESSOR_SERVES:
+        case MoveTrigger.SUCCESSOR_READY:
             _classify_writers(proposal, move)
-        case _T.CANCEL:
+        case MoveTrigger.CANCEL:
             other_domains = [move.parent]
     move.phase = transition.to  # type: ignore[assignment]
     _write_move(proposal, move, move.source, *other_domains)
-    if trigger is _T.SUCCESSOR_SERVES:
+    if trigger is MoveTrigger.SUCCESSOR_READY:
         _retire_source(proposal, move)
 
 

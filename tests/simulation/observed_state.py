@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from federation.events.chain import REMOVED, Verifier
+from federation.events.chain import PRUNED_EVENT, Verifier
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
 from federation.rules.restrictions import KnownInvalidations
@@ -47,7 +47,7 @@ class ObservedState(FederationState):
         self._removed.update(
             (stream, number)
             for number, event in enumerate(run.events, run.first_sequence)
-            if event == REMOVED
+            if event == PRUNED_EVENT
         )
         super()._append_run(stream, run, decoded, commit, applied)
 

@@ -113,11 +113,13 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         self, resource: endorsement_pb2.EndorsementKey, state_view: StateView, subject: str
     ) -> None:
         """Sets `enroll_time` if the TPM has enrolled."""
-        node_at = find_node(state_view, f"nodes/{resource.spec.node}", resource.domain)
-        if node_at and get_authority_table(state_view).is_within(
-            node_at.home.domain, resource.domain
+        node_snapshot = find_node(state_view, f"nodes/{resource.spec.node}", resource.domain)
+        if node_snapshot and get_authority_table(state_view).is_within(
+            node_snapshot.home.domain, resource.domain
         ):
-            binding = read_active_binding(state_view, node_at.home.domain, node_at.node_id)
+            binding = read_active_binding(
+                state_view, node_snapshot.home.domain, node_snapshot.node_id
+            )
             if binding and binding.endorsement_key == resource.spec.fingerprint:
                 resource.enroll_time.CopyFrom(binding.time)
 

@@ -264,7 +264,7 @@ class StragglerSearch:
         if not chain.HasField("held"):
             return (
                 MANUAL,
-                "the agent does not manage its certificate, so replace the files manually",
+                "the agent does not manage its certificate; replace the certificate files manually",
             )
         if requirements.is_compromised and rotation.replaces_root:
             return (

@@ -32,33 +32,37 @@ class AttestationEvidence(enum.Enum):
     AGED = "the last verification has expired"
 
 
-_I, _E = Integrity, AttestationEvidence
-
 #: The transition table. Unlisted combinations leave the state unchanged.
 TRANSITIONS: Final[Transitions[Integrity, AttestationEvidence]] = {
     **{
-        (state, _E.HOLDS): Transition(
-            _I.VERIFIED, "the latest attestation statement takes precedence"
+        (state, AttestationEvidence.HOLDS): Transition(
+            Integrity.VERIFIED, "the latest attestation statement takes precedence"
         )
-        for state in _I
+        for state in Integrity
     },
     **{
-        (state, _E.CONTRADICTS): Transition(
-            _I.FAILED, "the latest attestation statement takes precedence"
+        (state, AttestationEvidence.CONTRADICTS): Transition(
+            Integrity.FAILED, "the latest attestation statement takes precedence"
         )
-        for state in _I
+        for state in Integrity
     },
     **{
-        (state, _E.NOT_EVALUATED): Transition(
-            _I.UNKNOWN, "the measurements are recorded, but there is no policy to compare them with"
+        (state, AttestationEvidence.NOT_EVALUATED): Transition(
+            Integrity.UNKNOWN,
+            "the measurements are recorded, but there is no policy to compare them with",
         )
-        for state in (_I.NEVER_ATTESTED, _I.VERIFIED, _I.EXPIRED, _I.UNKNOWN)
+        for state in (
+            Integrity.NEVER_ATTESTED,
+            Integrity.VERIFIED,
+            Integrity.EXPIRED,
+            Integrity.UNKNOWN,
+        )
     },
-    (_I.NEVER_ATTESTED, _E.SILENT): Transition(
-        _I.UNKNOWN, "the node's agent does not respond to attestation challenges"
+    (Integrity.NEVER_ATTESTED, AttestationEvidence.SILENT): Transition(
+        Integrity.UNKNOWN, "the node's agent does not respond to attestation challenges"
     ),
-    (_I.VERIFIED, _E.AGED): Transition(
-        _I.EXPIRED, "the node may have changed since it was last verified"
+    (Integrity.VERIFIED, AttestationEvidence.AGED): Transition(
+        Integrity.EXPIRED, "the node may have changed since it was last verified"
     ),
 }
 

@@ -56,79 +56,87 @@ class DeliveryTrigger(enum.Enum):
     DISPATCH_UNCONFIRMED = "an at-most-once command may have been dispatched before a failover or an event log rollback"
 
 
-_S, _T = DeliveryState, DeliveryTrigger
-
 #: States in which the command is no longer sent. An answer that arrives in a terminal state is marked as late, and only
 #: changes the state if it is INDETERMINATE.
-TERMINAL_STATES: Final = frozenset(_S) - {_S.PENDING, _S.DISPATCHED}
+TERMINAL_STATES: Final = frozenset(DeliveryState) - {
+    DeliveryState.PENDING,
+    DeliveryState.DISPATCHED,
+}
 
 #: The trigger for each state that a node can report.
 ANSWER_TRIGGERS: Final[dict[DeliveryState, DeliveryTrigger]] = {
-    _S.SUCCEEDED: _T.NODE_SUCCEEDED,
-    _S.FAILED: _T.NODE_FAILED,
-    _S.EXPIRED: _T.NODE_EXPIRED,
-    _S.CANCELLED: _T.NODE_CANCELLED,
-    _S.REJECTED: _T.NODE_REJECTED,
+    DeliveryState.SUCCEEDED: DeliveryTrigger.NODE_SUCCEEDED,
+    DeliveryState.FAILED: DeliveryTrigger.NODE_FAILED,
+    DeliveryState.EXPIRED: DeliveryTrigger.NODE_EXPIRED,
+    DeliveryState.CANCELLED: DeliveryTrigger.NODE_CANCELLED,
+    DeliveryState.REJECTED: DeliveryTrigger.NODE_REJECTED,
 }
 
 #: The transition table. A trigger that has no entry for the current state is ignored.
 TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
-    (_S.PENDING, _T.DISPATCH): Transition(
-        _S.DISPATCHED, "the dispatch is recorded before the command is sent, so it survives a crash"
+    (DeliveryState.PENDING, DeliveryTrigger.DISPATCH): Transition(
+        DeliveryState.DISPATCHED,
+        "the dispatch is recorded before the command is sent, so it survives a crash",
     ),
-    (_S.PENDING, _T.EXPIRY): Transition(
-        _S.EXPIRED, "expired commands are not sent", reason="NOT_SENT"
+    (DeliveryState.PENDING, DeliveryTrigger.EXPIRY): Transition(
+        DeliveryState.EXPIRED, "expired commands are not sent", reason="NOT_SENT"
     ),
-    (_S.PENDING, _T.EXPIRY_FORBIDDEN): Transition(
-        _S.EXPIRED,
+    (DeliveryState.PENDING, DeliveryTrigger.EXPIRY_FORBIDDEN): Transition(
+        DeliveryState.EXPIRED,
         "a constraint or freeze blocked the command until it expired",
         reason=MUST_NOT_CHANGE,
     ),
-    (_S.PENDING, _T.CANCEL): Transition(
-        _S.CANCELLED, "the command was never sent to the node", reason="CANCELLED_BEFORE_DISPATCH"
+    (DeliveryState.PENDING, DeliveryTrigger.CANCEL): Transition(
+        DeliveryState.CANCELLED,
+        "the command was never sent to the node",
+        reason="CANCELLED_BEFORE_DISPATCH",
     ),
-    (_S.PENDING, _T.NODE_ISOLATED): Transition(
-        _S.REJECTED,
+    (DeliveryState.PENDING, DeliveryTrigger.NODE_ISOLATED): Transition(
+        DeliveryState.REJECTED,
         "nodes that are quarantined or out of service must not be changed",
         reason="NODE_ISOLATED",
     ),
-    (_S.PENDING, _T.NOT_ADMITTED): Transition(
-        _S.REJECTED,
+    (DeliveryState.PENDING, DeliveryTrigger.NOT_ADMITTED): Transition(
+        DeliveryState.REJECTED,
         "the supply policy or the trusted keys changed while the command was queued",
         reason="VERSION_NOT_VERIFIED",
     ),
-    (_S.PENDING, _T.DISPATCH_UNCONFIRMED): Transition(
-        _S.INDETERMINATE,
+    (DeliveryState.PENDING, DeliveryTrigger.DISPATCH_UNCONFIRMED): Transition(
+        DeliveryState.INDETERMINATE,
         "the command predates an event log rollback, which may have lost its dispatch record",
         reason="LOG_REWOUND",
     ),
-    (_S.DISPATCHED, _T.RESEND): Transition(
-        _S.DISPATCHED,
+    (DeliveryState.DISPATCHED, DeliveryTrigger.RESEND): Transition(
+        DeliveryState.DISPATCHED,
         "resending is safe because the node's ledger drops duplicates",
         reason="RESENT",
     ),
-    (_S.DISPATCHED, _T.EXPIRY): Transition(
-        _S.EXPIRED, "the node did not answer before the command expired", reason="NO_ANSWER"
+    (DeliveryState.DISPATCHED, DeliveryTrigger.EXPIRY): Transition(
+        DeliveryState.EXPIRED,
+        "the node did not answer before the command expired",
+        reason="NO_ANSWER",
     ),
-    (_S.DISPATCHED, _T.DISPATCH_UNCONFIRMED): Transition(
-        _S.INDETERMINATE,
+    (DeliveryState.DISPATCHED, DeliveryTrigger.DISPATCH_UNCONFIRMED): Transition(
+        DeliveryState.INDETERMINATE,
         "the previous leader may have sent the command, and it must not be sent twice",
         reason="LEADER_CHANGED",
     ),
     **{
         (waiting, answer): Transition(state, "the result reported by the node is authoritative")
-        for waiting in (_S.PENDING, _S.DISPATCHED)
+        for waiting in (DeliveryState.PENDING, DeliveryState.DISPATCHED)
         for state, answer in ANSWER_TRIGGERS.items()
     },
     **{
         (ended, answer): Transition(
             ended, "the late result is recorded, but the final state does not change"
         )
-        for ended in sorted(TERMINAL_STATES - {_S.INDETERMINATE})
+        for ended in sorted(TERMINAL_STATES - {DeliveryState.INDETERMINATE})
         for answer in ANSWER_TRIGGERS.values()
     },
     **{
-        (_S.INDETERMINATE, answer): Transition(state, "a late result resolves the unknown outcome")
+        (DeliveryState.INDETERMINATE, answer): Transition(
+            state, "a late result resolves the unknown outcome"
+        )
         for state, answer in ANSWER_TRIGGERS.items()
     },
 }

@@ -50,98 +50,102 @@ class LinkEvidence(enum.Enum):
 #: Reason code recorded when a scheduled connection closes with no work pending.
 VISIT_COMPLETE = "scheduled_connection_complete"
 
-_M, _E = Mode, LinkEvidence
 
 _LOST = Transition(
-    _M.AUTONOMOUS,
+    Mode.AUTONOMOUS,
     "a disconnected node keeps running on its cached policies and buffers its reports",
     reason="connection_lost",
 )
 _STOPPED = Transition(
-    _M.DISCONNECTED, "a stopped agent cannot operate autonomously", reason="agent_stopped"
+    Mode.DISCONNECTED, "a stopped agent cannot operate autonomously", reason="agent_stopped"
 )
 _RECONNECTED = Transition(
-    _M.RETURNING,
+    Mode.RETURNING,
     "the backlog must be replayed before the node is live again",
     reason="connection_detected",
 )
 _REPLAYED = Transition(
-    _M.LIVE, "all buffered reports have been received and applied", reason="replay_completed"
+    Mode.LIVE, "all buffered reports have been received and applied", reason="replay_completed"
 )
 _HIGH_LATENCY = Transition(
-    _M.DELAYED, "the node is connected, but latency is high", reason="latency_high"
+    Mode.DELAYED, "the node is connected, but latency is high", reason="latency_high"
 )
 
 TRANSITIONS: Final[Transitions[Mode, LinkEvidence]] = {
-    (_M.UNKNOWN, _E.LINKED): Transition(
-        _M.LIVE, "the node connected for the first time", reason="first_contact"
+    (Mode.UNKNOWN, LinkEvidence.LINKED): Transition(
+        Mode.LIVE, "the node connected for the first time", reason="first_contact"
     ),
-    (_M.UNKNOWN, _E.LINKED_WITH_BACKLOG): _RECONNECTED,
-    (_M.LIVE, _E.ROUND_TRIP_LONG): _HIGH_LATENCY,
+    (Mode.UNKNOWN, LinkEvidence.LINKED_WITH_BACKLOG): _RECONNECTED,
+    (Mode.LIVE, LinkEvidence.ROUND_TRIP_LONG): _HIGH_LATENCY,
     **{
-        (mode, _E.LINKED_HIGH_LATENCY): _HIGH_LATENCY
-        for mode in (_M.UNKNOWN, _M.EDGE_CACHED, _M.AUTONOMOUS, _M.DISCONNECTED)
+        (mode, LinkEvidence.LINKED_HIGH_LATENCY): _HIGH_LATENCY
+        for mode in (Mode.UNKNOWN, Mode.EDGE_CACHED, Mode.AUTONOMOUS, Mode.DISCONNECTED)
     },
     **{
-        (mode, _E.BACKLOG_REPLAYED_HIGH_LATENCY): _HIGH_LATENCY
-        for mode in (_M.RETURNING, _M.REPLAYING)
+        (mode, LinkEvidence.BACKLOG_REPLAYED_HIGH_LATENCY): _HIGH_LATENCY
+        for mode in (Mode.RETURNING, Mode.REPLAYING)
     },
-    (_M.DELAYED, _E.ROUND_TRIP_SHORT): Transition(
-        _M.LIVE, "latency is back to normal", reason="latency_normal"
+    (Mode.DELAYED, LinkEvidence.ROUND_TRIP_SHORT): Transition(
+        Mode.LIVE, "latency is back to normal", reason="latency_normal"
     ),
-    (_M.EDGE_CACHED, _E.LINKED): Transition(
-        _M.LIVE,
+    (Mode.EDGE_CACHED, LinkEvidence.LINKED): Transition(
+        Mode.LIVE,
         "the node switched from scheduled connections to a permanent connection",
         reason="link_steady",
     ),
-    (_M.EDGE_CACHED, _E.CONNECTION_PROLONGED): Transition(
-        _M.EDGE_CACHED,
+    (Mode.EDGE_CACHED, LinkEvidence.CONNECTION_PROLONGED): Transition(
+        Mode.EDGE_CACHED,
         "upstream controllers learn that the node is currently connected",
         reason="scheduled_connection_extended",
     ),
-    (_M.EDGE_CACHED, _E.CONNECTION_FINISHED): Transition(
-        _M.EDGE_CACHED,
+    (Mode.EDGE_CACHED, LinkEvidence.CONNECTION_FINISHED): Transition(
+        Mode.EDGE_CACHED,
         "upstream controllers learn when the next connection is due",
         reason=VISIT_COMPLETE,
     ),
-    (_M.EDGE_CACHED, _E.CONNECTION_OVERDUE): Transition(
-        _M.AUTONOMOUS,
+    (Mode.EDGE_CACHED, LinkEvidence.CONNECTION_OVERDUE): Transition(
+        Mode.AUTONOMOUS,
         "the connection interval and its grace period have elapsed",
         reason="contact_overdue",
     ),
-    (_M.AUTONOMOUS, _E.LINKED): Transition(
-        _M.LIVE, "the node reconnected with no backlog to replay", reason="connection_detected"
+    (Mode.AUTONOMOUS, LinkEvidence.LINKED): Transition(
+        Mode.LIVE, "the node reconnected with no backlog to replay", reason="connection_detected"
     ),
-    (_M.AUTONOMOUS, _E.SILENT_TOO_LONG): Transition(
-        _M.DISCONNECTED, "the node can no longer be assumed to be running", reason="silent_too_long"
+    (Mode.AUTONOMOUS, LinkEvidence.SILENT_TOO_LONG): Transition(
+        Mode.DISCONNECTED,
+        "the node can no longer be assumed to be running",
+        reason="silent_too_long",
     ),
-    (_M.DISCONNECTED, _E.LINKED): Transition(
-        _M.LIVE, "the node reconnected with no backlog to replay", reason="connection_detected"
+    (Mode.DISCONNECTED, LinkEvidence.LINKED): Transition(
+        Mode.LIVE, "the node reconnected with no backlog to replay", reason="connection_detected"
     ),
-    (_M.RETURNING, _E.BACKLOG_ARRIVES): Transition(
-        _M.REPLAYING,
+    (Mode.RETURNING, LinkEvidence.BACKLOG_ARRIVES): Transition(
+        Mode.REPLAYING,
         "the node is uploading the reports that it buffered while offline",
         reason="replay_started",
     ),
-    (_M.RETURNING, _E.BACKLOG_REPLAYED): _REPLAYED,
-    (_M.REPLAYING, _E.BACKLOG_REPLAYED): _REPLAYED,
+    (Mode.RETURNING, LinkEvidence.BACKLOG_REPLAYED): _REPLAYED,
+    (Mode.REPLAYING, LinkEvidence.BACKLOG_REPLAYED): _REPLAYED,
     **{
-        (mode, _E.LINKED_WITH_BACKLOG): _RECONNECTED
-        for mode in (_M.LIVE, _M.DELAYED, _M.EDGE_CACHED, _M.AUTONOMOUS, _M.DISCONNECTED)
+        (mode, LinkEvidence.LINKED_WITH_BACKLOG): _RECONNECTED
+        for mode in (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED, Mode.AUTONOMOUS, Mode.DISCONNECTED)
     },
     **{
-        (mode, _E.LINKED_ON_SCHEDULE): Transition(
-            _M.EDGE_CACHED,
+        (mode, LinkEvidence.LINKED_ON_SCHEDULE): Transition(
+            Mode.EDGE_CACHED,
             "the node runs from its cache and syncs periodically",
             reason="connects_at_intervals",
         )
         for mode in Mode
-        if mode is not _M.EDGE_CACHED
+        if mode is not Mode.EDGE_CACHED
     },
-    **{(mode, _E.LOST): _LOST for mode in (_M.LIVE, _M.DELAYED, _M.RETURNING, _M.REPLAYING)},
     **{
-        (mode, _E.STOPPED): _STOPPED
-        for mode in (_M.LIVE, _M.DELAYED, _M.EDGE_CACHED, _M.RETURNING, _M.REPLAYING)
+        (mode, LinkEvidence.LOST): _LOST
+        for mode in (Mode.LIVE, Mode.DELAYED, Mode.RETURNING, Mode.REPLAYING)
+    },
+    **{
+        (mode, LinkEvidence.STOPPED): _STOPPED
+        for mode in (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED, Mode.RETURNING, Mode.REPLAYING)
     },
 }
 

@@ -62,93 +62,124 @@ class LifecycleTrigger(enum.IntEnum):
     REPLACE_HARDWARE = 17
 
 
-_S, _T = LifecycleStage, LifecycleTrigger
-
-MAINTENANCE: Final = (_S.MAINTENANCE_SCHEDULED, _S.MAINTENANCE_UNSCHEDULED)
+MAINTENANCE: Final = (LifecycleStage.MAINTENANCE_SCHEDULED, LifecycleStage.MAINTENANCE_UNSCHEDULED)
 
 #: Stages in which a node is isolated and accepts only read-only commands.
-ISOLATED: Final = frozenset({_S.QUARANTINED, _S.DECOMMISSIONING_EMERGENCY, _S.RETIRED})
+ISOLATED: Final = frozenset(
+    {LifecycleStage.QUARANTINED, LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETIRED}
+)
 
 #: Stages in which a node is changed only by explicit commands, because it is isolated or being worked on.
-COMMAND_ONLY_STAGES: Final = frozenset({*ISOLATED, *MAINTENANCE, _S.DECOMMISSIONING_GRACEFUL})
+COMMAND_ONLY_STAGES: Final = frozenset(
+    {*ISOLATED, *MAINTENANCE, LifecycleStage.DECOMMISSIONING_GRACEFUL}
+)
 
 #: The transition table. Unlisted combinations are rejected.
 TRANSITIONS: Final[Transitions[LifecycleStage, LifecycleTrigger]] = {
-    (_S.PROVISIONING, _T.ENROLL): Transition(_S.ENROLLED, "enrollment is complete"),
-    (_S.ENROLLED, _T.ACTIVATE): Transition(_S.ACTIVE, "the node enters service"),
-    (_S.ACTIVE, _T.START_UPDATE): Transition(_S.UPDATE, "an update is initiated"),
-    (_S.UPDATE, _T.COMPLETE_UPDATE): Transition(_S.ACTIVE, "the update is complete"),
-    (_S.UPDATE, _T.FAIL_UPDATE): Transition(
-        _S.DEGRADED, "the update failed, but the node is still serving"
+    (LifecycleStage.PROVISIONING, LifecycleTrigger.ENROLL): Transition(
+        LifecycleStage.ENROLLED, "enrollment is complete"
     ),
-    (_S.ACTIVE, _T.DEGRADE): Transition(_S.DEGRADED, "the node has become unhealthy"),
-    (_S.DEGRADED, _T.RECOVER): Transition(_S.ACTIVE, "the node is healthy again"),
+    (LifecycleStage.ENROLLED, LifecycleTrigger.ACTIVATE): Transition(
+        LifecycleStage.ACTIVE, "the node enters service"
+    ),
+    (LifecycleStage.ACTIVE, LifecycleTrigger.START_UPDATE): Transition(
+        LifecycleStage.UPDATE, "an update is initiated"
+    ),
+    (LifecycleStage.UPDATE, LifecycleTrigger.COMPLETE_UPDATE): Transition(
+        LifecycleStage.ACTIVE, "the update is complete"
+    ),
+    (LifecycleStage.UPDATE, LifecycleTrigger.FAIL_UPDATE): Transition(
+        LifecycleStage.DEGRADED, "the update failed, but the node is still serving"
+    ),
+    (LifecycleStage.ACTIVE, LifecycleTrigger.DEGRADE): Transition(
+        LifecycleStage.DEGRADED, "the node has become unhealthy"
+    ),
+    (LifecycleStage.DEGRADED, LifecycleTrigger.RECOVER): Transition(
+        LifecycleStage.ACTIVE, "the node is healthy again"
+    ),
     **{
         (stage, transition): Transition(
             to, "the node is taken out of service for maintenance until a set time"
         )
-        for stage in (_S.ACTIVE, _S.DEGRADED)
+        for stage in (LifecycleStage.ACTIVE, LifecycleStage.DEGRADED)
         for transition, to in (
-            (_T.ENTER_MAINTENANCE, _S.MAINTENANCE_SCHEDULED),
-            (_T.ENTER_UNSCHEDULED_MAINTENANCE, _S.MAINTENANCE_UNSCHEDULED),
+            (LifecycleTrigger.ENTER_MAINTENANCE, LifecycleStage.MAINTENANCE_SCHEDULED),
+            (
+                LifecycleTrigger.ENTER_UNSCHEDULED_MAINTENANCE,
+                LifecycleStage.MAINTENANCE_UNSCHEDULED,
+            ),
         )
     },
     **{
-        (stage, _T.LEAVE_MAINTENANCE): Transition(
-            _S.ACTIVE, "the maintenance has finished or expired"
+        (stage, LifecycleTrigger.LEAVE_MAINTENANCE): Transition(
+            LifecycleStage.ACTIVE, "the maintenance has finished or expired"
         )
         for stage in MAINTENANCE
     },
     **{
-        (stage, _T.QUARANTINE): Transition(
-            _S.QUARANTINED, "the node is untrusted or has a serious failure"
-        )
-        for stage in (_S.PROVISIONING, _S.ENROLLED, _S.ACTIVE, _S.DEGRADED, _S.UPDATE, *MAINTENANCE)
-    },
-    (_S.QUARANTINED, _T.RELEASE_FROM_QUARANTINE): Transition(
-        _S.ACTIVE, "the remediation is complete"
-    ),
-    **{
-        (stage, _T.START_DECOMMISSION): Transition(
-            _S.DECOMMISSIONING_GRACEFUL, "the node is gracefully removed from service"
+        (stage, LifecycleTrigger.QUARANTINE): Transition(
+            LifecycleStage.QUARANTINED, "the node is untrusted or has a serious failure"
         )
         for stage in (
-            _S.PROVISIONING,
-            _S.ENROLLED,
-            _S.ACTIVE,
-            _S.DEGRADED,
-            _S.QUARANTINED,
+            LifecycleStage.PROVISIONING,
+            LifecycleStage.ENROLLED,
+            LifecycleStage.ACTIVE,
+            LifecycleStage.DEGRADED,
+            LifecycleStage.UPDATE,
+            *MAINTENANCE,
+        )
+    },
+    (LifecycleStage.QUARANTINED, LifecycleTrigger.RELEASE_FROM_QUARANTINE): Transition(
+        LifecycleStage.ACTIVE, "the remediation is complete"
+    ),
+    **{
+        (stage, LifecycleTrigger.START_DECOMMISSION): Transition(
+            LifecycleStage.DECOMMISSIONING_GRACEFUL, "the node is gracefully removed from service"
+        )
+        for stage in (
+            LifecycleStage.PROVISIONING,
+            LifecycleStage.ENROLLED,
+            LifecycleStage.ACTIVE,
+            LifecycleStage.DEGRADED,
+            LifecycleStage.QUARANTINED,
             *MAINTENANCE,
         )
     },
     **{
-        (stage, _T.START_EMERGENCY_DECOMMISSION): Transition(
-            _S.DECOMMISSIONING_EMERGENCY, "the node is isolated immediately and cleaned up later"
+        (stage, LifecycleTrigger.START_EMERGENCY_DECOMMISSION): Transition(
+            LifecycleStage.DECOMMISSIONING_EMERGENCY,
+            "the node is isolated immediately and cleaned up later",
         )
-        for stage in _S
-        if stage not in (_S.DECOMMISSIONING_EMERGENCY, _S.RETIRED)
+        for stage in LifecycleStage
+        if stage not in (LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETIRED)
     },
-    (_S.DECOMMISSIONING_GRACEFUL, _T.CONFIRM_DECOMMISSION_STEP): Transition(
-        _S.DECOMMISSIONING_GRACEFUL, "a checklist step is complete"
-    ),
-    (_S.DECOMMISSIONING_GRACEFUL, _T.RETIRE): Transition(
-        _S.RETIRED, "all checklist steps are complete"
+    (
+        LifecycleStage.DECOMMISSIONING_GRACEFUL,
+        LifecycleTrigger.CONFIRM_DECOMMISSION_STEP,
+    ): Transition(LifecycleStage.DECOMMISSIONING_GRACEFUL, "a checklist step is complete"),
+    (LifecycleStage.DECOMMISSIONING_GRACEFUL, LifecycleTrigger.RETIRE): Transition(
+        LifecycleStage.RETIRED, "all checklist steps are complete"
     ),
     **{
-        (stage, _T.CONFIRM_DECOMMISSION_STEP): Transition(
+        (stage, LifecycleTrigger.CONFIRM_DECOMMISSION_STEP): Transition(
             stage, "the node's keys and data have been wiped"
         )
-        for stage in (_S.DECOMMISSIONING_EMERGENCY, _S.RETIRED)
+        for stage in (LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETIRED)
     },
-    (_S.DECOMMISSIONING_EMERGENCY, _T.RETIRE): Transition(
-        _S.RETIRED, "the node is already isolated, so no checklist applies"
+    (LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleTrigger.RETIRE): Transition(
+        LifecycleStage.RETIRED, "the node is already isolated, so no checklist applies"
     ),
     **{
-        (stage, _T.REPLACE_HARDWARE): Transition(
-            _S.PROVISIONING,
+        (stage, LifecycleTrigger.REPLACE_HARDWARE): Transition(
+            LifecycleStage.PROVISIONING,
             "the new hardware must be provisioned and enrolled; the digital twin is preserved",
         )
-        for stage in (_S.PROVISIONING, _S.ENROLLED, _S.QUARANTINED, *MAINTENANCE)
+        for stage in (
+            LifecycleStage.PROVISIONING,
+            LifecycleStage.ENROLLED,
+            LifecycleStage.QUARANTINED,
+            *MAINTENANCE,
+        )
     },
 }
 

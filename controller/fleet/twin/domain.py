@@ -25,7 +25,7 @@ from controller.fleet.state_view import (
 )
 from controller.fleet.twin.connectivity import controller_mode
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.node import NodeAt, find_node
+from controller.fleet.twin.node import NodeSnapshot, find_node
 from federation.errors import NotFound
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS
 from federation.events.identifiers import Key
@@ -89,13 +89,13 @@ def check_domain(state_view: StateView, domain: str) -> None:
         )
     if not is_known_domain(state_view, domain):
         raise NotFound(
-            f"domain {domain} not found; it was deleted or is unknown to this controller, so try its "
-            "parent's controller",
+            f"domain {domain} not found; it was deleted or is unknown to this controller. Try the "
+            "parent domain's controller",
             domain=domain,
         )
 
 
-def nodes_in(state_view: StateView, domain: str) -> Iterator[NodeAt]:
+def nodes_in(state_view: StateView, domain: str) -> Iterator[NodeSnapshot]:
     """Yields the nodes directly in a domain, excluding subdomains, in no particular order.
 
     When reading committed state, evicted nodes are loaded without being cached.
@@ -105,9 +105,9 @@ def nodes_in(state_view: StateView, domain: str) -> Iterator[NodeAt]:
     for subject in state.subjects_of(domain, "nodes"):
         if not may_have_flags(state, domain, subject, IS_HOME):
             continue
-        node_at = find_node(reader, subject, within=domain)
-        if node_at is not None and node_at.home.domain == domain:
-            yield node_at
+        node_snapshot = find_node(reader, subject, within=domain)
+        if node_snapshot is not None and node_snapshot.home.domain == domain:
+            yield node_snapshot
 
 
 def live_subtree(state_view: StateView, domain: str) -> list[str]:

@@ -13,7 +13,7 @@ from federation.events.aspects import RELEASE_CLAIM
 from souverix.internal.v1 import facts_pb2
 from souverix.v1.artifact_pb2 import ArtifactSpec
 
-_IMMUTABILITY_HINT = "releases are immutable, so use a different version for this artifact"
+_IMMUTABILITY_HINT = "releases are immutable; use a different version for this artifact"
 
 
 def check_artifact(change: RecordChange[ArtifactSpec]) -> None:

@@ -24,7 +24,7 @@ from controller.errors.exceptions import JournalClosed, ServiceError, WriteOutco
 from controller.replica.replica import Replica
 from controller.sync.log_search import search_log
 from federation.errors import PeerError
-from federation.events.chain import REMOVED, extend_chain, matches_seal
+from federation.events.chain import PRUNED_EVENT, extend_chain, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.sync.bundle_forks import ChildForkDetector, plan_bundle_truncations
@@ -194,7 +194,7 @@ async def _truncate(
 
 def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, bytes]]:
     """Yields (sequence number, chain hash) for each event in a run, or only for the last if the run was pruned."""
-    if REMOVED in run.events:
+    if PRUNED_EVENT in run.events:
         yield run.seal.sequence, run.seal.chain_hash
         return
     for sequence, event in enumerate(run.events, run.first_sequence):

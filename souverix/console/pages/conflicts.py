@@ -150,7 +150,7 @@ async def _build_restore_notice(client: AsyncClient, outcome: FormOutcome) -> st
 
 async def _build_merge_notice(client: AsyncClient, outcome: FormOutcome) -> str:
     kind, resource_id = resource_parts(outcome.reply.conflict.resource)
-    return f"The conflict is resolved: {kind} {resource_id} has the changes of all sides."
+    return f"The conflict is resolved: all changes were merged into {kind} {resource_id}."
 
 
 _RESTORE = FormAction(

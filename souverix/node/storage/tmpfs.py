@@ -59,5 +59,5 @@ def create_directory(directory: Path) -> None:
     except OSError as error:
         raise OSError(
             f"cannot store secrets in {directory.parent} ({error.strerror}); a node with TPM keys "
-            "keeps secrets only in memory, so set secrets_directory to a dedicated tmpfs directory"
+            "keeps secrets only in memory; set secrets_directory to a dedicated tmpfs directory"
         ) from error

@@ -33,44 +33,53 @@ class StateOutcome(StrEnum):
     UNDONE = "undone"
 
 
-_S, _O = UpdateState, StateOutcome
-
 TRANSITIONS: Final[Transitions[UpdateState, StateOutcome]] = {
-    (_S.STAGING, _O.DONE): Transition(_S.APPLYING, "the update is staged"),
-    (_S.STAGING, _O.FAILED): Transition(_S.FAILED, "nothing was changed, so no rollback is needed"),
-    (_S.STAGING, _O.UNDONE): Transition(
-        _S.UNDONE, "the change keeps being reverted on the node; retrying within an hour"
+    (UpdateState.STAGING, StateOutcome.DONE): Transition(
+        UpdateState.APPLYING, "the update is staged"
     ),
-    (_S.APPLYING, _O.DONE): Transition(
-        _S.VERIFYING, "the component must be inspected to confirm that the update succeeded"
+    (UpdateState.STAGING, StateOutcome.FAILED): Transition(
+        UpdateState.FAILED, "nothing was changed, so no rollback is needed"
     ),
-    (_S.APPLYING, _O.FAILED): Transition(_S.ROLLING_BACK, "the component may be partially changed"),
-    (_S.VERIFYING, _O.DONE): Transition(
-        _S.COMMITTING, "the component matches its target and stayed healthy"
+    (UpdateState.STAGING, StateOutcome.UNDONE): Transition(
+        UpdateState.UNDONE, "the change keeps being reverted on the node; retrying within an hour"
     ),
-    (_S.VERIFYING, _O.FAILED): Transition(
-        _S.ROLLING_BACK, "the component did not start or is unhealthy"
+    (UpdateState.APPLYING, StateOutcome.DONE): Transition(
+        UpdateState.VERIFYING,
+        "the component must be inspected to confirm that the update succeeded",
     ),
-    (_S.VERIFYING, _O.DONE_SO_FAR): Transition(
-        _S.SOAKING, "the rollout has a soak time, or updates several components together"
+    (UpdateState.APPLYING, StateOutcome.FAILED): Transition(
+        UpdateState.ROLLING_BACK, "the component may be partially changed"
     ),
-    (_S.SOAKING, _O.DONE): Transition(
-        _S.COMMITTING, "the component stayed healthy for the soak time"
+    (UpdateState.VERIFYING, StateOutcome.DONE): Transition(
+        UpdateState.COMMITTING, "the component matches its target and stayed healthy"
     ),
-    (_S.SOAKING, _O.FAILED): Transition(
-        _S.ROLLING_BACK, "the component or another member of its group failed"
+    (UpdateState.VERIFYING, StateOutcome.FAILED): Transition(
+        UpdateState.ROLLING_BACK, "the component did not start or is unhealthy"
     ),
-    (_S.SOAKING, _O.UNDONE): Transition(
-        _S.UNDONE, "superseded by another update before the soak finished"
+    (UpdateState.VERIFYING, StateOutcome.DONE_SO_FAR): Transition(
+        UpdateState.SOAKING, "the rollout has a soak time, or updates several components together"
     ),
-    (_S.COMMITTING, _O.DONE): Transition(_S.SUCCEEDED, "the rollback target is no longer needed"),
-    (_S.COMMITTING, _O.FAILED): Transition(
-        _S.SUCCEEDED, "the update succeeded, and leftover files are harmless"
+    (UpdateState.SOAKING, StateOutcome.DONE): Transition(
+        UpdateState.COMMITTING, "the component stayed healthy for the soak time"
     ),
-    (_S.ROLLING_BACK, _O.DONE): Transition(
-        _S.ROLLED_BACK, "the previous state is restored, and is healthy or degraded"
+    (UpdateState.SOAKING, StateOutcome.FAILED): Transition(
+        UpdateState.ROLLING_BACK, "the component or another member of its group failed"
     ),
-    (_S.ROLLING_BACK, _O.FAILED): Transition(_S.STUCK, "the node needs manual intervention"),
+    (UpdateState.SOAKING, StateOutcome.UNDONE): Transition(
+        UpdateState.UNDONE, "superseded by another update before the soak finished"
+    ),
+    (UpdateState.COMMITTING, StateOutcome.DONE): Transition(
+        UpdateState.SUCCEEDED, "the rollback target is no longer needed"
+    ),
+    (UpdateState.COMMITTING, StateOutcome.FAILED): Transition(
+        UpdateState.SUCCEEDED, "the update succeeded, and leftover files are harmless"
+    ),
+    (UpdateState.ROLLING_BACK, StateOutcome.DONE): Transition(
+        UpdateState.ROLLED_BACK, "the previous state is restored, and is healthy or degraded"
+    ),
+    (UpdateState.ROLLING_BACK, StateOutcome.FAILED): Transition(
+        UpdateState.STUCK, "the node needs manual intervention"
+    ),
 }
 
 #: The updater verb that runs on entering each state. VERIFYING and SOAKING only inspect the component.

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from federation.errors import InvalidWrite
 from federation.events.aspects import POLICY
 from federation.events.causality import CausalContext
-from federation.events.chain import REMOVED
+from federation.events.chain import PRUNED_EVENT
 from federation.events.codec import (
     ASPECTS,
     BACKLOG_KINDS,
@@ -163,7 +163,7 @@ def test_an_audit_entry_of_a_later_release_is_kept_without_effect() -> None:
 
 
 def test_a_removed_event_has_no_aspect() -> None:
-    assert EventDecoder().decode(STREAM, 1, REMOVED) is None
+    assert EventDecoder().decode(STREAM, 1, PRUNED_EVENT) is None
 
 
 def test_malformed_event_is_rejected() -> None:

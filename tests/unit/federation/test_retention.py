@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from federation.events.aspects import ACTUAL_STATE
-from federation.events.chain import REMOVED
+from federation.events.chain import PRUNED_EVENT
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
@@ -150,7 +150,7 @@ def test_pruned_runs_are_accepted_only_from_authorized_peers(
     run = event_pb2.Run(
         stream=last.stream,
         first_sequence=first.sequence,
-        events=[REMOVED, last.events[0]],
+        events=[PRUNED_EVENT, last.events[0]],
         seal=last.seal,
     )
     # A zone could invent what is left of the events of a domain above it.

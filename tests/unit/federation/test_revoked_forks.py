@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from federation.events.chain import REMOVED, seal
+from federation.events.chain import PRUNED_EVENT, seal
 from federation.sync.fork_search import ForkResult, PeerPosition, compare
 from federation.writes.receipt import Receipt
 from federation.writes.repair import truncate
@@ -65,7 +65,7 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
         seal=second.seal,
     )
     if hides_events:
-        run.events[1] = REMOVED
+        run.events[1] = PRUNED_EVENT
         run.seal.CopyFrom(seal(tree.zone.signer, stream, 2, named))
 
     search = compare(

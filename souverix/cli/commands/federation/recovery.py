@@ -69,7 +69,7 @@ def confirm_membership(session: Session, **option_values: Any) -> None:
         session.output.warn(
             "these children have not completed a sync since the restore: "
             f"{', '.join(reply.unsynced_children)}. Syncing recovers retirements and revocations that "
-            "are missing from the backup, so wait for the children that you trust, unless you have "
+            "are missing from the backup; wait for the children that you trust, unless you have "
             "already exchanged bundles with them"
         )
     if reply.lost_exclusion_count:

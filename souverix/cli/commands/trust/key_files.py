@@ -68,7 +68,7 @@ def generate(session: Session, uri: str, out: Path) -> None:
 @_key_option
 @option(
     "--passphrase-file FILE",
-    "File containing the key's passphrase. Default: prompt for it.",
+    "File containing the key's passphrase. Prompts if omitted.",
     "passphrase",
     type=read_passphrase_file,
 )

@@ -141,7 +141,7 @@ _out_option = option(
 )
 _passphrase_option = option(
     "--passphrase-file FILE",
-    "File whose first line is the CA key's passphrase. Default: prompt if the key is encrypted.",
+    "File containing the CA key's passphrase. Default: prompt if the key is encrypted.",
     "passphrase",
     type=read_passphrase_file,
 )
@@ -181,7 +181,7 @@ def _create_key(uri: KeyUri | None, passphrase: bytes | None) -> TlsKey:
 @_out_option
 @option(
     "--passphrase-file FILE",
-    f"File whose first line is the new passphrase (at least {MIN_PASSPHRASE} characters). Default: "
+    f"File containing the new passphrase (at least {MIN_PASSPHRASE} characters). Default: "
     "prompt for it.",
     "passphrase",
     type=read_passphrase_file,

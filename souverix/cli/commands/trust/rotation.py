@@ -77,7 +77,7 @@ _signer_options = combined(
     ),
     option(
         "--passphrase-file FILE",
-        "File whose first line is the passphrase of the key in --ca-dir. Default: prompt if the key "
+        "File containing the passphrase of the key in --ca-dir. Default: prompt if the key "
         "is encrypted.",
         "passphrase",
         type=read_passphrase_file,
@@ -108,7 +108,7 @@ _step_options = combined(
 )
 @option(
     "--new-root-passphrase-file FILE",
-    "File whose first line is the new root CA's passphrase. Default: prompt for it.",
+    "File containing the new root CA's passphrase. Prompts if omitted.",
     "next_passphrase",
     type=read_passphrase_file,
 )

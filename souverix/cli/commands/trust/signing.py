@@ -58,7 +58,7 @@ _key_options = combined(
     ),
     option(
         "--passphrase-file FILE",
-        "File containing the key's passphrase. Default: prompt for it.",
+        "File containing the key's passphrase. Prompts if omitted.",
         "passphrase",
         type=read_passphrase_file,
     ),
