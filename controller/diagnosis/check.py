@@ -101,7 +101,7 @@ def _check_host(config: ControllerConfig) -> None:
             raise ConfigError(f"{setting}: {problem}")
     for setting, address in listen_addresses(config).items():
         if problem := explain_unbindable(address):
-            raise ConfigError(f"cannot bind {setting} {address}: {problem}")
+            raise ConfigError(f"{setting} {address} cannot be bound: {problem}")
     try:
         import_exporters(config.telemetry)
     except TelemetryUnavailable as error:

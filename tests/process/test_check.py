@@ -79,7 +79,7 @@ def test_controller_check_rejects_the_same_errors_as_startup(federation: LocalFe
         (federation.directory / "genesis.bin", missing, "trust.genesis"),
         (certificates.authority_file(ROOT), missing, "certificate_authority"),
         (federation.enrollment_address(ROOT), federation.address(ROOT), "has the same port"),
-        (federation.address(ROOT), "203.0.113.7:7443", "cannot bind"),
+        (federation.address(ROOT), "203.0.113.7:7443", "cannot be bound"),
         ('kind = "sqlite"', 'etcd_binary = "no-etcd"', "etcd not found"),
         (federation.data_dir(ROOT), "/dev/null/data", "controller.data_dir"),
         ("[log]", hook, "webhook/a"),

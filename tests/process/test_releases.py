@@ -88,7 +88,10 @@ def test_node_installs_the_content_for_its_platform_or_stays_unchanged(
             ),
             "the library in the SBOM of what the node has measured",
         )
-        wait_until(lambda: "run now: dock\n" in ctl("get", "sboms", "n1").err, "the lineage")
+        wait_until(
+            lambda: "running version of these components: dock\n" in ctl("get", "sboms", "n1").err,
+            "the lineage",
+        )
 
         assert "is in use" in ctl.run("delete", "artifact", "global/dock-2").err
         ctl("delete", "artifact", "global/dock-2", "--force")

@@ -51,5 +51,5 @@ def test_log_collection_includes_the_journal_and_explains_missing_logs(
         found = {entry.name: tar.extractfile(entry) for entry in tar}
         assert {name: file.read() for name, file in found.items() if file} == {
             "gateway.service": b"journal of gateway.service\n",
-            "nowhere/log": b"/nowhere/log cannot be read: No such file or directory\n",
+            "nowhere/log": b"failed to read /nowhere/log: No such file or directory\n",
         }

@@ -174,7 +174,7 @@ async def test_binding_survives_a_controller_restart_but_the_challenge_does_not(
         first, proof = machine.own, await machine.proof(await machine.claim())
     async with site_of(federation, new_tpm) as machine.site:
         call = machine.site.zone.join.EnrollByTpm(proof)
-        assert await refused(call, "anew") == grpc.StatusCode.UNAVAILABLE
+        assert await refused(call, "restart the enrollment") == grpc.StatusCode.UNAVAILABLE
         assert not await machine.enroll()
         assert machine.own == first
 
@@ -197,13 +197,15 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
         claim.endorsement_keys[0].certificate = (
             (await genuine.claim()).endorsement_keys[0].certificate
         )
-        assert "as n2, because the endorsement key is not registered" in await forger.enroll(
+        assert "as n2 because the endorsement key is not registered" in await forger.enroll(
             claim=claim
         )
     assert len(site.zone.audited("enrollment.requested")) == 1
     bare = await genuine.claim()
     bare.endorsement_keys[0].ClearField("certificate")
-    await refused(genuine.enroll(claim=bare), "TPMs from unknown manufacturers wait")
+    await refused(
+        genuine.enroll(claim=bare), "TPMs from unknown manufacturers are already awaiting approval"
+    )
     assert await genuine.enroll()
     assert genuine.items() == [kinds.ENROLLMENT_PENDING]
     shown = (await site.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest())).enrollments
@@ -238,7 +240,8 @@ async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_
     token = await site.zone.token()
     await refused(site.zone.enroll(token, "n2", new_tls_key()), "requires hardware keys")
     await refused(
-        site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()), "demands"
+        site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()),
+        "requires hardware keys",
     )
     second.own = site.by_hand(Kind.NODE, "n2")
     assert "requires hardware keys" in await second.link()
