@@ -494,10 +494,10 @@ class LiveColumns:
             self._partial_updates.pop(subject, None)
             node_id = subject.partition("/")[2]
             try:
-                node_snapshot = find_node(state_view, subject)
+                located_node = find_node(state_view, subject)
                 summary, row_inputs = (
-                    self._summariser.summarize(state_view, analyzer, node_snapshot)
-                    if node_snapshot is not None
+                    self._summariser.summarize(state_view, analyzer, located_node)
+                    if located_node is not None
                     else (None, RowInputs())
                 )
             except Exception:  # noqa: BLE001 an unreadable node must not block other nodes

@@ -39,9 +39,9 @@ def sample_policy_nodes(
     outdated_subjects = live.outdated_subjects()
     if outdated_subjects is None:
         yield from (
-            (domain, node_snapshot.subject)
+            (domain, located_node.subject)
             for domain in domains
-            for node_snapshot in nodes_in(state, domain)
+            for located_node in nodes_in(state, domain)
         )
         return
     columns = live.columns
@@ -67,9 +67,9 @@ def sample_policy_nodes(
         *columns.subjects(rows[np.unique(classes, return_index=True)[1]]),
         *outdated_subjects,
     ):
-        node_snapshot = find_node(state_view, subject)
-        if node_snapshot is not None and node_snapshot.home.domain in domains:
-            yield node_snapshot.home.domain, subject
+        located_node = find_node(state_view, subject)
+        if located_node is not None and located_node.home.domain in domains:
+            yield located_node.home.domain, subject
     yield from (node for node in _collision_losers(state_view) if node[0] in domains)
 
 

@@ -54,7 +54,7 @@ from controller.fleet.twin.measurements import (
     is_measured,
     remove_invalid_measurements,
 )
-from controller.fleet.twin.node import NODE_ASPECTS, NodeSnapshot, has_unconfirmed_writes
+from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode, has_unconfirmed_writes
 from controller.readmodel.column_types import (
     NEVER,
     EnumNumber,
@@ -286,7 +286,7 @@ def hash_text(text: str) -> int:
 def summarize_node(
     state_view: StateView,
     analyzer: DriftAnalyzer,
-    node_snapshot: NodeSnapshot,
+    located_node: LocatedNode,
     compare: Callable[[Bodies], tuple[DriftComparison, int]] | None = None,
 ) -> NodeSummary:
     """Computes the summary of an existing node.
@@ -294,10 +294,10 @@ def summarize_node(
     Args:
         state_view: The replicated state to read.
         analyzer: Computes the node's drift if `compare` is not given.
-        node_snapshot: The node and its home domain.
+        located_node: The node and its home domain.
         compare: Given the node's records, returns its (possibly cached) drift comparison and that result's expiry time.
     """
-    domain, subject = node_snapshot.home.domain, node_snapshot.subject
+    domain, subject = located_node.home.domain, located_node.subject
     values = siblings_by_key(state_view, domain, subject, NODE_ASPECTS)
     winners = select_winners(state_view, values)
     bodies: Bodies = {
@@ -308,7 +308,7 @@ def summarize_node(
     if compare is not None:
         comparison, valid_until_ms = compare(bodies)
     else:
-        drift = analyzer.compute_drift(node_snapshot)
+        drift = analyzer.compute_drift(located_node)
         comparison, valid_until_ms = summarize_drift(drift), drift.valid_until_ms
     fields = _compute_observed_fields(state_view, domain, subject, winners)
     fields |= _copy_fields(_STEADY_READERS, bodies) | _derive_fields(bodies)
@@ -323,7 +323,7 @@ def summarize_node(
     return NodeSummary(
         domain=domain,
         unconfirmed=has_unconfirmed_writes(state_view, domain, winners),
-        conflicted=node_snapshot.home.disputed or bool(find_conflicted_aspects(state_view, values)),
+        conflicted=located_node.home.disputed or bool(find_conflicted_aspects(state_view, values)),
         valid_until_ms=valid_until_ms,
         **fields,
         **comparison._asdict(),

@@ -9,7 +9,7 @@ from controller.fleet.state_view import (
     StateView,
 )
 from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.node import NodeSnapshot
+from controller.fleet.twin.node import LocatedNode
 from controller.readmodel.drift_cache import (
     UNCACHEABLE,
     ComparisonCache,
@@ -34,10 +34,10 @@ class Summarizer:
         self.comparisons = ComparisonCache()
 
     def summarize(
-        self, state_view: StateView, analyzer: DriftAnalyzer, node_snapshot: NodeSnapshot
+        self, state_view: StateView, analyzer: DriftAnalyzer, located_node: LocatedNode
     ) -> tuple[NodeSummary, RowInputs]:
         """Returns the summary of an existing node, and the inputs from which it was computed."""
-        domain_inputs = self.domain_inputs.get(node_snapshot.home.domain)
+        domain_inputs = self.domain_inputs.get(located_node.home.domain)
         inputs = UNCACHEABLE
 
         def compare(bodies: Bodies) -> tuple[DriftComparison, int]:
@@ -45,8 +45,8 @@ class Summarizer:
             if not domain_inputs.has_supply_policy:
                 inputs = digest_node_inputs(
                     bodies,
-                    lambda: analyzer.assignments(node_snapshot.home.domain).read_node(
-                        node_snapshot.subject
+                    lambda: analyzer.assignments(located_node.home.domain).read_node(
+                        located_node.subject
                     ),
                 )
             spec = bodies.get(NODE_SPEC)
@@ -56,7 +56,7 @@ class Summarizer:
             comparison = self.comparisons.get(cache_key)
             if comparison is not None:
                 return comparison, sys.maxsize
-            drift = analyzer.compute_drift(node_snapshot)
+            drift = analyzer.compute_drift(located_node)
             comparison = summarize_drift(drift)
             if drift.has_limits:
                 inputs = UNCACHEABLE
@@ -64,5 +64,5 @@ class Summarizer:
                 self.comparisons.put(cache_key, comparison)
             return comparison, drift.valid_until_ms
 
-        summary = summarize_node(state_view, analyzer, node_snapshot, compare)
+        summary = summarize_node(state_view, analyzer, located_node, compare)
         return summary, RowInputs(domain_inputs, inputs)

@@ -22,7 +22,7 @@ from controller.fleet.state_view import (
 from controller.fleet.twin.field_masks import apply_update_mask
 from controller.fleet.twin.fields import check_desired_state
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.node import NodeSnapshot, find_node
+from controller.fleet.twin.node import LocatedNode, find_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from federation.errors import (
@@ -69,7 +69,7 @@ def current_freshness(replica: Replica) -> Freshness:
     )
 
 
-def require_node(state_view: StateView, subject: str, within_domain: str = "") -> NodeSnapshot:
+def require_node(state_view: StateView, subject: str, within_domain: str = "") -> LocatedNode:
     """Returns the node named `subject`. If the ID is ambiguous, prefers a node in the subtree of `within_domain`.
 
     Raises `NotFound`. The error includes the node's domain, if known.
@@ -116,7 +116,7 @@ def resolve_write_domain(state: FederationState, subject: str, caller: Caller) -
     return require_node(state, subject, forwarded_from(state, caller.via)).home.domain
 
 
-def require_node_in_domain(state_view: StateView, subject: str, domain: str) -> NodeSnapshot:
+def require_node_in_domain(state_view: StateView, subject: str, domain: str) -> LocatedNode:
     """Returns the node, checking that it still belongs to `domain`. Raises `NotFound`, `WrongState`."""
     node = require_node(state_view, subject, domain)
     if node.home.domain != domain:

@@ -6,7 +6,7 @@ from __future__ import annotations
 class TokenBucket:
     """Allows a burst, then a steady rate."""
 
-    __slots__ = ("_burst", "_last_refill_s", "_tokens_per_s", "_tokens")
+    __slots__ = ("_burst", "_last_refill_s", "_tokens", "_tokens_per_s")
 
     def __init__(self, tokens_per_s: float, burst: int, now_s: float) -> None:
         self._tokens_per_s = tokens_per_s

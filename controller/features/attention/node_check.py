@@ -19,7 +19,7 @@ from controller.fleet.state_view import effective_ms, field_or_effective_ms
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.measurements import NodeChange
-from controller.fleet.twin.node import NodeSnapshot
+from controller.fleet.twin.node import LocatedNode
 from controller.readmodel.columns import Column, NodeColumns
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE
 from federation.events.codec import Write
@@ -57,15 +57,15 @@ class CheckedNode:
         history: HistoryReader,
         analyzer: DriftAnalyzer,
         supply_policy: AdmissionPolicy,
-        node_snapshot: NodeSnapshot,
+        located_node: LocatedNode,
     ) -> None:
         self.facts, self.limits, _, self.now_ms = context
         self.history = history
         self.analyzer = analyzer
         self.supply_policy = supply_policy
-        self.node_snapshot = node_snapshot
-        self.domain, self.subject = node_snapshot.home.domain, node_snapshot.subject
-        self.id = node_snapshot.subject.partition("/")[2]
+        self.located_node = located_node
+        self.domain, self.subject = located_node.home.domain, located_node.subject
+        self.id = located_node.subject.partition("/")[2]
         self.lifecycle, self.stage_since_ms = self.value_with_time(
             LIFECYCLE, "last_transition_time"
         )
@@ -86,7 +86,7 @@ class CheckedNode:
     @cached_property
     def drift(self) -> NodeDrift:
         """The node's drift from its desired state."""
-        return self.analyzer.compute_drift(self.node_snapshot)
+        return self.analyzer.compute_drift(self.located_node)
 
     def key(self, aspect: Aspect[Any]) -> Key:
         """Returns the key of one of the node's aspects."""

@@ -125,11 +125,11 @@ class SourceEvaluator:
         return list(get_authority_table(self._context.state_view).records)
 
     def _check_node(self, subject: str, checks: list[NodeCheck]) -> CheckResult:
-        node_snapshot = find_node(self._node_context.state_view, subject)
-        if node_snapshot is None:
+        located_node = find_node(self._node_context.state_view, subject)
+        if located_node is None:
             return CheckResult()
         node = CheckedNode(
-            self._node_context, self._history, self._analyzer, self._supply_policy, node_snapshot
+            self._node_context, self._history, self._analyzer, self._supply_policy, located_node
         )
         checks = [check for check in checks if node.stage in check.stages]
         conditions = tuple(condition for check in checks for condition in check.evaluate(node))

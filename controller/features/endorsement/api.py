@@ -113,12 +113,12 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         self, resource: endorsement_pb2.EndorsementKey, state_view: StateView, subject: str
     ) -> None:
         """Sets `enroll_time` if the TPM has enrolled."""
-        node_snapshot = find_node(state_view, f"nodes/{resource.spec.node}", resource.domain)
-        if node_snapshot and get_authority_table(state_view).is_within(
-            node_snapshot.home.domain, resource.domain
+        located_node = find_node(state_view, f"nodes/{resource.spec.node}", resource.domain)
+        if located_node and get_authority_table(state_view).is_within(
+            located_node.home.domain, resource.domain
         ):
             binding = read_active_binding(
-                state_view, node_snapshot.home.domain, node_snapshot.node_id
+                state_view, located_node.home.domain, located_node.node_id
             )
             if binding and binding.endorsement_key == resource.spec.fingerprint:
                 resource.enroll_time.CopyFrom(binding.time)

@@ -19,7 +19,7 @@ from controller.fleet.state_view import (
     subject_domains,
 )
 from controller.fleet.twin.domain import is_known_domain
-from controller.fleet.twin.node import NodeSnapshot, find_node
+from controller.fleet.twin.node import LocatedNode, find_node
 from controller.fleet.vertices import (
     CONTROLLERS,
     DOMAINS,
@@ -67,19 +67,19 @@ class FleetTopology:
             if record.controller:
                 self._domains_by_controller.setdefault(record.controller, []).append(domain)
         #: Caches node lookups, because a search visits each node several times.
-        self._nodes: dict[str, NodeSnapshot | None] = {}
+        self._nodes: dict[str, LocatedNode | None] = {}
         #: Whether a domain had more than `MAX_NODES_READ` nodes.
         self.truncated = False
 
     # Vertices.
 
-    def node(self, vertex: str) -> NodeSnapshot | None:
+    def node(self, vertex: str) -> LocatedNode | None:
         """Returns the node for a vertex name, or None if it is deleted, unknown or hidden from the caller."""
         if vertex not in self._nodes:
-            node_snapshot = find_node(self._state_view, vertex)
+            located_node = find_node(self._state_view, vertex)
             self._nodes[vertex] = (
-                node_snapshot
-                if node_snapshot is not None and self._can_view(node_snapshot.home.domain)
+                located_node
+                if located_node is not None and self._can_view(located_node.home.domain)
                 else None
             )
         return self._nodes[vertex]
@@ -107,8 +107,8 @@ class FleetTopology:
         """Returns the domain that contains a vertex (for a domain, its parent), or an empty string if unknown."""
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
-            node_snapshot = self.node(vertex)
-            return node_snapshot.home.domain if node_snapshot is not None else ""
+            located_node = self.node(vertex)
+            return located_node.home.domain if located_node is not None else ""
         if collection == CONTROLLERS:
             served_domains = self._domains_by_controller.get(vertex_id)
             return min(served_domains) if served_domains else ""
@@ -202,10 +202,10 @@ class FleetTopology:
             yield Edge(vertex, make_vertex_name(CONTROLLERS, record.controller), EdgeType.CONTAINS)
         for child in self._child_domains(domain):
             yield Edge(vertex, make_vertex_name(DOMAINS, child), EdgeType.CONTAINS)
-        for node_snapshot in self.nodes_in(domain):
-            yield Edge(vertex, node_snapshot.subject, EdgeType.CONTAINS)
+        for located_node in self.nodes_in(domain):
+            yield Edge(vertex, located_node.subject, EdgeType.CONTAINS)
 
-    def nodes_in(self, domain: str) -> Iterator[NodeSnapshot]:
+    def nodes_in(self, domain: str) -> Iterator[LocatedNode]:
         """Yields up to `MAX_NODES_READ` of a domain's nodes, sorted by ID."""
         if not self._can_view(domain):
             return
@@ -216,9 +216,9 @@ class FleetTopology:
             self.truncated = True
             subjects.pop()
         for subject in subjects:
-            node_snapshot = self.node(subject)
-            if node_snapshot is not None and node_snapshot.home.domain == domain:
-                yield node_snapshot
+            located_node = self.node(subject)
+            if located_node is not None and located_node.home.domain == domain:
+                yield located_node
 
     def _child_domains(self, domain: str) -> list[str]:
         return sorted(
@@ -227,22 +227,22 @@ class FleetTopology:
             if is_known_domain(self._state_view, child)
         )
 
-    def last_relay(self, node_snapshot: NodeSnapshot) -> str:
+    def last_relay(self, located_node: LocatedNode) -> str:
         """Returns the ID of the relay through which a node last connected, or an empty string if there was none."""
-        link = LINK_STATE.read(self._state_view, node_snapshot.home.domain, node_snapshot.subject)
+        link = LINK_STATE.read(self._state_view, located_node.home.domain, located_node.subject)
         relay: str = link.relay if link is not None else ""
         return relay
 
     def _upstream_vertex(self, vertex: str, collection: str, vertex_id: str) -> str:
         """Returns a node's relay or controller, or a controller's parent. Returns an empty string if there is none."""
         if collection == NODES:
-            node_snapshot = self.node(vertex)
-            if node_snapshot is None:
+            located_node = self.node(vertex)
+            if located_node is None:
                 return ""
-            relay = self.last_relay(node_snapshot)
+            relay = self.last_relay(located_node)
             if relay and relay != vertex_id:
                 return make_vertex_name(NODES, relay)
-            controller = self.serving_controller(node_snapshot.home.domain)[1]
+            controller = self.serving_controller(located_node.home.domain)[1]
             return make_vertex_name(CONTROLLERS, controller) if controller else ""
         if collection == CONTROLLERS and vertex_id in self._domains_by_controller:
             record = self._authority.records[min(self._domains_by_controller[vertex_id])]
@@ -256,9 +256,9 @@ class FleetTopology:
             for domain in sorted(self._domains_by_controller.get(vertex_id, ())):
                 yield from self._direct_dependents(domain, vertex_id)
         elif collection == NODES and self._is_relay(vertex):
-            node_snapshot = self.node(vertex)
-            if node_snapshot is not None:
-                serving = self.serving_controller(node_snapshot.home.domain)[0]
+            located_node = self.node(vertex)
+            if located_node is not None:
+                serving = self.serving_controller(located_node.home.domain)[0]
                 for candidate in self._nodes_served_by(serving):
                     if self.last_relay(candidate) == vertex_id:
                         yield candidate.subject
@@ -269,11 +269,11 @@ class FleetTopology:
             child_controller = self._authority.records[child].controller
             if child_controller != controller:
                 yield make_vertex_name(CONTROLLERS, child_controller)
-        for node_snapshot in self._nodes_served_by(domain):
-            if not self.last_relay(node_snapshot):
-                yield node_snapshot.subject
+        for located_node in self._nodes_served_by(domain):
+            if not self.last_relay(located_node):
+                yield located_node.subject
 
-    def _nodes_served_by(self, domain: str) -> Iterator[NodeSnapshot]:
+    def _nodes_served_by(self, domain: str) -> Iterator[LocatedNode]:
         """Yields the nodes of a domain and of all descendant domains that share its controller."""
         yield from self.nodes_in(domain)
         for child in self._child_domains(domain):
@@ -313,10 +313,10 @@ class FleetTopology:
                     queue.append(child)
 
     def _is_relay(self, vertex: str) -> bool:
-        node_snapshot = self.node(vertex)
-        if node_snapshot is None:
+        located_node = self.node(vertex)
+        if located_node is None:
             return False
-        spec = NODE_SPEC.read(self._state_view, node_snapshot.home.domain, vertex)
+        spec = NODE_SPEC.read(self._state_view, located_node.home.domain, vertex)
         return spec is not None and spec.kind == node_pb2.NODE_KIND_RELAY
 
     # Vertices that fail together.

@@ -25,7 +25,7 @@ from controller.features.nodes.timeline import (
 )
 from controller.fleet.state_view import set_time, subject_domains, timestamp
 from controller.fleet.twin.fields import check_id
-from controller.fleet.twin.node import NodeSnapshot, find_node
+from controller.fleet.twin.node import LocatedNode, find_node
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.history import (
@@ -417,7 +417,7 @@ class _Timeline:
 
 def _fill_common_fields(
     events: Iterator[TimelineEvent],
-    location: NodeSnapshot | None,
+    location: LocatedNode | None,
     kind: history_pb2.EventKind,
     receive_ms: int,
     default_time: Timestamp,

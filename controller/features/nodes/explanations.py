@@ -36,7 +36,7 @@ from controller.fleet.twin.component_views import (
     find_primary_component,
 )
 from controller.fleet.twin.fields import parse_resource_id
-from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeSnapshot
+from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, LocatedNode
 from controller.readmodel.fields import BY_NAME
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
@@ -157,10 +157,10 @@ class NodeExplanations(ServicePart):
 class _Explainer:
     """Finds the events that determine the fields of one node."""
 
-    def __init__(self, replica: Replica, node_snapshot: NodeSnapshot) -> None:
+    def __init__(self, replica: Replica, located_node: LocatedNode) -> None:
         self._replica = replica
         self._state = replica.state
-        self._node_at = node_snapshot
+        self._node_at = located_node
 
     def explain(self, path: str) -> _Explanations:
         """Yields the events that contribute to a field, starting with the event that determines its value."""

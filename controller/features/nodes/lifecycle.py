@@ -17,7 +17,7 @@ from controller.fleet.revocation.targets import identity_subject
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.hardware import effective_hardware
 from controller.fleet.twin.fields import check_node_spec, check_text
-from controller.fleet.twin.node import NodeSnapshot
+from controller.fleet.twin.node import LocatedNode
 from controller.nodelink.agent_keys import draft_key_release, draft_tpm_release
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
@@ -49,7 +49,7 @@ class NodeLifecycle(ServicePart):
             )
         transition = LifecycleTrigger(request.transition)
 
-        def decide(context: WriteContext, location: NodeSnapshot) -> None:
+        def decide(context: WriteContext, location: LocatedNode) -> None:
             proposal, domain, subject = context.proposal, location.home.domain, location.subject
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
@@ -103,7 +103,7 @@ class NodeLifecycle(ServicePart):
         if not request.reason:
             raise InvalidWrite("a reason is required to reset an agent key", field="reason")
 
-        def decide(context: WriteContext, location: NodeSnapshot) -> None:
+        def decide(context: WriteContext, location: LocatedNode) -> None:
             if not draft_key_release(
                 context, location.home.domain, location.subject, request.reason
             ):

@@ -58,8 +58,8 @@ from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import (
     HISTORY_ASPECTS,
     NODE_ASPECTS,
+    LocatedNode,
     NodeCache,
-    NodeSnapshot,
     compose_node,
     fill_node,
     find_node,
@@ -86,7 +86,7 @@ from federation.state.applied import AppliedCommit
 from souverix.v1 import drift_pb2, node_pb2, reads_pb2
 
 #: A function that fills an empty Node message from the node's records, like `fill_node`.
-NodeFiller = Callable[[node_pb2.Node, Any, NodeSnapshot, Freshness], None]
+NodeFiller = Callable[[node_pb2.Node, Any, LocatedNode, Freshness], None]
 
 
 class NodeReads(ServicePart):

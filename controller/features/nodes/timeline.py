@@ -12,7 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.fleet.lifecycle.updates import display_lifecycle, format_update
 from controller.fleet.state_view import StateView, summarize_names, timestamp
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
-from controller.fleet.twin.node import NODE_ASPECTS, NodeSnapshot
+from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
@@ -45,7 +45,7 @@ class HistoricalNode:
 
     state_view: StateView
     #: The node's location, or None if it did not exist in the requested domains.
-    location: NodeSnapshot | None
+    location: LocatedNode | None
     since_ms: int
     until_ms: int
     #: The node, policy and release aspects whose values for this interval are no longer in the event log.

@@ -21,7 +21,7 @@ from controller.fleet.twin.fields import (
     check_text,
     parse_resource_id,
 )
-from controller.fleet.twin.node import NodeSnapshot, fill_node, find_node, node_etag
+from controller.fleet.twin.node import LocatedNode, fill_node, find_node, node_etag
 from controller.replica.node_rules import (
     check_etag,
     check_not_retired,
@@ -84,7 +84,7 @@ class NodeWrites(ServicePart):
         """Deletes a node."""
         check_text(request.reason, "reason")
 
-        def decide(context: WriteContext, location: NodeSnapshot) -> None:
+        def decide(context: WriteContext, location: LocatedNode) -> None:
             now = timestamp(context.proposal.wall_ms)
             tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(location.home.domain, location.subject, EXISTENCE, tombstone)
@@ -103,7 +103,7 @@ class NodeWrites(ServicePart):
         check_text(request.reason, "reason")
         state = self._replica.state
 
-        def decide(context: WriteContext, location: NodeSnapshot) -> None:
+        def decide(context: WriteContext, location: LocatedNode) -> None:
             check_domain(context.proposal, target_domain)
             _check_not_updating(context.proposal, location)
             move_assigned_node(
@@ -138,7 +138,7 @@ class NodeWrites(ServicePart):
             request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None
         )
 
-        def decide(context: WriteContext, location: NodeSnapshot) -> None:
+        def decide(context: WriteContext, location: LocatedNode) -> None:
             now_ms = self._replica.steady_clock.now_ms()
             check_waiver(request.field, request.reason, expire_ms, now_ms)
             waiver = drift_pb2.DriftWaiver(
@@ -167,7 +167,7 @@ class NodeWrites(ServicePart):
         if not request.field:
             raise InvalidField("field", "is required to identify the waiver")
 
-        def decide(context: WriteContext, location: NodeSnapshot) -> None:
+        def decide(context: WriteContext, location: LocatedNode) -> None:
             drift_waivers = DRIFT_WAIVER.read(
                 context.proposal, location.home.domain, location.subject
             )
@@ -233,7 +233,7 @@ def prepare_update(
             )
         check_desired_state(desired_state)
 
-    def decide(context: WriteContext, location: NodeSnapshot) -> None:
+    def decide(context: WriteContext, location: LocatedNode) -> None:
         domain, subject = location.home.domain, location.subject
         with reassign_on_change(
             context.proposal, domain, subject, context.principal, context.unconfirmed
@@ -253,7 +253,7 @@ def prepare_change(
     replica: Replica,
     request: Any,
     caller: Caller,
-    decide: Callable[[WriteContext, NodeSnapshot], None],
+    decide: Callable[[WriteContext, LocatedNode], None],
 ) -> NodeWrite:
     """Prepares a write to an existing node. Raises `InvalidWrite` or `NotFound`.
 
@@ -320,7 +320,7 @@ async def write_node(
     )
 
 
-def _check_not_updating(state_view: StateView, location: NodeSnapshot) -> None:
+def _check_not_updating(state_view: StateView, location: LocatedNode) -> None:
     """Raises `WrongState` if a rollout is updating the node. Moving it would free its disruption budget slot
     too early.
     """

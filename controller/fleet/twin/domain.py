@@ -25,7 +25,7 @@ from controller.fleet.state_view import (
 )
 from controller.fleet.twin.connectivity import controller_mode
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.node import NodeSnapshot, find_node
+from controller.fleet.twin.node import LocatedNode, find_node
 from federation.errors import NotFound
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS
 from federation.events.identifiers import Key
@@ -95,7 +95,7 @@ def check_domain(state_view: StateView, domain: str) -> None:
         )
 
 
-def nodes_in(state_view: StateView, domain: str) -> Iterator[NodeSnapshot]:
+def nodes_in(state_view: StateView, domain: str) -> Iterator[LocatedNode]:
     """Yields the nodes directly in a domain, excluding subdomains, in no particular order.
 
     When reading committed state, evicted nodes are loaded without being cached.
@@ -105,9 +105,9 @@ def nodes_in(state_view: StateView, domain: str) -> Iterator[NodeSnapshot]:
     for subject in state.subjects_of(domain, "nodes"):
         if not may_have_flags(state, domain, subject, IS_HOME):
             continue
-        node_snapshot = find_node(reader, subject, within=domain)
-        if node_snapshot is not None and node_snapshot.home.domain == domain:
-            yield node_snapshot
+        located_node = find_node(reader, subject, within=domain)
+        if located_node is not None and located_node.home.domain == domain:
+            yield located_node
 
 
 def live_subtree(state_view: StateView, domain: str) -> list[str]:

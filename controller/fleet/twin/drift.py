@@ -40,7 +40,7 @@ from controller.fleet.twin.component_views import (
     ComponentVersions,
     target_versions,
 )
-from controller.fleet.twin.node import NodeSnapshot
+from controller.fleet.twin.node import LocatedNode
 from controller.fleet.twin.value_limits import (
     ValueLimits,
     collect_measured_values,
@@ -193,12 +193,12 @@ class DriftAnalyzer:
             self._assignments[domain] = Assignments(self._state_view, domain, self._supply_policy)
         return self._assignments[domain]
 
-    def compute_drift(self, node_snapshot: NodeSnapshot) -> NodeDrift:
+    def compute_drift(self, located_node: LocatedNode) -> NodeDrift:
         """Computes a node's drift."""
         state_view, domain, subject = (
             self._state_view,
-            node_snapshot.home.domain,
-            node_snapshot.subject,
+            located_node.home.domain,
+            located_node.subject,
         )
         node = self.assignments(domain).read_node(subject)
         desired, rendered, actual = node.desired, node.rendered, node.report.actual

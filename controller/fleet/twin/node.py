@@ -179,7 +179,7 @@ _COPIED_ASPECTS: tuple[Aspect, ...] = (
 )
 
 
-class NodeSnapshot(NamedTuple):
+class LocatedNode(NamedTuple):
     """An existing node and its home domain."""
 
     subject: str
@@ -191,7 +191,7 @@ class NodeSnapshot(NamedTuple):
         return self.subject.partition("/")[2]
 
 
-def find_node(state_view: StateView, subject: str, within: str = "") -> NodeSnapshot | None:
+def find_node(state_view: StateView, subject: str, within: str = "") -> LocatedNode | None:
     """Looks up a node, or returns None if it is deleted or unknown.
 
     If several nodes share the ID, a node in the subtree of the domain `within` is preferred.
@@ -199,7 +199,7 @@ def find_node(state_view: StateView, subject: str, within: str = "") -> NodeSnap
     placement = find_node_placement(state_view, subject, within)
     if placement is None or not exists(state_view, placement.domain, subject):
         return None
-    return NodeSnapshot(subject, placement)
+    return LocatedNode(subject, placement)
 
 
 def node_etag(state_view: StateView, domain: str, subject: str) -> str:
@@ -210,30 +210,30 @@ def node_etag(state_view: StateView, domain: str, subject: str) -> str:
 
 
 def compose_node(
-    state_view: StateView, node_snapshot: NodeSnapshot, freshness: Freshness
+    state_view: StateView, located_node: LocatedNode, freshness: Freshness
 ) -> node_pb2.Node:
     """Builds a node's twin from the records in its home domain."""
     node = node_pb2.Node()
-    fill_node(node, state_view, node_snapshot, freshness)
+    fill_node(node, state_view, located_node, freshness)
     return node
 
 
 def fill_node(
-    node: node_pb2.Node, state_view: StateView, node_snapshot: NodeSnapshot, freshness: Freshness
+    node: node_pb2.Node, state_view: StateView, located_node: LocatedNode, freshness: Freshness
 ) -> None:
-    """Populates the empty message `node` with the twin of `node_snapshot`, using `freshness` for time-dependent fields."""
+    """Populates the empty message `node` with the twin of `located_node`, using `freshness` for time-dependent fields."""
     values = siblings_by_key(
-        state_view, node_snapshot.home.domain, node_snapshot.subject, NODE_ASPECTS
+        state_view, located_node.home.domain, located_node.subject, NODE_ASPECTS
     )
     winners = select_winners(state_view, values)
-    fill_stored_fields(node, state_view, node_snapshot, values, winners)
+    fill_stored_fields(node, state_view, located_node, values, winners)
     fill_dynamic_fields(node, state_view, winners, freshness)
 
 
 def fill_stored_fields(
     node: node_pb2.Node,
     state_view: StateView,
-    node_snapshot: NodeSnapshot,
+    located_node: LocatedNode,
     values: Sequence[tuple[Key, Siblings]],
     winners: Winners,
 ) -> None:
@@ -244,24 +244,24 @@ def fill_stored_fields(
     Args:
         node: The empty message to populate.
         state_view: The replicated state.
-        node_snapshot: The node's subject and home domain.
+        located_node: The node's subject and home domain.
         values: The concurrent values of each aspect, in `NODE_ASPECTS` order.
         winners: The winning write of each aspect.
     """
-    node.name = node_snapshot.subject
-    node.id = node_snapshot.node_id
-    node.domain = node_snapshot.home.domain
+    node.name = located_node.subject
+    node.id = located_node.node_id
+    node.domain = located_node.home.domain
     node.etag = compute_resource_etag(state_view, values[: len(WRITABLE_ASPECTS)])
-    node.placement_epoch = node_snapshot.home.epoch
+    node.placement_epoch = located_node.home.epoch
     conflicted_aspects = find_conflicted_aspects(state_view, values)
-    if node_snapshot.home.disputed and PLACEMENT not in conflicted_aspects:
+    if located_node.home.disputed and PLACEMENT not in conflicted_aspects:
         conflicted_aspects.append(PLACEMENT)
     node.conflicted_aspects.extend(conflicted_aspects)
     _fill_declared(node, winners)
     _fill_reported(node, winners)
     fill_recorded_link(node, winners)
     fill_supply_chain(node, winners)
-    _fill_times(node, state_view, node_snapshot, winners)
+    _fill_times(node, state_view, located_node, winners)
 
 
 def fill_dynamic_fields(
@@ -355,7 +355,7 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
 
 
 def _fill_times(
-    node: node_pb2.Node, state_view: StateView, node_snapshot: NodeSnapshot, winners: Winners
+    node: node_pb2.Node, state_view: StateView, located_node: LocatedNode, winners: Winners
 ) -> None:
     existence = winners.get(EXISTENCE)
     if existence is not None:
@@ -365,7 +365,7 @@ def _fill_times(
     if winners:
         set_time(
             node.update_time,
-            updated_ms(state_view, node_snapshot.home.domain, node_snapshot.subject, winners),
+            updated_ms(state_view, located_node.home.domain, located_node.subject, winners),
         )
 
 
@@ -381,7 +381,7 @@ NODE_CACHE_SIZE = 4_096
 class _CachedNode(NamedTuple):
     """A partially built twin, with the home domain and aspect values that it was built from."""
 
-    node_snapshot: NodeSnapshot
+    located_node: LocatedNode
     aspects: Aspects
     partial_node: node_pb2.Node
     winners: Winners
@@ -397,43 +397,43 @@ class NodeCache:
         self,
         node: node_pb2.Node,
         state: FederationState,
-        node_snapshot: NodeSnapshot,
+        located_node: LocatedNode,
         freshness: Freshness,
     ) -> None:
         """Populates `node` like `fill_node`, reusing the cached fields if the node is unchanged in the committed
         `state`.
         """
-        aspects = state.table.get_if_hot(node_snapshot.home.domain, node_snapshot.subject)
-        cached_node = self._nodes.get(node_snapshot.subject)
+        aspects = state.table.get_if_hot(located_node.home.domain, located_node.subject)
+        cached_node = self._nodes.get(located_node.subject)
         if (
             cached_node is None
-            or cached_node.node_snapshot != node_snapshot
+            or cached_node.located_node != located_node
             or cached_node.aspects != aspects
         ):
             if (
                 aspects is None
-                or node_snapshot.home.disputed
+                or located_node.home.disputed
                 or any(len(siblings) > 1 for siblings in aspects.values())
             ):
                 # The winner among concurrent values depends on the current authority records, so do not cache the
                 # result.
-                fill_node(node, state, node_snapshot, freshness)
+                fill_node(node, state, located_node, freshness)
                 return
-            cached_node = self._compose(state, node_snapshot, aspects)
-        self._nodes.move_to_end(node_snapshot.subject)
+            cached_node = self._compose(state, located_node, aspects)
+        self._nodes.move_to_end(located_node.subject)
         node.MergeFrom(cached_node.partial_node)
         fill_dynamic_fields(node, state, cached_node.winners, freshness)
 
     def _compose(
-        self, state: FederationState, node_snapshot: NodeSnapshot, aspects: Aspects
+        self, state: FederationState, located_node: LocatedNode, aspects: Aspects
     ) -> _CachedNode:
         values = siblings_by_key(
-            state, node_snapshot.home.domain, node_snapshot.subject, NODE_ASPECTS
+            state, located_node.home.domain, located_node.subject, NODE_ASPECTS
         )
         winners, partial_node = select_winners(state, values), node_pb2.Node()
-        fill_stored_fields(partial_node, state, node_snapshot, values, winners)
-        cached_node = self._nodes[node_snapshot.subject] = _CachedNode(
-            node_snapshot, dict(aspects), partial_node, winners
+        fill_stored_fields(partial_node, state, located_node, values, winners)
+        cached_node = self._nodes[located_node.subject] = _CachedNode(
+            located_node, dict(aspects), partial_node, winners
         )
         if len(self._nodes) > NODE_CACHE_SIZE:
             self._nodes.popitem(last=False)

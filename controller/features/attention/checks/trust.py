@@ -56,7 +56,7 @@ NODE_CLAIMED_TWICE = AttentionKind(
 @node_check(candidates=lambda fleet: fleet.column("conflicted"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_placement(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether two domains claim a node. The item's start time is the time of the later claim."""
-    if not node.node_snapshot.home.disputed:
+    if not node.located_node.home.disputed:
         return
     keys = (
         Key(domain, node.subject, PLACEMENT) for domain in subject_domains(node.facts, node.subject)

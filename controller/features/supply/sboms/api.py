@@ -28,7 +28,7 @@ from controller.features.supply.sboms.sbom import Sbom, SbomClaim, SbomReference
 from controller.features.supply.sboms.store import PackageMatches
 from controller.fleet.state_view import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_id
-from controller.fleet.twin.node import NodeSnapshot
+from controller.fleet.twin.node import LocatedNode
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
@@ -99,9 +99,9 @@ class SbomQueries(ServicePart):
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
         await self._replica.nodes.catch_up()
-        node_snapshot = require_node(self._state, subject)
+        located_node = require_node(self._state, subject)
         lineage = (
-            NODE_SBOM.read(self._state, node_snapshot.home.domain, subject) or facts_pb2.NodeSbom()
+            NODE_SBOM.read(self._state, located_node.home.domain, subject) or facts_pb2.NodeSbom()
         )
         reply = artifact_pb2.GetSbomLineageResponse(
             versions=lineage.versions,
@@ -125,8 +125,8 @@ class SbomQueries(ServicePart):
                 subject=subject,
             )
         if baselines := requested_versions or versions[1:]:
-            new_sbom = await self._load_sbom(node_snapshot, versions[0])
-            old_sbom = await self._load_sbom(node_snapshot, baselines[0])
+            new_sbom = await self._load_sbom(located_node, versions[0])
+            old_sbom = await self._load_sbom(located_node, baselines[0])
             if new_sbom is not None and old_sbom is not None:
                 reply.compared = True
                 reply.changes.extend(_diff_sboms(old_sbom, new_sbom))
@@ -187,14 +187,14 @@ class SbomQueries(ServicePart):
                 yield component
 
     async def _load_sbom(
-        self, node_snapshot: NodeSnapshot, version: artifact_pb2.SbomVersion
+        self, located_node: LocatedNode, version: artifact_pb2.SbomVersion
     ) -> Sbom | None:
         """Loads an SBOM from a node's history, or returns None if it is unavailable.
 
         A release SBOM is available while an artifact references it. A previous host SBOM is available only if it
         consists of a single chunk.
         """
-        domain, digest = node_snapshot.home.domain, version.digest
+        domain, digest = located_node.home.domain, version.digest
         if version.component:
             # Ignore the recorded artifact name: a child writes the history, and could point to another domain's
             # artifact.
@@ -206,7 +206,7 @@ class SbomQueries(ServicePart):
                 None,
             )
             return await self._sboms.load_release_sbom(sbom) if sbom is not None else None
-        claim = self._sboms.host_sbom(node_snapshot.subject)
+        claim = self._sboms.host_sbom(located_node.subject)
         if claim is None or claim.digest != digest:
             claim = SbomClaim(SbomReference(digest, (digest,)), NEVER)
         return await self._sboms.load_host_sbom(domain, claim)

@@ -9,8 +9,8 @@ import pytest
 from controller.fleet.twin import node as node_module
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import (
+    LocatedNode,
     NodeCache,
-    NodeSnapshot,
     compose_node,
     fill_stored_fields,
     find_node,
@@ -48,7 +48,7 @@ def test_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     freshness = Freshness(fleet.state, "global", fleet.controller.now_ms)
     nodes = [at for s in _subjects(fleet) if (at := find_node(fleet.state, s))]
 
-    def composed(*again: NodeSnapshot) -> int:
+    def composed(*again: LocatedNode) -> int:
         compose.reset_mock()
         for at in again:
             kept.fill(node_pb2.Node(), fleet.state, at, freshness)
