@@ -221,7 +221,7 @@ def compose_node(
 def fill_node(
     node: node_pb2.Node, state_view: StateView, located_node: LocatedNode, freshness: Freshness
 ) -> None:
-    """Populates the empty message `node` with the twin of `located_node`, using `freshness` for time-dependent fields."""
+    """Fills the empty message `node` with the twin of `located_node`, using `freshness` for time-dependent fields."""
     values = siblings_by_key(
         state_view, located_node.home.domain, located_node.subject, NODE_ASPECTS
     )
