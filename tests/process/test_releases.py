@@ -96,7 +96,7 @@ def test_node_installs_the_content_for_its_platform_or_stays_unchanged(
         assert "is in use" in ctl.run("delete", "artifact", "global/dock-2").err
         ctl("delete", "artifact", "global/dock-2", "--force")
         ctl("set", "desired-state", "n1", "--version", "app=3.0")
-        reported = "version 3.0 is blocked: domains/global/artifacts/app-3 is for s390x"
+        reported = "version 3.0 is blocked: domains/global/artifacts/app-3 supports only s390x"
         wait_until(
             lambda: reported in ctl("get", "node", "n1", "-o", "json").out, "the node's report"
         )
