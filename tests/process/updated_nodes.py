@@ -99,11 +99,11 @@ class Node:
         self.federation.processes.pop(f"agent/{self.id}").stop()
 
     def file(self, name: str, component: str = "app") -> Path:
-        """A file of the release in force."""
+        """A file of the active release."""
         return self.directory / component / "current" / name
 
     def runs(self, component: str = "app") -> str:
-        """What the release in force says that it is, such as "app 1.0"."""
+        """What the active release says that it is, such as "app 1.0"."""
         try:
             return self.file("what", component).read_text()
         except FileNotFoundError:

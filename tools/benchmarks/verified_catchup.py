@@ -36,12 +36,12 @@ def run() -> dict[str, Any]:
         for _ in range(RUNS):
             for (federation, written), runs in zip(made, (verified, plain), strict=True):
                 runs.append(catch_up(federation, written))
-            say(f"verified-catchup: {verified[-1][0]:,.0f} events/s, in clear {plain[-1][0]:,.0f}")
+            say(f"verified-catchup: {verified[-1][0]:,.0f} events/s, plaintext {plain[-1][0]:,.0f}")
     return report(
         "verified-catchup",
         "events/s",
         [each.events_per_s for each in verified],
-        {"the same in clear, without roles": [each.events_per_s for each in plain]},
+        {"the same in plaintext, without roles": [each.events_per_s for each in plain]},
         baseline_runs=[round(each.events_per_s) for each in plain],
         region_cpu_us=rounded(statistics.median(each.region_cpu_us for each in verified)),
         events=EVENTS,

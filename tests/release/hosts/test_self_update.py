@@ -192,7 +192,7 @@ def test_souverix_updates_itself_and_rolls_back(
     ctl("set", "domain", TOP, "--drift-correction", "correct")
     offer("1.2", starts=False)
     bad = {(component, "1.2", "ROLLED_BACK") for component in COMPONENTS}
-    wait_until(lambda: bad <= updates(), "the way back", DEADLINE_S)
+    wait_until(lambda: bad <= updates(), "the rollback", DEADLINE_S)
     wait_until(lambda: versions() == dict.fromkeys(COMPONENTS, "1.1"), "the report")
     wait_until(lambda: all("digest" in each for each in components()), "the digests of what runs")
     assert updates() == good | bad

@@ -361,7 +361,7 @@ async def test_missing_server_explains_how_to_configure_one() -> None:
 
 @contextlib.asynccontextmanager
 async def listening(credentials: grpc.ServerCredentials | None) -> AsyncIterator[str]:
-    """A server without services, by TLS or in clear."""
+    """A server without services, by TLS or in plaintext."""
     server = grpc.aio.server()
     nowhere = "127.0.0.1:0"
     port = (

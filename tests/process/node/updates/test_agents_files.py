@@ -197,7 +197,7 @@ def test_the_agent_cannot_give_files_to_an_updater_later(host: Host) -> None:
 
 
 def test_switching_to_the_service_does_not_restart_a_configured_container(host: Host) -> None:
-    """`podman`, `apt` and `rauc` keep the configuration in force in their own directory."""
+    """`podman`, `apt` and `rauc` keep the active configuration in their own directory."""
     podman = host.path / "podman"
     podman.write_text(
         f'#!/bin/sh\necho "$1" >>{host.path}/calls\n'

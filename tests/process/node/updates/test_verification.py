@@ -223,7 +223,7 @@ def test_a_forged_record_installs_nothing(node: Node, state: UpdateState, versio
 
 
 def test_a_forged_record_does_not_skip_the_staging_of_a_signed_release(node: Node) -> None:
-    """Without `stage`, an updater would put in force what it has, such as the other slot of a system."""
+    """Without `stage`, an updater would activate what it has, such as the other slot of a system."""
     waiting = node.release("3", 3)
     node.fetched(waiting.payload).unlink()
     node.run(waiting)

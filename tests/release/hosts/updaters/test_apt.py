@@ -336,7 +336,7 @@ def test_versions_are_installed_from_a_repository(
     updater.do("rollback", target=Target(old.version))
     assert updater.inspect()["version"] == old.version
 
-    # Where the content is required, neither the version, nor what it depends on, nor the way back is downloaded.
+    # Where the content is required, neither the version, nor what it depends on, nor its rollback is downloaded.
     updater.environment["SOUVERIX_CONTENT_REQUIRED"] = "yes"
     assert updater.call("stage", Target("2.0"))[0] == REFUSED
     dependent = package(place, "3.0", control="Depends: library\n")

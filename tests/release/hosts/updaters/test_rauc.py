@@ -208,7 +208,7 @@ def test_version_that_fails_to_boot_is_rejected(updater: Updater, device: Device
     updater.do("rollback", target=Target("1.0"))
     assert updater.inspect() == running(device, "1.0")
 
-    # The soak of 1.0 fails now. Its way back was in the slot that has the bad version.
+    # The soak of 1.0 fails now. Its rollback target was in the slot that has the bad version.
     primary = device.place.joinpath("primary").read_text()
     code, output = updater.call("rollback", Target("0.9"))
     assert (code, output) == (REFUSED, "the other slot no longer contains this version\n")

@@ -258,7 +258,7 @@ async def test_deposit_signed_with_an_endorsed_key_is_accepted(
     await relay.say(deposit=deposit("v1"))
     ack = await relay.hear_kind("deposit")
     assert (ack.sequence, ack.problem) == (1, "")
-    # As if the key had been pinned in clear, and the node had not come by TLS since.
+    # As if the key had been pinned in plaintext, and the node had not come by TLS since.
     first_use = reconnect_pb2.AgentKey(public_key=key_of("n1").public_key)
     await served.submit(
         lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test")

@@ -89,7 +89,7 @@ class Node:
         return self.record(name).updates[0].reason
 
     def kill(self, name: str = "app") -> Path:
-        """Lets the release in force fail. Returns the file that does so."""
+        """Lets the active release fail. Returns the file that does so."""
         file = (self.path / name / "current/bad").resolve()
         file.touch()
         return file

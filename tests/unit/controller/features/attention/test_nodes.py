@@ -373,7 +373,7 @@ def test_failed_update_is_reported_while_still_relevant(node: Node) -> None:
     assert found.next_step == "souverixctl describe node n1"
     assert "had its update to version 2.0.1 undone" in report("UNDONE")[0].message
     node.desire("2.0.0")
-    assert report("UNDONE") == [], "what is in force is what is desired again"
+    assert report("UNDONE") == [], "the active release is the desired one again"
     node.limit_certificate_end()
     assert node.kinds() == {NODE_DRIFT}, "no update was to change that"
     (stuck,) = report("STUCK")
