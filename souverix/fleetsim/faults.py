@@ -109,7 +109,7 @@ class FaultProfile:
 def generate_faults(scenario: Scenario, seed: int, node: str) -> FaultProfile:
     """Generates a node's fault profile deterministically."""
     # A seeded generator makes runs reproducible. It is not used for security.
-    rng = random.Random(f"{seed}/{scenario.text}/{node}")  # noqa: S311
+    rng = random.Random(f"{seed}/{node}")  # noqa: S311
     outage_draw, slow_draw, unruly_draw = (rng.random() for _ in range(3))
     period_s = rng.uniform(*scenario.outage_period_s)
     duration_s = min(rng.uniform(*scenario.outage_duration_s), period_s / 2)

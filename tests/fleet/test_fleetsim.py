@@ -66,7 +66,8 @@ def test_nodes_connect_report_and_run_commands(
 
 
 def test_outages_are_determined_by_the_seed(fleet: Fleet) -> None:
-    seed = 6  # The first three outages begin before second 10 and end between seconds 20 and 27.
+    # The first three outages start before second 10 and end between seconds 20 and 27.
+    seed = 81
     faults = {node: generate_faults(SCENARIOS["outages"], seed, node) for node in NODES}
     affected = {node for node in NODES if faults[node].outage_period_s}
     simulate(fleet, "outages", seed=seed, relays=1)
@@ -95,7 +96,7 @@ def test_misbehaving_nodes_are_labelled_and_do_not_affect_others(
 ) -> None:
     root = fleet.root
     simulate(
-        fleet, "unruly", seed=544, relays=relays
+        fleet, "unruly", seed=577, relays=relays
     )  # This seed produces every kind of violation.
     fleet.advance(seconds=20)
 
