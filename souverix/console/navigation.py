@@ -75,7 +75,7 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
 async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     """Returns the badge count for each menu entry in a domain's subtree.
 
-    Zero counts are omitted. Returns an empty dictionary if an RPC fails.
+    Zero counts are omitted, and unknown counts are "?". Returns an empty dictionary if an RPC fails.
     """
     with suppress(ClientError):
         # Check access first, so that polling does not fill the audit log with denied requests.
@@ -85,7 +85,8 @@ async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
 
 
 async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
-    reply, attention, pending = await asyncio.gather(
+    site, reply, attention, pending = await asyncio.gather(
+        client.call(controller_pb2.GetSiteRequest()),
         client.call(
             domain_pb2.GetDomainRequest(
                 name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
@@ -114,9 +115,16 @@ async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
         "enrollments": len(pending.enrollments),
         "conflicts": reply.domain.summary.open_conflict_count,
     }
+    if site.domain not in reply.domain.path:
+        # A controller has only partial data for domains outside its own subtree.
+        return dict.fromkeys(counts, "?")
     labels = {entry: format_number(count) for entry, count in counts.items() if count}
     if pending.next_page_token:
         labels["enrollments"] = f"{len(pending.enrollments)}+"
+    if reply.domain.HasField("unreachable_since_time"):
+        labels |= dict.fromkeys(("nodes", "enrollments", "conflicts"), "?")
+    if not attention.complete:
+        labels["attention"] = "?"
     return labels
 
 

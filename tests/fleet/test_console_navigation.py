@@ -142,3 +142,27 @@ def test_a_user_with_two_zones_can_pick_either(tree: Fleet) -> None:
     page = console_page(tree, "/", user=user)
 
     assert re.findall(r">(\w+)</option>", page.text) == ["east", "west"]
+
+
+def test_version_suggestions_cover_exactly_the_users_zones(tree: Fleet) -> None:
+    user = tree.add_user("eva", "viewer", "east")
+    tree.root.ctl("create role-binding west --role viewer --member user:eva")
+    for domain in ("region", "east", "west"):
+        tree.root.ctl(f"create policy {domain}/sip --version sip={domain} --yes")
+
+    page = console_page(tree, "/do/create-policy?domain=east", user=user)
+
+    assert re.findall(r">sip=(\w+)</button>", page.text) == ["east", "west"]
+
+
+def test_menu_counts_are_unknown_for_a_disconnected_zone(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.add_node("n1", zone)
+    fleet.advance(seconds=30)
+    assert console_page(fleet, "/menu-counts?domain=zone").json()["nodes"] == "1"
+
+    fleet.partition(zone)
+    fleet.advance(seconds=400)
+
+    page = console_page(fleet, "/", selected_domain="zone")
+    assert re.findall(r'id="count-(\w+)">\?', page.text) == ["nodes", "enrollments", "conflicts"]

@@ -6,21 +6,29 @@ import asyncio
 
 from souverix.client import AsyncClient
 from souverix.client.software import declared_versions
-from souverix.v1 import artifact_pb2, policy_pb2
+from souverix.v1 import artifact_pb2, controller_pb2, policy_pb2
 
-#: Maximum number of artifacts, and of policies, that are read for suggestions.
+#: Maximum number of artifacts, and of policies, that are read from each visible subtree.
 MAX_RESOURCES = 500
 
 
 async def list_known_versions(client: AsyncClient) -> list[str]:
     """Returns the versions in the artifacts and policies that the user may see, as COMPONENT=VERSION."""
-    artifacts, policies = await asyncio.gather(
-        client.fetch_all(artifact_pb2.ListArtifactsRequest(), MAX_RESOURCES),
-        client.fetch_all(policy_pb2.ListPoliciesRequest(), MAX_RESOURCES),
-    )
-    versions = {
-        (artifact.spec.component, artifact.spec.version) for artifact in artifacts.artifacts
-    }
-    for policy in policies.policies:
-        versions.update(declared_versions(policy.spec).items())
+    site = await client.call(controller_pb2.GetSiteRequest())
+    versions: set[tuple[str, str]] = set()
+    # A list request without a domain is denied if the user has access to several separate subtrees.
+    for root in site.visible_domains:
+        artifacts, policies = await asyncio.gather(
+            client.fetch_all(
+                artifact_pb2.ListArtifactsRequest(domain=root, include_subtree=True), MAX_RESOURCES
+            ),
+            client.fetch_all(
+                policy_pb2.ListPoliciesRequest(domain=root, include_subtree=True), MAX_RESOURCES
+            ),
+        )
+        versions.update(
+            (artifact.spec.component, artifact.spec.version) for artifact in artifacts.artifacts
+        )
+        for policy in policies.policies:
+            versions.update(declared_versions(policy.spec).items())
     return sorted(f"{component}={version}" for component, version in versions if version)
