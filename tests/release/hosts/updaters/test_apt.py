@@ -286,7 +286,10 @@ def test_update_waits_for_the_dpkg_lock(
 
 def test_unrelated_packages_are_rejected(updater: Updater, place: Path) -> None:
     other = package(place, "2.0", name="other")
-    assert updater.call("stage", other) == (REFUSED, "this is other=2.0\n")
+    assert updater.call("stage", other) == (
+        REFUSED,
+        "the artifact contains other=2.0, expected gateway=2.0\n",
+    )
     assert updater.call("stage", Target("3.0", other.payload))[0] == REFUSED
     assert updater.call("stage", Target("3.0", other.config))[0] == REFUSED
 

@@ -279,7 +279,7 @@ def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
     refusal = 'stage: the release does not list the value "image" in allowed-values'
     assert application.bring_to(shop.release("3"), image="x") == (UpdateState.FAILED, refusal)
     shop.more_manifest = 'environment = { NAMESPACE = "other" }'
-    assert "another NAMESPACE" in application.bring_to(shop.release("2"))[1]
+    assert "a different NAMESPACE" in application.bring_to(shop.release("2"))[1]
 
     assert application.end("removed") == done
     assert not shop.run("kubectl get deployments,secrets")

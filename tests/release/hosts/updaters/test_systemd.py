@@ -95,7 +95,7 @@ def test_unit_starts_at_boot(updater: Updater, machine: Machine) -> None:
 def test_crashing_version_is_detected(updater: Updater, place: Path, old: Target) -> None:
     updater.do("stage", "apply", target=release(place, "2.0", CRASHES))
     wait_until(lambda: updater.inspect()["health"] == "failed", "systemd gives up")
-    assert updater.inspect()["reason"] == "the unhealth check failed: exit-code"
+    assert updater.inspect()["reason"] == "the unit is failed: exit-code"
     # systemd would refuse to start it now.
     updater.do("rollback", target=old)
     wait_until(lambda: is_running(updater, "1.0"), "the old version runs again")
