@@ -238,7 +238,7 @@ def _format_retention(retention: controller_pb2.RetainedHistory, domains: Contai
     if retention.domain and retention.domain not in domains:
         subject += " (not in the domain tree)"
     if retention.hold:
-        return f"{subject}: retention hold in effect; deletion is suspended"
+        return f"{subject}: retention hold; deletion is suspended"
     return f"{subject}: reports {retention.reports_days:g}d, state {retention.state_days:g}d"
 
 
