@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controller.replica.replica import Replica
-from federation.events.chain import REMOVED
+from federation.events.chain import PRUNED_EVENT
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import conflict_pb2, node_pb2
@@ -280,7 +280,7 @@ def test_a_compacted_common_version_is_reported(
     async def read_compacted(*arguments: Any) -> Any:
         commits = await read_commits(*arguments)
         for run in (run for commit in commits for run in commit.runs):
-            run.events[:] = [REMOVED if b"depot" in raw else raw for raw in run.events]
+            run.events[:] = [PRUNED_EVENT if b"depot" in raw else raw for raw in run.events]
         return commits
 
     monkeypatch.setattr(Replica, "read_commits", read_compacted)
