@@ -166,7 +166,7 @@ def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(
     call(helm, "install", "without", *chart)
     assert "ReadWriteMany" not in call(helm, "get", "manifest", "without", *cluster)
     added = subprocess.run([helm, "upgrade", "without", *chart, shared], capture_output=True)
-    assert b"cannot be added to a release" in added.stderr
+    assert b"cannot be added to an existing release" in added.stderr
 
 
 def secrets_in(manifest: str) -> list[str]:
