@@ -185,7 +185,7 @@ def quarantined() -> lifecycle_pb2.LifecycleState:
 
 
 def release(**fields: Any) -> TransitionRequest:
-    return TransitionRequest(LifecycleTrigger.RELEASE_FROM_QUARANTINE, "mended", **fields)
+    return TransitionRequest(LifecycleTrigger.RELEASE_FROM_QUARANTINE, "repaired", **fields)
 
 
 def test_release_requires_a_new_verification_or_an_override() -> None:

@@ -34,7 +34,7 @@ V4 = {"type": "CVSS_V4", "score": "CVSS:4.0/AV:N/AC:L/AT:N/PR:N/UI:N/VC:H/VI:H/V
         (record("x_1", schema_version="2.0.0"), "schema_version: "),
         (record("x_1", aliases="CVE-2099-1"), "aliases: expected a list"),
         (record("x_1", affected("PyPI", "", "introduced=0")), "package.name: "),
-        (record("x_1", affected("PyPI", "oak", "mended=1")), "'mended' is not one of"),
+        (record("x_1", affected("PyPI", "oak", "patched=1")), "'patched' is not one of"),
         (record("x_1", *[OAK] * (MAX_EVENTS + 1)), "oak has more than"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
