@@ -75,7 +75,8 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
 async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     """Returns the badge count for each menu entry in a domain's subtree.
 
-    Zero counts are omitted, and unknown counts are "?". Returns an empty dictionary if an RPC fails.
+    Zero counts are omitted, and unknown counts are "?". If a subdomain is disconnected, the counts include its last
+    known values, so they end with "*" and are shown even if they are zero. Returns an empty dictionary if an RPC fails.
     """
     with suppress(ClientError):
         # Check access first, so that polling does not fill the audit log with denied requests.
@@ -85,13 +86,14 @@ async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
 
 
 async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
-    site, reply, attention, pending = await asyncio.gather(
+    site, reply, subtree, attention, pending = await asyncio.gather(
         client.call(controller_pb2.GetSiteRequest()),
         client.call(
             domain_pb2.GetDomainRequest(
                 name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
             )
         ),
+        client.fetch_all(domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True)),
         client.call(
             attention_pb2.ListAttentionItemsRequest(
                 domain=domain,
@@ -118,9 +120,13 @@ async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     if site.domain not in reply.domain.path:
         # A controller has only partial data for domains outside its own subtree.
         return dict.fromkeys(counts, "?")
-    labels = {entry: format_number(count) for entry, count in counts.items() if count}
+    is_stale = any(subdomain.HasField("unreachable_since_time") for subdomain in subtree.domains)
+    marker = "*" if is_stale else ""
+    labels = {
+        entry: format_number(count) + marker for entry, count in counts.items() if count or is_stale
+    }
     if pending.next_page_token:
-        labels["enrollments"] = f"{len(pending.enrollments)}+"
+        labels["enrollments"] = f"{len(pending.enrollments)}+{marker}"
     if reply.domain.HasField("unreachable_since_time"):
         labels |= dict.fromkeys(("nodes", "enrollments", "conflicts"), "?")
     if not attention.complete:

@@ -166,3 +166,33 @@ def test_menu_counts_are_unknown_for_a_disconnected_zone(fleet: Fleet) -> None:
 
     page = console_page(fleet, "/", selected_domain="zone")
     assert re.findall(r'id="count-(\w+)">\?', page.text) == ["nodes", "enrollments", "conflicts"]
+
+
+def test_menu_marks_counts_that_include_a_disconnected_subdomain(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.add_node("n1", zone)
+    fleet.advance(seconds=30)
+    assert console_page(fleet, "/menu-counts?domain=global").json()["nodes"] == "1"
+    assert 'id="stale-counts" hidden>' in console_page(fleet, "/").text
+
+    fleet.partition(zone)
+    fleet.advance(seconds=400)
+
+    counts = console_page(fleet, "/menu-counts?domain=global").json()
+    assert (counts["nodes"], counts["enrollments"], counts["conflicts"]) == ("1*", "0*", "0*")
+    page = console_page(fleet, "/").text
+    assert re.search(r'id="count-nodes"><[^>]+>1</span>\*', page)
+    assert 'id="stale-counts">' in page
+
+
+def test_recent_outages_indicate_gaps_in_a_site_history(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    fleet.add_controller("zone", region)
+    fleet.advance(seconds=30)
+    assert "Incomplete" not in console_page(fleet, "/domains/global/outages").text
+
+    fleet.partition(region)
+    fleet.advance(seconds=400)
+
+    page = console_page(fleet, "/domains/global/outages").text
+    assert "Incomplete for zone: recent outages may be missing" in page

@@ -65,13 +65,15 @@ async def show_outages(
         key=lambda site: not site.unreachable_since_time.seconds,
     )
     site_page = paginate(sites, query, SITE_COLUMNS, key="sites")
+    site_outages, sites_by_gap = await _list_recent_outages(client, site_page.rows)
     values = {
         "domain": domain,
         "by": max_start_time,
         "outages": outages,
         "decisions": decisions,
         "sites": site_page,
-        "site_outages": await _list_recent_outages(client, site_page.rows),
+        "site_outages": site_outages,
+        "sites_by_gap": sites_by_gap,
     }
     # Live updates are off, because the controller has to read older entries from its event log.
     return PageView("outages", "Outages", values, domain, is_live=False)
@@ -79,12 +81,21 @@ async def show_outages(
 
 async def _list_recent_outages(
     client: AsyncClient, sites: Sequence[domain_pb2.Domain]
-) -> list[tuple[str, outage_pb2.Outage]]:
-    """Returns the sites' latest unplanned outages with their domain IDs: ongoing outages first, then newest first."""
+) -> tuple[list[tuple[str, outage_pb2.Outage]], dict[str, list[str]]]:
+    """Returns the sites' latest unplanned outages, and the IDs of the sites that each gap in the history affects.
+
+    Each outage is paired with its domain ID. Ongoing outages come first, then the newest.
+    """
     rows: list[tuple[str, outage_pb2.Outage]] = []
+    sites_by_gap: dict[str, list[str]] = {}
     for site in sites:
-        request = outage_pb2.ListOutagesRequest(
-            name=site.name, unplanned=True, page_size=OUTAGES_PER_SITE
+        reply = await client.call(
+            outage_pb2.ListOutagesRequest(
+                name=site.name, unplanned=True, page_size=OUTAGES_PER_SITE
+            )
         )
-        rows += [(site.id, outage) for outage in (await client.call(request)).outages]
-    return sorted(rows, key=lambda row: (row[1].HasField("end_time"), -row[1].start_time.seconds))
+        rows += [(site.id, outage) for outage in reply.outages]
+        for gap in reply.gaps:
+            sites_by_gap.setdefault(gap, []).append(site.id)
+    rows.sort(key=lambda row: (row[1].HasField("end_time"), -row[1].start_time.seconds))
+    return rows, sites_by_gap

@@ -59,6 +59,7 @@ async function updateMenuCounts(menu) {
     .then((response) => response.json())
     .catch(() => ({}));
   for (const label of menu.querySelectorAll(".count")) label.textContent = counts[label.id.replace("count-", "")] ?? "";
+  menu.querySelector("#stale-counts").hidden = !Object.values(counts).join().includes("*");
 }
 
 // Prefill an empty time picker with the current UTC time, so that the user only has to adjust it.
