@@ -81,6 +81,12 @@ def normalize_numbers(value: Any) -> Any:
     return int(value) if is_exact else value
 
 
+def quote_truncated(value: object, max_chars: int = 80) -> str:
+    """Returns `repr(value)` for an error message. Any text after `max_chars` is replaced with a truncation marker."""
+    text = repr(value)
+    return text if len(text) <= max_chars else f"{text[:max_chars]}... (truncated)"
+
+
 def format_count(number: int, noun: str) -> str:
     """Formats a count with a singular or plural noun: "1 node", "2 nodes", "2 batches"."""
     plural_suffix = "" if number == 1 else "es" if noun.endswith("ch") else "s"

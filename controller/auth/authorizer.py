@@ -25,6 +25,7 @@ from controller.fleet.state_view import forwarded_from
 from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS, RETIREMENT
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
+from souverix.trust.principals import is_member
 
 #: Maximum number of domains or roles listed in an error message.
 MAX_LISTED_DOMAINS = 5
@@ -208,6 +209,8 @@ class Authorizer:
         )
         message = f"{action.lstrip('/')} {explanation}"
         denial = _access_denied(action, principal.principal, message, role, domain)
+        if not is_member(principal.principal):
+            denial.metadata["next_step"] = "authenticate with a user certificate or an OIDC token"
         if denied_domains and not domain:
             denial.hidden_domain = denied_domains[0]
         return denial
@@ -216,6 +219,11 @@ class Authorizer:
         self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool
     ) -> str:
         """Describes the missing role and how to obtain it. `domain` is empty if no domain is to be revealed."""
+        if not is_member(principal.principal):
+            return (
+                f"requires the {role.label} role, but {principal.principal} is not a user and cannot be "
+                "granted roles"
+            )
         scope_text = (
             f"in domain {domain}"
             if domain

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from souverix.dial.proxies import httpx_options
+from souverix.formatting import quote_truncated
 from souverix.settings.addresses import is_private_url
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import FilesUnusable
@@ -121,10 +122,12 @@ class FetchedKeys:
             raise _FetchFailed(f"{url} did not return a valid OIDC discovery document") from error
         if issuer != self._issuer:
             raise _FetchFailed(
-                f"issuer {issuer!r:.200} in the discovery document does not match access.oidc.issuer"
+                f"issuer {quote_truncated(issuer, 200)} in the discovery document does not match access.oidc.issuer"
             )
         if not is_private_url(keys_url):
-            raise _FetchFailed(f"the provider's jwks_uri {keys_url!r:.200} does not use TLS")
+            raise _FetchFailed(
+                f"the provider's jwks_uri {quote_truncated(keys_url, 200)} does not use TLS"
+            )
         return await _get(keys_url, self._tls)
 
 
@@ -133,7 +136,7 @@ async def _get(url: str, tls: ssl.SSLContext) -> bytes:
     import httpx
 
     if not 0 <= (httpx.URL(url).port or 0) <= MAX_PORT:  # httpx does not check the range.
-        raise _FetchFailed(f"URL {url!r:.200} has an invalid port")
+        raise _FetchFailed(f"URL {quote_truncated(url, 200)} has an invalid port")
     async with (
         httpx.AsyncClient(verify=tls, timeout=TIMEOUT_S, **httpx_options(url, os.environ)) as http,
         http.stream("GET", url, headers={"Accept-Encoding": "identity"}) as response,

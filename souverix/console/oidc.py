@@ -16,6 +16,7 @@ from urllib.parse import quote, urlencode
 import httpx
 import jwt
 
+from souverix.formatting import quote_truncated
 from souverix.trust.errors import TrustError
 from souverix.trust.tokens import parse_keys
 
@@ -170,7 +171,7 @@ class OidcClient:
             document = _read_json(await self._request("GET", url))
             if document.get("issuer") != self._issuer:
                 raise SignInFailed(
-                    f"the OIDC provider reports issuer {document.get('issuer')!r:.200}, which does not "
+                    f"the OIDC provider reports issuer {quote_truncated(document.get('issuer'), 200)}, which does not "
                     "match sign_in.issuer"
                 )
             names = ("authorization_endpoint", "token_endpoint", "jwks_uri")

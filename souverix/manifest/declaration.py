@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Annotated, Any
 
+from souverix.formatting import quote_truncated
 from souverix.settings.applications import Environment
 from souverix.settings.config_files import FILES_KEY, MANIFEST_FILE, MAX_FILES, Command
 from souverix.settings.declaration import Rule, from_table, max_entries
@@ -90,7 +91,7 @@ def split_configuration(configuration: Mapping[str, Any]) -> tuple[dict[str, str
     templates = {path: text for path, text in (files or {}).items() if text is not None}
     for path, text in templates.items():
         if not _PATH.accepts(path):
-            raise ValueError(f"{FILES_KEY}: {path!r:.80} must be {_PATH.expected}")
+            raise ValueError(f"{FILES_KEY}: {quote_truncated(path)} must be {_PATH.expected}")
         if not isinstance(text, str):
             raise ValueError(f"{FILES_KEY}: the template for {path} must be a string")
     return merge_templates({}, templates, None), values

@@ -15,6 +15,8 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
 
+from souverix.formatting import quote_truncated
+
 T = TypeVar("T")
 
 
@@ -130,5 +132,5 @@ def _validate_value(type_hint: Any, value: Any, prefix: str, default: object = M
     else:
         violations = [rule.expected for rule in rules if not rule.accepts(value)]
     if violations:
-        raise ValueError(f"{prefix} is {value!r:.80}, but must be {violations[0]}")
+        raise ValueError(f"{prefix} is {quote_truncated(value)}, but must be {violations[0]}")
     return value

@@ -306,3 +306,44 @@ def test_audit_timestamp_always_includes_milliseconds(fleet: Fleet) -> None:
     fleet.root.ctl("create policy global/radio --config app:channel=36 --yes")
 
     assert ".000Z " in fleet.root.ctl("get audit --action create --limit 1").out
+
+
+def test_aborting_a_stable_revision_reports_that_it_was_not_aborted(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")
+    fleet.advance(seconds=30)
+    fleet.root.ctl("rollout pause global/sip")
+
+    result = fleet.root.ctl("rollout abort global/sip")
+
+    assert "rollout global/sip was not aborted" in result.out
+    assert "already stable" in result.out
+    assert "souverixctl rollout undo global/sip" in result.err
+
+
+def test_self_approval_error_suggests_another_approver(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/sip --config app:port=1 --needs-approval --yes")
+
+    error = fleet.root.ctl("rollout approve global/sip", code=ExitCode.DENIED).err
+
+    assert "ask a user who is not an author" in error
+    assert "whoami" not in error
+
+
+def test_describe_command_shows_an_action_without_parameters(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    command = fleet.root.ctl("command apply-desired n1 -o json").json["command"]["id"]
+
+    assert "action:\n  apply desired state\n" in fleet.root.ctl("describe command", command).out
+
+
+def test_drift_explanation_is_printed_as_indented_lines(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    fleet.root.ctl("create policy global/sip --config app:port=1 --yes")
+    fleet.advance(seconds=5)
+
+    value = fleet.root.ctl("describe node n1 --why drift").out.partition("\n\n")[0]
+
+    assert value.startswith("drift:\n  ")
+    assert "field: port" in value
+    assert '{"' not in value

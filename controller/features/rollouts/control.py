@@ -160,4 +160,5 @@ def _require_second_user(principal: str, authors: Collection[str], name: str) ->
         raise AccessDenied(
             f"{principal} is an author of this change to {name}; another user must approve it",
             principal=principal,
+            next_step="ask a user who is not an author to review and approve the change",
         )

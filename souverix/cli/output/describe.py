@@ -76,20 +76,24 @@ def _repeated_lines(label: str, field: FieldDescriptor, values: Any, depth: int)
     if text is not None:
         return
     for value in values:
-        lines = list(_message_lines(value, depth + 2))
+        lines = list(format_message(value, depth + 2))
         yield f"{indent}{INDENT}- {lines[0].lstrip() if lines else '(empty)'}"
         yield from lines[1:]
 
 
 def _field_lines(label: str, field: FieldDescriptor, value: Any, depth: int) -> Iterator[str]:
     text = format_scalar(field, value)
-    lines = list(_message_lines(value, depth + 1)) if text is None else []
+    lines = list(format_message(value, depth + 1)) if text is None else []
     if text is not None or lines:
         yield f"{INDENT * depth}{label}:{'' if text is None else f' {text}'}"
         yield from lines
+    elif field.containing_oneof and len(field.containing_oneof.fields) > 1:
+        # An empty message still shows which alternative of a oneof is set.
+        yield f"{INDENT * depth}{label}"
 
 
-def _message_lines(value: Message, depth: int) -> Iterator[str]:
+def format_message(value: Message, depth: int) -> Iterator[str]:
+    """Yields a message's lines, indented by `depth` levels. JSON values are formatted as YAML."""
     if isinstance(value, (Struct, Value, ListValue)):
         for line in write_yaml(normalize_numbers(MessageToDict(value))).splitlines():
             yield f"{INDENT * depth}{escape_unprintable(line)}"

@@ -218,7 +218,7 @@ async def test_explanation_shows_the_value_from_each_source(
     controller.on(node_pb2.ExplainNodeRequest, reply)
     why = ("describe", "node", "n1", "--why", "components.app.configuration.log")
     ran = await ctl(*why, "--server", await serve(controller))
-    for shown in ('configuration.log: {"files": 3}', 'log={"files": 3}', "log=null"):
+    for shown in ("configuration.log:\n  files: 3\n", 'log={"files": 3}', "log=null"):
         assert shown in ran.out
 
 

@@ -98,3 +98,11 @@ def test_invalid_value_is_rejected_with_its_location(table: dict[str, object], s
     with pytest.raises(ValueError) as refused:  # noqa: PT011 - its text is compared below
         from_table(Room, {"name": "a", **table} if table else {})
     assert says in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("length", "shown"), [(78, r"'x{78}'"), (200, r"'x{79}\.\.\. \(truncated\)")]
+)
+def test_error_marks_a_truncated_value(length: int, shown: str) -> None:
+    with pytest.raises(ValueError, match=f"is {shown}, but must be"):
+        from_table(Room, {"name": "a", "doors": "x" * length})

@@ -29,6 +29,7 @@ from souverix.cli.commands.fleet.nodes import (
     format_last_seen,
     format_trust_score,
 )
+from souverix.cli.output.describe import format_message
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time
@@ -492,8 +493,13 @@ def _explain_field(session: Session, request: node_pb2.ExplainNodeRequest) -> No
     reply = session.connection.call(request)
 
     def show() -> None:
-        value = _format_value(MessageToDict(reply.value)) if reply.HasField("value") else "not set"
-        session.output.line(f"{reply.field}: {value}")
+        if reply.value.struct_value.fields or reply.value.list_value.values:
+            session.output.line(f"{reply.field}:")
+            for line in format_message(reply.value, depth=1):
+                session.output.line(line)
+        else:
+            value = MessageToDict(reply.value) if reply.HasField("value") else "not set"
+            session.output.line(f"{reply.field}: {_format_value(value)}")
         session.output.line()
         columns = {
             **EXPLANATION_COLUMNS,

@@ -196,10 +196,13 @@ def _add_control_command(
             present_write(session, reply, f"job {short_name} {outcome}")
         elif verb == "abort" and reply.revision == reply.rollout.stable_revision:
             present_write(
-                session, reply, f"rollout {short_name} paused (revision {reply.revision})"
+                session,
+                reply,
+                f"rollout {short_name} was not aborted: revision {reply.revision} is already stable, "
+                "so the rollout is only paused",
             )
             session.output.warn(
-                "no nodes will roll back, because this revision is already the stable revision; use "
+                "no nodes will roll back; to roll back a stable revision, use "
                 f"`souverixctl rollout undo {short_name}`"
             )
         else:

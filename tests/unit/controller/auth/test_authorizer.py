@@ -273,3 +273,16 @@ def test_everything_is_allowed_when_rbac_is_disabled(federation: Federation) -> 
     assert all(
         allowed(authorizer, method, request_of(method, ZONE), alice()) for method in FOR_USERS
     )
+
+
+@pytest.mark.parametrize("principal", ["relay:r1", "node:n1", "controller:c1"])
+def test_denial_does_not_suggest_granting_a_role_to_a_machine(
+    federation: Federation, principal: str
+) -> None:
+    method, caller = "/souverix.v1.NodeService/ListNodes", Caller(principal, "test", None, (), ROOT)
+
+    with pytest.raises(AccessDenied, match=f"{principal} is not a user") as denial:
+        federation.authorizer.authorize(method, request_of(method, ZONE), caller)
+
+    assert "role-binding" not in str(denial.value)
+    assert "user certificate" in denial.value.metadata["next_step"]
