@@ -36,13 +36,13 @@ def format_duration(seconds: float) -> str:
         return f"-{format_duration(-seconds)}"
     if seconds == 0:
         return "0"
-    unit = _unit_for(seconds) if seconds >= 1 else "ms"
+    unit = _choose_unit(seconds) if seconds >= 1 else "ms"
     return f"{seconds / _UNITS_S[unit]:.2f}".rstrip("0").rstrip(".") + unit
 
 
 def format_whole_duration(seconds: float) -> str:
     """Formats a non-negative duration, rounded down to a whole number of one unit: "45s", "17h"."""
-    unit = _unit_for(seconds)
+    unit = _choose_unit(seconds)
     return f"{int(seconds / _UNITS_S[unit])}{unit}"
 
 
@@ -52,7 +52,7 @@ def format_exact_duration(seconds: float) -> str:
     return f"{seconds / _UNITS_S[unit]:g}{unit}"
 
 
-def _unit_for(seconds: float) -> str:
+def _choose_unit(seconds: float) -> str:
     return next(unit for unit, threshold_s in _THRESHOLDS_S.items() if seconds >= threshold_s)
 
 

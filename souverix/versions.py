@@ -60,7 +60,7 @@ def read_version(text: str) -> Version | None:
     )
 
 
-def version_difference(desired: str, actual: str) -> VersionDifference | None:
+def get_version_difference(desired: str, actual: str) -> VersionDifference | None:
     """Returns how the actual version differs from the desired version, or None if they match.
 
     Component names are compared only if both versions have one, and build metadata only if the desired version has it.
@@ -104,7 +104,7 @@ def is_downgrade(running_version: str, desired_version: str) -> bool:
             return bool(Version.from_string(desired_version) < Version.from_string(running_version))
         except ValueError:
             return False
-    difference = version_difference(desired_version, running_version)
+    difference = get_version_difference(desired_version, running_version)
     old_version, new_version = read_version(running_version), read_version(desired_version)
     if not (difference and old_version and new_version) or difference.impact != "ahead_of_desired":
         return False
@@ -137,7 +137,7 @@ def explain_irreversible(
         return is_downgrade(newer, older) or (was_replaced and not is_downgrade(older, newer))
 
     for version, reason in sorted(irreversible_versions.items()):
-        is_reached = version_difference(version, running_version) is None or precedes(
+        is_reached = get_version_difference(version, running_version) is None or precedes(
             version, running_version
         )
         if is_reached and precedes(desired_version, version):

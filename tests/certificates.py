@@ -58,7 +58,7 @@ class CertificateTree:
         name: str,
         *,
         at: datetime | None = None,
-        life: timedelta | None = None,
+        lifetime: timedelta | None = None,
         into: Path | None = None,
         authority: IssuingCa | None = None,
         renewed_from: x509.Certificate | None = None,
@@ -74,7 +74,7 @@ class CertificateTree:
             kind,
             name,
             at or self.made_at,
-            life=life,
+            lifetime=lifetime,
             servers=servers,
             renewed_from=renewed_from,
         )

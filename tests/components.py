@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1.node_pb2 import ActualState, ComponentSpec, ComponentState, DesiredState
 from souverix.v1.policy_pb2 import PolicySpec
 
@@ -33,7 +33,7 @@ def running_app(
     state = ComponentState(name=APP, version=version, configuration=configuration, **fields)
     if configuration is not None:
         state.configuration.SetInParent()
-        state.config_hash = configuration_hash(state.configuration)
+        state.config_hash = compute_configuration_hash(state.configuration)
     return [state]
 
 

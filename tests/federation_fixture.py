@@ -137,7 +137,7 @@ class MemoryController:
 
     def go_on_after(self, incarnation: int) -> None:
         """Continues with a later incarnation. First appends again what only this log had."""
-        incarnation = max(incarnation + 1, self.state.own_incarnation())
+        incarnation = max(incarnation + 1, self.state.get_own_incarnation())
         self.identity = Identity(self.name, self.identity.domain, incarnation)
         while due := self.state.reappend_queue.next_offsets(2):
             commits = [self.commits[offset] for offset in due]
@@ -271,7 +271,7 @@ class MemoryController:
             declare_domain(
                 lambda d, s, a, body: proposal.write(d, s, a, body, principal="user:test"),
                 declaration,
-                self.state.authority.term_of(parent),
+                self.state.authority.get_term(parent),
                 self.now_ms,
             )
 

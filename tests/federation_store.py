@@ -102,7 +102,7 @@ def contents(state: FederationState) -> dict[str, object]:
         "evidence": state.evidence,
         "blocked": state.blocked,
         "authority": state.authority.records,
-        "tenure": state.term_start_stamps,
+        "tenure": state.term_start_timestamps,
         "highest terms": state.authority.highest_terms,
         "keys": sorted(g.SerializeToString() for g in state.keys.grants()),
         "successions": sorted(s.SerializeToString() for s in state.keys.successions()),

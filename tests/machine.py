@@ -205,7 +205,9 @@ class Machine:
 
     def _is_up(self) -> bool:
         assert self._process.poll() is None, self._log.read_text()
-        started = [Path(f"/proc/{pid}/comm").read_text() for pid in children_of(self._process.pid)]
+        started = [
+            Path(f"/proc/{pid}/comm").read_text() for pid in list_children(self._process.pid)
+        ]
         return started == ["systemd\n"] and (
             self.call("systemctl", "is-active", "basic.target").returncode == 0
         )
@@ -213,13 +215,13 @@ class Machine:
     @property
     def enter(self) -> tuple[str, ...]:
         """The words before a command that runs it within the machine."""
-        (init,) = children_of(self._process.pid)
+        (init,) = list_children(self._process.pid)
         return ("nsenter", "--all", f"--target={init}")
 
     @property
     def root(self) -> Path:
         """Where this machine sees its files."""
-        (init,) = children_of(self._process.pid)
+        (init,) = list_children(self._process.pid)
         return Path(f"/proc/{init}/root")
 
     def call(self, *command: str | Path) -> subprocess.CompletedProcess[str]:
@@ -263,6 +265,6 @@ def is_populated(group: Path) -> bool:
     return "populated 1" in group.joinpath("cgroup.events").read_text()
 
 
-def children_of(pid: int) -> list[str]:
+def list_children(pid: int) -> list[str]:
     """Returns the ids of a process's children."""
     return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()

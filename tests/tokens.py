@@ -58,7 +58,7 @@ class Provider:
         name: str = "alice",
         *,
         at: datetime | None = None,
-        life: timedelta = timedelta(minutes=10),
+        lifetime: timedelta = timedelta(minutes=10),
         key_id: str = "k1",
         header: Mapping[str, Any] | None = None,
         without: str = "",
@@ -71,7 +71,7 @@ class Provider:
             "aud": AUDIENCE,
             "sub": name,
             "iat": int(now.timestamp()),
-            "exp": int((now + life).timestamp()),
+            "exp": int((now + lifetime).timestamp()),
             "groups": ["noc"],
         } | claims
         said.pop(without, None)

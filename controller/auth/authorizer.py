@@ -73,8 +73,8 @@ class Authorizer:
 
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Drops the cached grants if a commit changed role bindings or the domain tree."""
-        if applied_commit.keys_for(*PERMISSION_ASPECTS) or any(
-            key.subject.startswith("bindings/") for key in applied_commit.keys_for(EXISTENCE)
+        if applied_commit.select_keys(*PERMISSION_ASPECTS) or any(
+            key.subject.startswith("bindings/") for key in applied_commit.select_keys(EXISTENCE)
         ):
             self._grants = None
             self.version += 1
@@ -120,7 +120,7 @@ class Authorizer:
         if denial := self.find_denial(method, rule.role, principal, domains, requested_domains):
             raise denial
 
-    def visibility_for(self, caller: Caller) -> DomainVisibility:
+    def build_visibility_predicate(self, caller: Caller) -> DomainVisibility:
         """Returns a predicate for whether the caller may read a domain's data.
 
         The predicate always uses the current permissions, so a long-running RPC can retain it.
@@ -159,9 +159,9 @@ class Authorizer:
         if denial is not None:
             raise denial
 
-    def highest_domain_with_role(self, role: Role, caller: Caller, domain: str) -> str:
+    def find_highest_domain_with_role(self, role: Role, caller: Caller, domain: str) -> str:
         """Returns the highest ancestor of `domain` in which the caller has `role`, or `domain` if there is none."""
-        path = self._state.authority.path_of(domain) or (domain,)
+        path = self._state.authority.get_path(domain) or (domain,)
         if not self.enforced:
             return path[0]
         grants, principal = self.grants(), self.resolve_principal(caller)
@@ -235,7 +235,7 @@ class Authorizer:
             f"requires the {role.label} role {scope_text}, but {principal.principal} has "
             f"{self._format_roles(principal)}"
         )
-        own_path = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
+        own_path = self._state.authority.get_path(self._own_domain) or (self._own_domain,)
         is_known_to_exist = domain in own_path or (
             domain and self._has_role(principal, Role.VIEWER, domain)
         )
@@ -254,7 +254,7 @@ class Authorizer:
         """Returns whether the principal has `role` in `domain`, or in this controller's domain if `domain` is
         unknown.
         """
-        is_known = self._state.authority.record_of(domain) is not None
+        is_known = self._state.authority.get_record(domain) is not None
         return self.grants().has_role(principal, role, domain if is_known else self._own_domain)
 
     def resolve_principal(self, caller: Caller) -> Principal:

@@ -39,7 +39,7 @@ class Principal(NamedTuple):
 def read_bindings(state_view: StateView) -> Iterator[tuple[str, Grant]]:
     """Yields a (member, grant) pair for every member of every active role binding."""
     state = committed_state(state_view)
-    for domain, subject in list(state.subjects_in_all_domains("bindings")):
+    for domain, subject in list(state.iter_subjects_in_all_domains("bindings")):
         winning_write = state_view.winner(Key(domain, subject, aspects.ROLE_BINDING))
         if winning_write is None or not exists(state_view, domain, subject):
             continue

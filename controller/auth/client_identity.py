@@ -26,7 +26,7 @@ from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.auth.key_proofs import extract_proofs, has_valid_key_proof
 from controller.config.moves import PastMove
-from controller.fleet.revocation.targets import CertificateRef, certificate_refs
+from controller.fleet.revocation.targets import CertificateRef, iter_certificate_refs
 from controller.fleet.state_view import StateView
 from controller.fleet.trust import (
     WithdrawnCa,
@@ -43,8 +43,8 @@ from federation.state.retirement import retirement_message
 from federation.state.state import FederationState
 from souverix.trust.certificates import (
     certificate_identity,
-    certificate_key_hash,
     check_issued,
+    compute_certificate_key_hash,
     find_issuer,
     fingerprint,
     parse_der,
@@ -75,12 +75,12 @@ _IssuerKey = tuple[str, Kind, bytes]
 _IDENTITY: ContextVar[VerifiedIdentity | None] = ContextVar("identity", default=None)
 
 
-def current_identity() -> VerifiedIdentity | None:
+def get_current_identity() -> VerifiedIdentity | None:
     """Returns the verified identity of the current RPC's caller, or None without TLS."""
     return _IDENTITY.get()
 
 
-def current_client() -> ClientIdentity | None:
+def get_current_client() -> ClientIdentity | None:
     """Returns the certificate identity of the current RPC's caller, or None without TLS.
 
     Raises `ClientRejected` if the caller authenticated with a token.
@@ -97,7 +97,7 @@ def current_client() -> ClientIdentity | None:
 
 def check_client(kind: Kind, name: str, domain: str) -> None:
     """Raises `ClientRejected` unless the client certificate matches the given identity. Does nothing without TLS."""
-    client = current_client()
+    client = get_current_client()
     if client is None:
         return
     identity = client.identity
@@ -323,12 +323,16 @@ class CertificateAuthenticator:
             return local_cas
         # While a rebuilt controller resyncs its event log, the log still lists the CA of the replaced host.
         is_resyncing = domain == self._own_domain and self._awaits_own_grant()
-        if is_resyncing and local_cas and trust.is_foreign_key(certificate_key_hash(local_cas[0])):
+        if (
+            is_resyncing
+            and local_cas
+            and trust.is_foreign_key(compute_certificate_key_hash(local_cas[0]))
+        ):
             return local_cas
         roots = trust.roots or [ca for ca in local_cas if certificate_identity(ca).is_root]
         return [ca for ca in (*trust.certificates, *roots) if not trust.is_withdrawn(ca)]
 
-    def withdrawn_issuer(self, der: bytes) -> WithdrawnCa | None:
+    def find_withdrawn_issuer(self, der: bytes) -> WithdrawnCa | None:
         """Returns the withdrawn CA that issued a certificate, or None if there is none or `der` is malformed."""
         with contextlib.suppress(CertificateRejected):
             certificate = parse_der(der)
@@ -370,9 +374,9 @@ class CertificateAuthenticator:
             certificate.not_valid_before_utc,
             certificate.not_valid_after_utc,
             # A withdrawn CA may also be revoked. Omit it from the chain, so that its nodes can still recover.
-            tuple(certificate_refs(chain))[: None if issuer_override is None else 1],
+            tuple(iter_certificate_refs(chain))[: None if issuer_override is None else 1],
             get_lineage(certificate),
-            certificate_key_hash(issuer),
+            compute_certificate_key_hash(issuer),
         )
 
     def _find_issuer(
@@ -394,7 +398,7 @@ class CertificateAuthenticator:
         try:
             return check_issued(certificate, trusted_cas, verify_time)
         except CertificateRejected as error:
-            withdrawn_ca = self.withdrawn_issuer(to_der(certificate))
+            withdrawn_ca = self.find_withdrawn_issuer(to_der(certificate))
             if error.reason is not Reason.UNKNOWN_ISSUER or withdrawn_ca is None:
                 raise
             ca_status = "withdrawn" if withdrawn_ca.compromised_ms is None else "compromised"
@@ -431,7 +435,7 @@ class CertificateAuthenticator:
             ),
         )
 
-    def active_clients(self) -> list[ClientIdentity]:
+    def get_active_clients(self) -> list[ClientIdentity]:
         """Returns the client identity of every active RPC."""
         return self._calls.identities()
 
@@ -443,12 +447,12 @@ class CertificateAuthenticator:
 
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Rechecks the active RPCs whose credentials a commit may have invalidated."""
-        if applied_commit.keys_for(CERTIFICATE_AUTHORITY):
+        if applied_commit.select_keys(CERTIFICATE_AUTHORITY):
             self.recheck()
-        elif applied_commit.keys_for(REVOCATION, RETIREMENT):
+        elif applied_commit.select_keys(REVOCATION, RETIREMENT):
             self._recheck_calls()
         elif nodes := {
-            key.subject.partition("/")[2] for key in applied_commit.keys_for(TPM_BINDING)
+            key.subject.partition("/")[2] for key in applied_commit.select_keys(TPM_BINDING)
         }:
             self._calls.recheck(only=lambda client: client.identity.name in nodes)
 
@@ -464,11 +468,11 @@ def build_trust_bundle(state_view: StateView, credentials: Credentials) -> Trust
     if not has_rotated(state_view, domain):
         return None
     bundle, trust = TrustBundle(), read_domain_trust(state_view, domain)
-    own_keys = [certificate_key_hash(ca) for ca in credentials.ca_chain]
+    own_keys = [compute_certificate_key_hash(ca) for ca in credentials.ca_chain]
     # During a rotation, the controller issues from the new CA before its own certificate has been reissued. Its own
     # chain is outdated until then and must not be distributed.
     if not (trust and trust.is_rotating) or own_keys[0] in map(
-        certificate_key_hash, trust.certificates[:1]
+        compute_certificate_key_hash, trust.certificates[:1]
     ):
         bundle.authorities.extend(
             to_der(certificate)
@@ -502,7 +506,7 @@ def set_current_identity(identity: VerifiedIdentity) -> None:
 
 @contextlib.contextmanager
 def identity_scope(identity: VerifiedIdentity | None = None) -> Iterator[None]:
-    """Scopes the value of `current_identity` to the block, which handles one RPC."""
+    """Scopes the value of `get_current_identity` to the block, which handles one RPC."""
     token = _IDENTITY.set(identity)
     try:
         yield

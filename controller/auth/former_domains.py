@@ -13,7 +13,11 @@ from controller.fleet.trust import DomainTrust, WithdrawnCa, read_domain_trust
 from federation.state.state import FederationState
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.certificates import certificate_identity, certificate_key_hash, find_issuer
+from souverix.trust.certificates import (
+    certificate_identity,
+    compute_certificate_key_hash,
+    find_issuer,
+)
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.moves import MAX_NOTICES
 
@@ -54,7 +58,7 @@ class FormerDomains:
         ):
             return None
         active_keys = {
-            certificate_key_hash(ca)
+            compute_certificate_key_hash(ca)
             for ca in current_trust.certificates
             if not current_trust.is_withdrawn(ca)
         }
@@ -63,7 +67,7 @@ class FormerDomains:
             [
                 former_ca
                 for former_ca in former_trust.certificates
-                if certificate_key_hash(former_ca) in active_keys
+                if compute_certificate_key_hash(former_ca) in active_keys
             ],
         )
 
@@ -78,7 +82,7 @@ class FormerDomains:
             *(
                 withdrawn_by_key[key]._replace(certificate=ca)
                 for ca in former_trust.certificates
-                if (key := certificate_key_hash(ca)) in withdrawn_by_key
+                if (key := compute_certificate_key_hash(ca)) in withdrawn_by_key
             ),
         ]
 

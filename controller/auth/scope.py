@@ -96,16 +96,16 @@ def affected_domains(
         case ScopeRule.LISTED:
             return {request.domain} if request.domain else set()
         case ScopeRule.NAME:
-            return _resource_domains(request.name, state, own_domain, within_domain)
+            return _get_resource_domains(request.name, state, own_domain, within_domain)
         case ScopeRule.UPDATED:
-            return _resource_domains(
+            return _get_resource_domains(
                 updated_resource(request).name, state, own_domain, within_domain
             )
         case ScopeRule.NODE:
-            return _resource_domains(_node_name(request.node), state, own_domain)
+            return _get_resource_domains(_get_node_name(request.node), state, own_domain)
         case ScopeRule.NAME_AND_DOMAIN:
             return {
-                *_resource_domains(request.name, state, own_domain, within_domain),
+                *_get_resource_domains(request.name, state, own_domain, within_domain),
                 request.domain or own_domain,
             }
         case ScopeRule.PARENT:
@@ -113,7 +113,7 @@ def affected_domains(
         case ScopeRule.ITEMS:
             return _batch_domains(request.items, state, own_domain, within_domain)
         case ScopeRule.TARGETS:
-            return _target_domains(request.targets, state, own_domain)
+            return _get_target_domains(request.targets, state, own_domain)
 
 
 def explicit_domains(scope: ScopeRule, request: Any, own_domain: str) -> set[str]:
@@ -147,11 +147,11 @@ def updated_resource(request: Any) -> Any:
 
 def find_root_domain(state: FederationState, own_domain: str) -> str:
     """Returns the highest known ancestor of this controller's domain, or that domain itself if none is known."""
-    path = state.authority.path_of(own_domain)
+    path = state.authority.get_path(own_domain)
     return path[0] if path else own_domain
 
 
-def _resource_domains(
+def _get_resource_domains(
     name: str, state: FederationState, own_domain: str, within_domain: str = ""
 ) -> set[str]:
     """Returns the domains that contain a resource. Node names are resolved in the subtree `within_domain`, if given."""
@@ -164,7 +164,7 @@ def _resource_domains(
     return set(state.domains_of_subject.get(name, ())) or {UNKNOWN_DOMAIN}
 
 
-def _node_name(node: str) -> str:
+def _get_node_name(node: str) -> str:
     return node if node.startswith("nodes/") else f"nodes/{node}"
 
 
@@ -175,7 +175,7 @@ def _parent_domain(request: Any, state: FederationState, own_domain: str) -> str
         parent: str = request.spec.parent or own_domain
         return parent
     domain = request.name.removeprefix("domains/") if "name" in fields else request.domain
-    record = state.authority.record_of(domain)
+    record = state.authority.get_record(domain)
     return (record.parent or domain) if record is not None else UNKNOWN_DOMAIN
 
 
@@ -185,7 +185,7 @@ def _batch_domains(
     domains: set[str] = set()
     for item in items:
         if "update_mask" in item.DESCRIPTOR.fields_by_name:
-            domains |= _resource_domains(
+            domains |= _get_resource_domains(
                 updated_resource(item).name, state, own_domain, within_domain
             )
         else:
@@ -193,8 +193,8 @@ def _batch_domains(
     return domains or {own_domain}
 
 
-def _target_domains(targets: Any, state: FederationState, own_domain: str) -> set[str]:
+def _get_target_domains(targets: Any, state: FederationState, own_domain: str) -> set[str]:
     domains = {targets.domain} if targets.domain else set()
     for node in targets.nodes:
-        domains |= _resource_domains(_node_name(node), state, own_domain)
+        domains |= _get_resource_domains(_get_node_name(node), state, own_domain)
     return domains or {own_domain}

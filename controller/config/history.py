@@ -58,7 +58,7 @@ class HistorySection(HistoryRetention):
         """Whether a retention hold is set globally or for any domain."""
         return self.hold or any(section.hold for section in self.domains)
 
-    def retention_for(self, path: Sequence[str]) -> HistoryRetention:
+    def resolve_retention(self, path: Sequence[str]) -> HistoryRetention:
         """Returns the effective retention for a domain, given its path from the root domain."""
         retention: HistoryRetention = self
         for override in (

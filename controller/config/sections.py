@@ -394,7 +394,7 @@ class OidcSection:
             name_claim=self.name_claim,
             groups_claim=self.groups_claim,
             clock_skew=timedelta(seconds=self.clock_skew_s),
-            max_life=timedelta(seconds=self.max_lifetime_s),
+            max_lifetime=timedelta(seconds=self.max_lifetime_s),
         )
 
 

@@ -29,7 +29,7 @@ from controller.replica.continuity import get_witness_file
 from controller.replica.data_format import check_data_format
 from controller.replica.replica import Replica
 from controller.replica.tree_position import position_problems
-from controller.sync.strategy import EffectiveSyncStrategy, effective_sync_strategy
+from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.diagnosis.service import explain_unbindable, explain_unwritable
 from souverix.pkcs11.keys import Pkcs11Key
@@ -80,7 +80,7 @@ async def check_startup(config: ControllerConfig) -> StartupCheckResult:
                 key = host.issuer.current_ca().key if host.issuer else None
                 pkcs11_key = key if isinstance(key, Pkcs11Key) else None
                 return StartupCheckResult(
-                    credentials, effective_sync_strategy(replica), findings, pkcs11_key
+                    credentials, get_effective_sync_strategy(replica), findings, pkcs11_key
                 )
         except ConfigError as error:
             raise ConfigError(

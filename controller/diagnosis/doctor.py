@@ -210,7 +210,7 @@ def _test_parent(
     )
     findings = [
         *diagnose_destination(destination, service.environment, timeout_s),
-        _link_finding(link),
+        _build_link_finding(link),
     ]
     failure = first_failure(findings)
     is_unreachable = failure is not None and (failure.is_network_check or failure is findings[-1])
@@ -223,7 +223,7 @@ def _test_parent(
     return findings
 
 
-def _link_finding(link: controller_pb2.Peer | None) -> Finding:
+def _build_link_finding(link: controller_pb2.Peer | None) -> Finding:
     """Returns the diagnostic finding for the sync link to the parent."""
     if link is None:
         message = "only a running leader connects to the parent"

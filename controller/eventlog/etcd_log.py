@@ -411,7 +411,7 @@ class EtcdLog:
             reply = await self._etcd.range(self._layout.leadership)
         return reply.kvs[0].value.decode() if reply.kvs else None
 
-    async def token_floor(self) -> int:
+    async def get_token_floor(self) -> int:
         """Return a lower bound for the fencing tokens of the current and all future leaders. Raises `LogError`.
 
         The bound decreases only when etcd is restored from a snapshot.

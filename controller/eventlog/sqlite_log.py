@@ -270,7 +270,7 @@ class SqliteLog:
 
     async def current_leader(self) -> str | None:
         """Implements Log.current_leader."""
-        return await self._run(self._current_leader)
+        return await self._run(self._get_current_leader)
 
     async def _run(self, work: Callable[[], T]) -> T:
         """Run a blocking function on the log's worker thread, and translate its errors."""
@@ -503,7 +503,7 @@ class SqliteLog:
             self._check_leadership(Leadership(token))
         return token
 
-    def _current_leader(self) -> str | None:
+    def _get_current_leader(self) -> str | None:
         probe_lock = self._try_lock(fcntl.LOCK_SH)
         if probe_lock is not None:
             os.close(probe_lock)

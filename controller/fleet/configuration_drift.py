@@ -28,7 +28,7 @@ HASH_CACHE_SIZE = 1024
 MAX_CACHED_BYTES = 4096
 
 
-def configuration_hash(document: Struct) -> str:
+def compute_configuration_hash(document: Struct) -> str:
     """Returns the SHA-256 of the document's canonical JSON (RFC 8785), as "sha256:<hex>".
 
     Raises:

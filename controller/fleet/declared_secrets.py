@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from controller.fleet.revisions.history import PolicyHistory, histories_in
-from controller.fleet.state_view import exists, resource_name
+from controller.fleet.state_view import exists, get_resource_name
 from federation.events.aspects import JOB
 from federation.state.state import FederationState
 from souverix.trust.documents import struct_to_document
@@ -68,7 +68,7 @@ def secrets_in_domain(
             secret for spec in matching_specs for secret in iter_spec_secrets(spec)
         ):
             if (key := parse_key_name(ciphertext)) and matches_key(key):
-                resource = resource_name(domain, subject)
+                resource = get_resource_name(domain, subject)
                 yield Secret(
                     resource=resource,
                     domain=domain,
@@ -84,6 +84,6 @@ def _iter_declared_specs(
     for history in histories_in(state, domain):
         revisions = dict.fromkeys((history.latest, history.current, history.stable))
         yield history.subject, [revision.spec for revision in revisions if revision is not None]
-    for subject in state.subjects_of(domain, "jobs"):
+    for subject in state.iter_subjects(domain, "jobs"):
         if (job := JOB.read(state, domain, subject)) and exists(state, domain, subject):
             yield subject, [job.action.apply_config]

@@ -46,7 +46,7 @@ def changed_paths(old: Struct, new: Struct, prefix: Keys = ()) -> Iterator[Keys]
             yield *prefix, key
 
 
-def value_at(document: Struct, keys: Keys) -> Value:
+def get_value(document: Struct, keys: Keys) -> Value:
     """Returns the value at a path, or a null value if the path does not exist."""
     reached, value = _descend(document, keys)
     return value if value is not None and reached == keys else _NULL

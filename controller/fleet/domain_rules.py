@@ -18,7 +18,7 @@ def effective_drift_correction(state_view: StateView, domain: str) -> domain_pb2
     return next(filter(None, declared_values), domain_pb2.DRIFT_CORRECTION_REPORT)
 
 
-def effective_quarantine_rules(
+def get_effective_quarantine_rules(
     state_view: StateView, domain: str
 ) -> domain_pb2.QuarantineRules | None:
     """Returns a domain's effective rules for automatic quarantine, or None if there are none."""
@@ -26,17 +26,17 @@ def effective_quarantine_rules(
     return next((spec.quarantine for spec in specs if spec.HasField("quarantine")), None)
 
 
-def domains_requiring_approval(state_view: StateView, domains: Iterable[str]) -> list[str]:
+def find_domains_requiring_approval(state_view: StateView, domains: Iterable[str]) -> list[str]:
     """Filters `domains` to the domains whose own spec requires approval for software changes, preserving order."""
     return [domain for domain in domains if _requires_approval(state_view, domain)]
 
 
 def find_approval_domain(state_view: StateView, domain: str) -> str:
     """Returns the topmost domain that requires approval for software changes in `domain`, or an empty string."""
-    return next(iter(domains_requiring_approval(state_view, path_to(state_view, domain))), "")
+    return next(iter(find_domains_requiring_approval(state_view, path_to(state_view, domain))), "")
 
 
-def domain_requiring_hardware_keys(state_view: StateView, domain: str) -> str:
+def find_domain_requiring_hardware_keys(state_view: StateView, domain: str) -> str:
     """Returns the topmost domain that requires the nodes in `domain` to use hardware keys, or an empty string."""
     for ancestor in path_to(state_view, domain):
         spec = DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}")
@@ -47,7 +47,7 @@ def domain_requiring_hardware_keys(state_view: StateView, domain: str) -> str:
 
 def path_to(state_view: StateView, domain: str) -> Sequence[str]:
     """Returns the domains from the root down to `domain`, or just `domain` if its ancestors are unknown."""
-    return get_authority_table(state_view).path_of(domain) or (domain,)
+    return get_authority_table(state_view).get_path(domain) or (domain,)
 
 
 def _requires_approval(state_view: StateView, domain: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from controller.fleet.assignment.record import Assignment
-from controller.fleet.state_view import effective_ms
+from controller.fleet.state_view import get_effective_ms
 from controller.fleet.twin.compliance import (
     find_drift_sources,
 )
@@ -30,7 +30,7 @@ def find_drift_onset(drift: NodeDrift) -> DriftOnset:
     # Limits are not part of a revision. They apply as soon as the policy is written.
     limit_policies = {violation.policy for violation in violations}
     times_ms += [
-        effective_ms(node.facts, policy.key, write)
+        get_effective_ms(node.facts, policy.key, write)
         for policy in node.desired.policies
         if policy.name in limit_policies and (write := node.facts.winner(policy.key)) is not None
     ]
@@ -39,7 +39,7 @@ def find_drift_onset(drift: NodeDrift) -> DriftOnset:
     return DriftOnset(max(times_ms, default=None), is_per_node)
 
 
-def step_times_ms(record: Assignment) -> list[int]:
+def get_step_times_ms(record: Assignment) -> list[int]:
     """Returns the start times of a node's rollout steps. Drift from a staged policy cannot predate the
     policy's step.
     """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.fleet.state_view import StateView, committed_state, exists, resource_name
+from controller.fleet.state_view import StateView, committed_state, exists, get_resource_name
 from controller.fleet.vertices import (
     DECLARABLE_EDGE_TYPES,
     DOMAINS,
@@ -19,7 +19,7 @@ from federation.events.aspects import RELATIONSHIP
 RELATIONSHIPS = "relationships"
 
 
-def declared_edge(state_view: StateView, domain: str, subject: str) -> Edge | None:
+def get_declared_edge(state_view: StateView, domain: str, subject: str) -> Edge | None:
     """Returns the edge that a relationship declares, or None if the relationship is missing or has an
     unsupported type.
     """
@@ -29,7 +29,7 @@ def declared_edge(state_view: StateView, domain: str, subject: str) -> Edge | No
     if spec is None or spec.type not in DECLARABLE_EDGE_TYPES:
         return None
     start, end = edge_endpoints(spec)
-    return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
+    return Edge(start, end, EdgeType(spec.type), get_resource_name(domain, subject))
 
 
 def declaring_domain(edge: Edge) -> str:
@@ -59,7 +59,7 @@ class DeclaredEdges:
             self._outgoing.setdefault(edge.start, set()).add(edge)
             self._incoming.setdefault(edge.end, set()).add(edge)
 
-    def out_of(self, vertex: str) -> list[Edge]:
+    def list_outgoing(self, vertex: str) -> list[Edge]:
         """Returns the edges that start at a vertex, sorted."""
         return sorted(self._outgoing.get(vertex, ()))
 
@@ -84,8 +84,10 @@ class DeclaredEdges:
 def load_declared_edges(state_view: StateView) -> DeclaredEdges:
     """Builds the index of all declared edges."""
     edges = DeclaredEdges()
-    for domain, subject in committed_state(state_view).subjects_in_all_domains(RELATIONSHIPS):
-        edges.put(resource_name(domain, subject), declared_edge(state_view, domain, subject))
+    for domain, subject in committed_state(state_view).iter_subjects_in_all_domains(RELATIONSHIPS):
+        edges.put(
+            get_resource_name(domain, subject), get_declared_edge(state_view, domain, subject)
+        )
     return edges
 
 

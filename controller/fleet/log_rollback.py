@@ -38,7 +38,7 @@ def rollback_record_key(domain: str, controller: str) -> Key[facts_pb2.LogRolled
     return Key(domain, f"controllers/{controller}", LOG_ROLLED_BACK)
 
 
-def latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolledBack | None:
+def get_latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolledBack | None:
     """Returns the latest restore record of a domain's controller, or None.
 
     A record recovered from a peer is concurrent with the current record. The higher incarnation wins, because a
@@ -58,7 +58,7 @@ def latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolledBack
 
 def restored_incarnation(state_view: StateView, domain: str) -> int:
     """Returns the incarnation started by the latest recorded restore of a domain's controller, or 0."""
-    record = latest_record(state_view, domain)
+    record = get_latest_record(state_view, domain)
     return record.incarnation if record is not None else 0
 
 
@@ -71,7 +71,7 @@ def has_unrecorded_restore(state_view: StateView, identity: Identity) -> bool:
     if not restore_incarnation:
         return False
     writes = state_view.siblings(rollback_record_key(identity.domain, identity.controller))
-    is_in_tree = state.authority.path_of(identity.domain) is not None
+    is_in_tree = state.authority.get_path(identity.domain) is not None
     return is_in_tree and all(write.body().incarnation < restore_incarnation for write in writes)
 
 
@@ -113,7 +113,7 @@ def build_rollback_record(
     record = facts_pb2.LogRolledBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
     record.start_time.CopyFrom(record.time)
-    if (previous_record := latest_record(state_view, domain)) is not None:
+    if (previous_record := get_latest_record(state_view, domain)) is not None:
         record.key_epoch = previous_record.key_epoch
         if not previous_record.HasField("end_time"):
             record.start_time.CopyFrom(previous_record.start_time)

@@ -93,7 +93,7 @@ def recovery_mode_error(controller: str, action: str) -> InRecoveryMode:
 
 def unfinished_recovery_record(state_view: StateView, domain: str) -> LogRolledBack | None:
     """Returns the latest restore record of a domain's controller if that recovery is unfinished, otherwise None."""
-    record = log_rollback.latest_record(state_view, domain)
+    record = log_rollback.get_latest_record(state_view, domain)
     return record if record is not None and not record.HasField("end_time") else None
 
 
@@ -122,10 +122,10 @@ def must_resume(state: FederationState, domain: str) -> bool:
 
 def _has_unreviewed_exclusions(state: FederationState, domain: str) -> bool:
     """Returns whether the restore lost a retirement or revocation that no administrator has reviewed yet."""
-    record = log_rollback.latest_record(state, domain)
+    record = log_rollback.get_latest_record(state, domain)
     return (
         record is not None
-        and _key_generation_before_restore(state, domain, record) > record.reviewed_generation
+        and _get_key_generation_before_restore(state, domain, record) > record.reviewed_generation
         and lost_exclusion_count(state, domain) > 0
     )
 
@@ -150,7 +150,7 @@ def write_due_records(proposal: Proposal) -> None:
     if log_rollback.has_unrecorded_restore(state, identity):
         record_restore(proposal)
     elif must_resume(state, identity.domain):
-        record = _current_record(proposal)
+        record = _get_current_record(proposal)
         record.ClearField("end_time")
         message = "a peer returned evidence of a lost retirement or revocation"
         _write_record(proposal, record, "recovery.resumed", message)
@@ -166,8 +166,8 @@ def record_restore(proposal: Proposal) -> None:
     tree, identity = proposal.state.authority, proposal.identity
     if not log_rollback.has_unrecorded_restore(proposal, identity):
         return
-    record = _current_record(proposal)
-    is_root = tree.path_of(identity.domain) == (identity.domain,)
+    record = _get_current_record(proposal)
+    is_root = tree.get_path(identity.domain) == (identity.domain,)
     if is_root and not any(descendant_controllers(tree, identity.domain)):
         record = _build_completed_record(proposal, replace_key=True)
     message = "the log was restored or replaced; missing events will be recovered from peers"
@@ -184,27 +184,27 @@ def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None
     write(*log_rollback.rollback_record_key(identity.domain, identity.controller), record)
 
 
-def _current_record(proposal: Proposal) -> LogRolledBack:
+def _get_current_record(proposal: Proposal) -> LogRolledBack:
     identity = proposal.identity
     if log_rollback.has_unrecorded_restore(proposal, identity):
         return log_rollback.build_rollback_record(
             proposal, identity.domain, identity.incarnation, proposal.wall_ms
         )
-    return log_rollback.latest_record(proposal, identity.domain) or LogRolledBack()
+    return log_rollback.get_latest_record(proposal, identity.domain) or LogRolledBack()
 
 
 def _build_completed_record(proposal: Proposal, *, replace_key: bool) -> LogRolledBack:
     """Builds the restore record that ends recovery mode."""
-    record, domain = _current_record(proposal), proposal.identity.domain
+    record, domain = _get_current_record(proposal), proposal.identity.domain
     record.end_time.FromMilliseconds(proposal.wall_ms)
-    record.reviewed_generation = _key_generation_before_restore(proposal.state, domain, record)
+    record.reviewed_generation = _get_key_generation_before_restore(proposal.state, domain, record)
     if replace_key:
         # Use the wall clock, because a plain counter could reuse an epoch that the restore lost.
         record.key_epoch = max(proposal.wall_ms, record.key_epoch + 1)
     return record
 
 
-def _key_generation_before_restore(
+def _get_key_generation_before_restore(
     state: FederationState, domain: str, record: LogRolledBack
 ) -> int:
     """Returns the highest generation of the domain's keys that were published before a restore."""
@@ -229,7 +229,7 @@ def _write_record(proposal: Proposal, record: LogRolledBack, action: str, messag
     write_audit(proposal, entry, domain=domain)
 
 
-def _target_key(domain: str) -> Key[CatchUpTarget]:
+def _get_target_key(domain: str) -> Key[CatchUpTarget]:
     return Key(domain, f"recoveries/{domain}", CATCH_UP_TARGET)
 
 
@@ -237,7 +237,7 @@ def _find_catch_up_targets(
     state: FederationState, domain: str, record: LogRolledBack
 ) -> list[CatchUpTarget]:
     """Returns the catch-up targets that were written in response to the restore in `record`."""
-    targets = (write.body() for write in state.siblings(_target_key(domain)))
+    targets = (write.body() for write in state.siblings(_get_target_key(domain)))
     restore_id = record.incarnation, record.time.ToMilliseconds()
     return [
         target
@@ -280,14 +280,14 @@ def _children_awaiting_target(
             else 0
         )
 
-    parents = sorted(tree.domains_represented_by(identity.controller))
-    children = (domain for parent in parents for domain in tree.children_of(parent))
+    parents = sorted(tree.find_domains_represented_by(identity.controller))
+    children = (domain for parent in parents for domain in tree.list_children(parent))
     for domain in sorted(children, key=last_write_offset):
         record = unfinished_recovery_record(state, domain)
         if (
             record is not None
             and not _find_catch_up_targets(state, domain, record)
-            and not is_preempted(state, _target_key(domain), origin)
+            and not is_preempted(state, _get_target_key(domain), origin)
         ):
             yield tree.records[domain], record
 
@@ -296,7 +296,7 @@ def _write_catch_up_target(
     proposal: Proposal, child: AuthorityRecord, record: LogRolledBack
 ) -> None:
     """Proposes a catch-up target: the stream positions that a restored child must reach to finish its recovery."""
-    state, key = proposal.state, _target_key(child.domain)
+    state, key = proposal.state, _get_target_key(child.domain)
     # Supersede only our own values. A value written by the child could carry an arbitrarily large causal context.
     own_writes = tuple(
         write for write in state.siblings(key) if write.origin.controller == state.controller

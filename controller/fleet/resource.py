@@ -15,11 +15,11 @@ from google.protobuf.message import Message
 from controller.fleet.state_view import (
     StateView,
     compute_resource_etag,
-    effective_time,
     exists,
     find_conflicted_aspects,
+    get_effective_time,
+    get_siblings_by_key,
     is_unconfirmed,
-    siblings_by_key,
 )
 from controller.fleet.twin.domain import is_known_domain
 from federation.errors import InvalidWrite, NotFound
@@ -63,10 +63,12 @@ class ResourceKind(Generic[M]):
             or parts[::2] != ["domains", self.collection]
             or not all(map(is_valid_id, parts[1::2]))
         ):
-            raise self.invalid_name_error(name, f"domains/{{domain}}/{self.collection}/{{id}}")
+            raise self.build_invalid_name_error(
+                name, f"domains/{{domain}}/{self.collection}/{{id}}"
+            )
         return parts[1], self.subject(parts[3])
 
-    def invalid_name_error(self, name: str, form: str) -> InvalidWrite:
+    def build_invalid_name_error(self, name: str, form: str) -> InvalidWrite:
         """Builds the error for a name that does not match the pattern `form`."""
         return InvalidWrite(f'name {name[:160]!r} is not of the form "{form}"', field="name")
 
@@ -78,7 +80,7 @@ class ResourceKind(Generic[M]):
     def etag(self, state_view: StateView, domain: str, subject: str) -> str:
         """Returns the resource's etag, which changes with every write."""
         return compute_resource_etag(
-            state_view, siblings_by_key(state_view, domain, subject, self.aspects)
+            state_view, get_siblings_by_key(state_view, domain, subject, self.aspects)
         )
 
     def keys(self, domain: str, subject: str) -> list[Key]:
@@ -94,7 +96,7 @@ class ResourceKind(Generic[M]):
         """Returns the resource, or None if it does not exist."""
         if not self.exists(state_view, domain, subject):
             return None
-        values = siblings_by_key(state_view, domain, subject, self.aspects)
+        values = get_siblings_by_key(state_view, domain, subject, self.aspects)
         field_values: dict[str, Any] = {
             "name": self.name(domain, subject),
             "id": subject.partition("/")[2],
@@ -113,7 +115,7 @@ class ResourceKind(Generic[M]):
             field_values |= {
                 "update_principal": winner.principal,
                 "last_controller": winner.origin.controller,
-                "update_time": effective_time(state_view, key, winner),
+                "update_time": get_effective_time(state_view, key, winner),
                 "unconfirmed": is_unconfirmed(state_view, domain, winner),
             }
             if "spec" in fields and fields["spec"].message_type == body.DESCRIPTOR:
@@ -145,7 +147,7 @@ class ResourceKind(Generic[M]):
         return sorted(
             self.name(domain, subject)
             for domain in domains
-            for subject in state.subjects_of(domain, self.collection)
+            for subject in state.iter_subjects(domain, self.collection)
         )
 
 
@@ -167,7 +169,7 @@ class SingletonKind(ResourceKind[M]):
         domain = name.removeprefix("domains/").partition("/")[0]
         subject = f"domains/{domain}"
         if name != self.name(domain, subject) or not is_valid_id(domain):
-            raise self.invalid_name_error(name, f"domains/{{domain}}/{self.collection}")
+            raise self.build_invalid_name_error(name, f"domains/{{domain}}/{self.collection}")
         return domain, subject
 
     def exists(self, state_view: StateView, domain: str, subject: str) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.log_rollback import latest_record
+from controller.fleet.log_rollback import get_latest_record
 from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
 from federation.events.identifiers import Key
 from federation.rules.restrictions import incarnation_block
@@ -27,7 +27,7 @@ def count_exclusions(state: FederationState, domain: str) -> dict[str, int]:
     revocations.
     """
     tree, revoked_incarnation = state.authority, state.validity.restrictions.revoked_incarnation
-    records = [tree.records[name] for name in tree.subtree_of(domain) if name in tree.records]
+    records = [tree.records[name] for name in tree.list_subtree(domain) if name in tree.records]
     records += [record for record in tree.retired.values() if tree.is_within(record.domain, domain)]
     return {
         record.controller: count
@@ -51,14 +51,14 @@ def lost_exclusion_count(state: FederationState, domain: str) -> int:
 
 def key_epoch(state: FederationState, domain: str) -> int:
     """Returns the epoch that a domain's key must have. It increases when the key is replaced after a restore."""
-    record = latest_record(state, key_holder_domain(state, domain))
+    record = get_latest_record(state, get_key_holder_domain(state, domain))
     return record.key_epoch if record is not None else 0
 
 
-def key_holder_domain(state: FederationState, domain: str) -> str:
+def get_key_holder_domain(state: FederationState, domain: str) -> str:
     """Returns the domain of the controller that creates the key for `domain`, or an empty string if it is unknown."""
     controller = delivering_controller(state.authority, domain)
-    return (controller and state.authority.domain_served_by(controller)) or ""
+    return (controller and state.authority.find_domain_served_by(controller)) or ""
 
 
 def replaced_key_names(state: FederationState, domain: str) -> set[str]:
@@ -67,7 +67,7 @@ def replaced_key_names(state: FederationState, domain: str) -> set[str]:
     return {name for write in writes for name in write.body().earlier_names}
 
 
-def current_secret_key(state: FederationState, domain: str) -> SecretKey | None:
+def get_current_secret_key(state: FederationState, domain: str) -> SecretKey | None:
     """Returns a domain's current secret key.
 
     Returns None if no key has been published since a controller in the domain's subtree was last retired or revoked.
@@ -85,7 +85,7 @@ def current_secret_key(state: FederationState, domain: str) -> SecretKey | None:
     return key if is_current else None
 
 
-def key_names(state: FederationState, domain: str) -> list[str]:
+def get_key_names(state: FederationState, domain: str) -> list[str]:
     """Returns the names of a domain's keys, oldest first. Merges the concurrent lists that a restore can leave
     behind.
     """

@@ -20,7 +20,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key, as_key
 from federation.events.merge import Siblings, conflicting_writes, pick_winner
 from federation.rules.authority import AuthorityTable
-from federation.rules.streams import own_stream
+from federation.rules.streams import get_own_stream
 from federation.state.conflicts import ConflictLedger
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
@@ -96,7 +96,7 @@ def get_conflict_ledger(state_view: StateView) -> ConflictLedger:
     return ledger
 
 
-def subject_domains(state_view: StateView, subject: str) -> list[str]:
+def get_subject_domains(state_view: StateView, subject: str) -> list[str]:
     """Returns the domains that have events for a subject, excluding the domains of any other node with the same ID."""
     state = committed_state(state_view)
     domains = state.domains_of_subject.get(subject, ())
@@ -125,7 +125,11 @@ def find_node_placement(
         domains = (*domains, within)
     for chain in find_placement_chains(state, state_view, subject, domains, within):
         if not lived_in or lived_in in chain.domains:
-            return NodePlacement(chain.home, chain.epoch, chain.claims > 1) if chain.home else None
+            return (
+                NodePlacement(chain.home_domain, chain.epoch, chain.claims > 1)
+                if chain.home_domain
+                else None
+            )
     return None
 
 
@@ -134,10 +138,10 @@ def forwarded_from(state: FederationState, via: Sequence[str]) -> str:
 
     `via` lists the controllers that forwarded the request.
     """
-    return (state.authority.domain_served_by(via[0]) or "") if via else ""
+    return (state.authority.find_domain_served_by(via[0]) or "") if via else ""
 
 
-def resource_name(domain: str, subject: str) -> str:
+def get_resource_name(domain: str, subject: str) -> str:
     """Returns the resource name "domains/{domain}/{subject}"."""
     return f"domains/{domain}/{subject}"
 
@@ -164,7 +168,7 @@ def _decode_existence(raw: bytes) -> bool:
     return event_pb2.Event.FromString(raw).existence.exists
 
 
-def siblings_by_key(
+def get_siblings_by_key(
     state_view: StateView, domain: str, subject: str, aspects: Iterable[Aspect]
 ) -> list[tuple[Key, Siblings]]:
     """Returns the key and concurrent values of each of a subject's `aspects`. Unwritten aspects have no values."""
@@ -193,13 +197,15 @@ def compute_resource_etag(state_view: StateView, values: Sequence[tuple[Key, Sib
             continue
         parts.append(aspect)
         if siblings:
-            parts.extend(sorted(map(_event_id, siblings)))
-            parts.append(_event_id(pick_winner(key, siblings, committed_state(state_view).rank)))
+            parts.extend(sorted(map(_get_event_id, siblings)))
+            parts.append(
+                _get_event_id(pick_winner(key, siblings, committed_state(state_view).rank))
+            )
     text = f"{domain}/{subject}:{';'.join(parts)}"
     return hashlib.sha256(text.encode()).hexdigest()[:ETAG_DIGITS]
 
 
-def _event_id(write: Write) -> str:
+def _get_event_id(write: Write) -> str:
     return f"{write.origin.controller}/{write.origin.incarnation}/{write.sequence}"
 
 
@@ -233,29 +239,29 @@ def select_winners(state_view: StateView, values: Sequence[tuple[Key, Siblings]]
     return winners
 
 
-def effective_time(state_view: StateView, key: Key, write: Write) -> Timestamp:
+def get_effective_time(state_view: StateView, key: Key, write: Write) -> Timestamp:
     """Returns the effective time of a write: its timestamp, capped as in `federation/state/timestamp_caps.py`."""
-    return timestamp(effective_ms(state_view, key, write))
+    return timestamp(get_effective_ms(state_view, key, write))
 
 
-def effective_ms(state_view: StateView, key: Key, write: Write) -> int:
+def get_effective_ms(state_view: StateView, key: Key, write: Write) -> int:
     """Returns the effective time of a write, in milliseconds since the epoch."""
     return hlc_to_ms(committed_state(state_view).effective_stamp(key, write))
 
 
-def field_or_effective_ms(state_view: StateView, key: Key, write: Write, field: str) -> int:
+def get_field_or_effective_ms(state_view: StateView, key: Key, write: Write, field: str) -> int:
     """Returns the timestamp in `field` of a write's body, in milliseconds since the epoch.
 
     If the field is unset, returns the effective time of `write`, which is stored under `key`.
     """
     field_ms = optional_ms(write.body(), field)
-    return effective_ms(state_view, key, write) if field_ms is None else field_ms
+    return get_effective_ms(state_view, key, write) if field_ms is None else field_ms
 
 
 def arrived_ms(state_view: StateView, key: Key, write: Write) -> int | None:
     """Returns when a write was committed locally, in milliseconds since the epoch, or None if it is uncommitted."""
     stream_state = committed_state(state_view).streams.get(
-        own_stream(key.domain, write.origin, key.aspect)
+        get_own_stream(key.domain, write.origin, key.aspect)
     )
     return stream_state.index.commit_time_ms(write.sequence) if stream_state is not None else None
 
@@ -266,11 +272,11 @@ def updated_ms(state_view: StateView, domain: str, subject: str, winners: Winner
     `winners` must not be empty.
     """
     aspect, latest_write = max(winners.items(), key=lambda item: item[1].stamp)
-    latest_ms = effective_ms(state_view, Key(domain, subject, aspect), latest_write)
+    latest_ms = get_effective_ms(state_view, Key(domain, subject, aspect), latest_write)
     if latest_ms == hlc_to_ms(latest_write.stamp):
         return latest_ms
     return max(
-        effective_ms(state_view, Key(domain, subject, written_aspect), write)
+        get_effective_ms(state_view, Key(domain, subject, written_aspect), write)
         for written_aspect, write in winners.items()
     )
 

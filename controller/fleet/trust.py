@@ -22,7 +22,7 @@ from souverix.formatting import enum_field_name
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.certificates import (
     certificate_identity,
-    certificate_key_hash,
+    compute_certificate_key_hash,
     has_tls_key,
     iter_issuers,
     parse_der,
@@ -58,7 +58,7 @@ class WithdrawnCa(NamedTuple):
     #: The earliest time at which an attacker may have had the key, or None if it was not compromised.
     compromised_ms: int | None
 
-    def earliest_compromise_ms(self, others: Iterable[WithdrawnCa]) -> int | None:
+    def get_earliest_compromise_ms(self, others: Iterable[WithdrawnCa]) -> int | None:
         """Returns the earliest compromise time of this key or any key withdrawn after it, or None.
 
         Later keys matter because a compromise may only be discovered after the next rotation, and the older key file
@@ -88,7 +88,7 @@ class DomainTrust:
     def parse(cls, fact: facts_pb2.CertificateAuthority) -> DomainTrust:
         """Parses a CA record, skipping certificates that are malformed or belong to another domain."""
         withdrawn = {
-            certificate_key_hash(certificate): WithdrawnCa(
+            compute_certificate_key_hash(certificate): WithdrawnCa(
                 certificate,
                 optional_ms(entry, "withdraw_time"),
                 optional_ms(entry, "compromise_time"),
@@ -119,21 +119,21 @@ class DomainTrust:
 
     def is_withdrawn(self, certificate: x509.Certificate) -> bool:
         """Returns whether the key of a CA or root certificate has been withdrawn."""
-        return bool(self.withdrawn) and certificate_key_hash(certificate) in self.withdrawn
+        return bool(self.withdrawn) and compute_certificate_key_hash(certificate) in self.withdrawn
 
     def is_foreign_key(self, key_hash: bytes) -> bool:
         """Returns whether a CA key is known never to have belonged to this domain.
 
         Returns False if the list of withdrawn CAs is full, because older keys may have been dropped from the list.
         """
-        known_key_hashes = {*map(certificate_key_hash, self.certificates), *self.withdrawn}
+        known_key_hashes = {*map(compute_certificate_key_hash, self.certificates), *self.withdrawn}
         return len(self.withdrawn) < MAX_WITHDRAWN and key_hash not in known_key_hashes
 
     def is_uncompromised_key(self, key_hash: bytes) -> bool:
         """Returns whether a key is one of the domain's active or withdrawn CA keys and is not marked as compromised."""
         if (withdrawn := self.withdrawn.get(key_hash)) is not None:
-            return withdrawn.earliest_compromise_ms(self.withdrawn.values()) is None
-        return key_hash in map(certificate_key_hash, self.certificates)
+            return withdrawn.get_earliest_compromise_ms(self.withdrawn.values()) is None
+        return key_hash in map(compute_certificate_key_hash, self.certificates)
 
 
 def trust_key(domain: str) -> Key[facts_pb2.CertificateAuthority]:
@@ -151,7 +151,7 @@ def trust_on_path(state_view: StateView, domain: str) -> list[DomainTrust]:
     """Returns the known CA records of a domain and its ancestors, from the root down."""
     records = (
         read_domain_trust(state_view, ancestor)
-        for ancestor in get_authority_table(state_view).path_of(domain) or ()
+        for ancestor in get_authority_table(state_view).get_path(domain) or ()
     )
     return [trust for trust in records if trust is not None]
 
@@ -163,7 +163,7 @@ def has_rotated(state_view: StateView, domain: str) -> bool:
 
 def read_root_trust(state_view: StateView, domain: str) -> DomainTrust | None:
     """Returns the CA record of a domain's root, or None if the root CA has never been rotated."""
-    path = get_authority_table(state_view).path_of(domain)
+    path = get_authority_table(state_view).get_path(domain)
     trust = read_domain_trust(state_view, path[0]) if path else None
     return trust if trust is not None and trust.roots else None
 

@@ -13,17 +13,17 @@ import functools
 from typing import Any, Final, NamedTuple
 
 from controller.fleet.attestation.bindings import binding_if_active
-from controller.fleet.attestation.record import recorded_integrity
+from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.attestation.states import Integrity
-from controller.fleet.enrollment.hardware import current_tpm_evidence, expects_tpms
-from controller.fleet.enrollment.trust_chain import latest_bound_quote
+from controller.fleet.enrollment.hardware import expects_tpms, get_current_tpm_evidence
+from controller.fleet.enrollment.trust_chain import get_latest_bound_quote
 from controller.fleet.lifecycle.stages import ISOLATED, get_lifecycle_stage
 from controller.fleet.revocation.nodes import (
+    get_node_certificate_issuer,
     is_issuer_revoked,
     is_node_revoked,
-    node_certificate_issuer,
 )
-from controller.fleet.state_view import Bodies, StateView, effective_ms
+from controller.fleet.state_view import Bodies, StateView, get_effective_ms
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware, has_serial_vanished
 from controller.fleet.supply.installed import (
@@ -31,7 +31,7 @@ from controller.fleet.supply.installed import (
     list_installed_components,
     verify_component,
 )
-from controller.fleet.twin.connectivity import reported_until_ms
+from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -150,7 +150,7 @@ def trust_evidence(
             )
     if (attestation := bodies.get(ATTESTATION)) is None:
         concerns |= TrustConcern.NOT_ATTESTED.bit
-    elif recorded_integrity(attestation) is Integrity.VERIFIED:
+    elif get_recorded_integrity(attestation) is Integrity.VERIFIED:
         verified_ms = attestation.last_verified_time.ToMilliseconds()
         attestation_old_ms = max(
             1,
@@ -159,7 +159,7 @@ def trust_evidence(
                 OLD_ATTESTATION_FRACTION * (attestation.expire_time.ToMilliseconds() - verified_ms)
             ),
         )
-    elif recorded_integrity(attestation) is Integrity.FAILED:
+    elif get_recorded_integrity(attestation) is Integrity.FAILED:
         concerns |= TrustConcern.ATTESTATION_FAILED.bit
     else:
         concerns |= TrustConcern.ATTESTATION_INVALID.bit
@@ -170,14 +170,14 @@ def trust_evidence(
     if incident is not None and not incident.HasField("resolve_time"):
         concerns |= TrustConcern.AGENT_REJECTED.bit
     chain = bodies.get(TRUST_CHAIN)
-    issuer = node_certificate_issuer(state_view, domain, subject, chain)
+    issuer = get_node_certificate_issuer(state_view, domain, subject, chain)
     if is_node_revoked(state_view, issuer.partition("/")[0] or domain, subject, chain):
         concerns |= TrustConcern.CERTIFICATE_REVOKED.bit
-    key_storage, tpm_concerns = _key_evidence(state_view, domain, subject, bodies)
+    key_storage, tpm_concerns = _get_key_evidence(state_view, domain, subject, bodies)
     return TrustEvidence(concerns | tpm_concerns, issuer, attestation_old_ms, key_storage)
 
 
-def _key_evidence(
+def _get_key_evidence(
     state_view: StateView, domain: str, subject: str, bodies: Bodies
 ) -> tuple[supply_chain_pb2.KeyStorage, int]:
     """Returns where a node stores its keys, and the bitmask of concerns about its TPM."""
@@ -187,11 +187,11 @@ def _key_evidence(
             return supply_chain_pb2.KEY_STORAGE_FILES, 0
         return supply_chain_pb2.KEY_STORAGE_UNSPECIFIED, 0
     concerns = TrustConcern.BOOT_UNPROVED.bit
-    if quote := latest_bound_quote(binding, bodies.get(ATTESTATION)):
+    if quote := get_latest_bound_quote(binding, bodies.get(ATTESTATION)):
         concerns = _BOOT_LOG_CONCERNS.get(quote.boot.log_state, concerns)
         if quote.HasField("counter_regression"):
             return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, concerns
-    if current_tpm_evidence(state_view, domain, subject.partition("/")[2], binding):
+    if get_current_tpm_evidence(state_view, domain, subject.partition("/")[2], binding):
         return supply_chain_pb2.KEY_STORAGE_HARDWARE, concerns
     return supply_chain_pb2.KEY_STORAGE_UNPROVED_TPM, concerns | TrustConcern.TPM_UNPROVED.bit
 
@@ -223,7 +223,7 @@ class ConcernEvaluator:
         """Returns the `TrustConcern` bitmask for the CAs in a node's certificate chain."""
         return TrustConcern.AUTHORITY_REVOKED.bit * self._is_revoked(issuer)
 
-    def key_file_concerns(self, domain: str) -> int:
+    def get_key_file_concerns(self, domain: str) -> int:
         """Returns the `TrustConcern` bitmask for a node that stores its keys in files.
 
         File-based keys lower the trust score only in domains that use TPMs, because rollouts can select nodes by score.
@@ -290,13 +290,15 @@ def fill_trust(node: node_pb2.Node, state_view: StateView, freshness: Freshness)
     evaluator = ConcernEvaluator(state_view, freshness.now_ms)
     concerns |= evaluator.issuer_concerns(issuer)
     if node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_FILES:
-        concerns |= evaluator.key_file_concerns(node.domain)
+        concerns |= evaluator.get_key_file_concerns(node.domain)
     concerns |= evaluator.software_concerns(
         node.domain, list_installed_components(node.actual_state)
     )
     key = Key(node.domain, node.name, ACTUAL_STATE)
-    report_ms = effective_ms(state_view, key, report) if (report := state_view.winner(key)) else 0
-    known_until_ms = reported_until_ms(node, report_ms, freshness)
+    report_ms = (
+        get_effective_ms(state_view, key, report) if (report := state_view.winner(key)) else 0
+    )
+    known_until_ms = get_reported_until_ms(node, report_ms, freshness)
     expire_ms = node.trust.runtime_attestation.expire_time.ToMilliseconds()
     node.trust.MergeFrom(
         build_trust_message(

@@ -28,7 +28,7 @@ import tomlkit
 from controller.eventlog import die_with_parent
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from souverix.dial.dialer import Dialer
 from souverix.settings.options import option
 from souverix.tasks import first_done
@@ -152,7 +152,7 @@ def _write_configs(directory: Path, address: str) -> None:
     root, signer, controller_id = (
         Ed25519Signer.generate(),
         Ed25519Signer.generate(),
-        controller_id_for_domain(DOMAIN),
+        get_controller_id_for_domain(DOMAIN),
     )
     signer.save(directory / "signing-key.pem")
     genesis = create_genesis(root, signer, controller_id, DOMAIN)

@@ -36,7 +36,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import WITNESS_FILE
 from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots, call_controller
@@ -274,13 +274,15 @@ class Installation:
     def record_token(self, token: Token) -> None:
         """Stores the join token's digest, so that `was_joined_with` can recognize a rerun of the same command."""
         with as_service_user():
-            write_file(self.data_dir / _TOKEN_DIGEST_FILE, _token_digest(token), private=True)
+            write_file(
+                self.data_dir / _TOKEN_DIGEST_FILE, _compute_token_digest(token), private=True
+            )
 
     def was_joined_with(self, token: Token) -> bool:
         """Returns whether this host was installed with `token`."""
         file = self.data_dir / _TOKEN_DIGEST_FILE
         with as_service_user():
-            return file.exists() and file.read_bytes() == _token_digest(token)
+            return file.exists() and file.read_bytes() == _compute_token_digest(token)
 
     def ensure_pkcs11_ca_key(self) -> TlsKey | None:
         """Opens or creates the CA key in its PKCS#11 token as the service user. Returns None without `--ca-key`."""
@@ -296,9 +298,9 @@ class Installation:
         with as_service_user():
             shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
             store = KeyStore(self.data_dir)
-            seed_entry = seed_entry_name(controller_id_for_domain(self.domain))
+            seed_entry = seed_entry_name(get_controller_id_for_domain(self.domain))
             store.initialize(signer, {CA_ENTRY: ca_to_pem(ca), seed_entry: new_seed()})
-            self.write_certificate(store, ca, controller_id_for_domain(self.domain))
+            self.write_certificate(store, ca, get_controller_id_for_domain(self.domain))
             store.write_roots(roots)
 
     def write_certificate(self, store: KeyStore, ca: IssuingCa, name: str) -> None:
@@ -321,7 +323,7 @@ class Installation:
     ) -> None:
         """Writes the configuration file from the template plus `sections`. This must be the last file written."""
         values = {
-            "id": controller_id_for_domain(self.domain),
+            "id": get_controller_id_for_domain(self.domain),
             "quoted_domain": self.domain,
             "data_dir": self.data_dir,
             "host": self.host,
@@ -415,7 +417,7 @@ class Installation:
         return join_host_port(self.host if is_loopback(self.host) else _ALL_ADDRESSES, port)
 
 
-def _token_digest(token: Token) -> bytes:
+def _compute_token_digest(token: Token) -> bytes:
     return hashlib.sha256(token.secret.encode()).hexdigest().encode()
 
 

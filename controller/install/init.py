@@ -23,7 +23,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import InvalidWrite
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from souverix.agent.v1 import join_pb2
 from souverix.formats.backup.keys import new_key
 from souverix.join.token import Token
@@ -99,7 +99,7 @@ def init_command(
         _validate_controller_id(domain)
         signing_key = ensure_signing_key(root_key, ask_pin) if root_key else SigningKey.generate()
         signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(signing_key)
-        genesis = create_genesis(root_signer, signer, controller_id_for_domain(domain), domain)
+        genesis = create_genesis(root_signer, signer, get_controller_id_for_domain(domain), domain)
         certificate = root.issue_ca(key.public_key(), domain, now)
         ca = IssuingCa(key, (certificate, root.certificate))
         random_passphrase = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
@@ -146,7 +146,7 @@ def init_command(
 
 def _validate_controller_id(domain: str) -> None:
     try:
-        check_id(controller_id_for_domain(domain), "the derived controller ID")
+        check_id(get_controller_id_for_domain(domain), "the derived controller ID")
     except InvalidWrite as error:
         raise click.BadParameter(str(error), param_hint="DOMAIN") from error
 
@@ -162,7 +162,7 @@ def _write_first_token(installation: Installation, admin: str, root_fingerprint:
             reason="the first administrator",
         ),
         secret_hash=tokens.hash_secret(secret),
-        create_principal=f"controller:{controller_id_for_domain(installation.domain)}",
+        create_principal=f"controller:{get_controller_id_for_domain(installation.domain)}",
         create_time=timestamp(now_ms),
     )
     with as_service_user():

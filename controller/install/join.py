@@ -24,7 +24,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.continuity import IncarnationFile
 from controller.scheduling.steady_clock import utc_now
 from controller.sync.pending_grants import admit_command
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import (
     MAX_RESPONSE_BYTES,
@@ -177,7 +177,7 @@ def _already_joined_error(installation: Installation, token: Token) -> JoinRejec
     """Returns the error for using a new token on a host that has already joined. Rejoining would discard unsynced
     writes.
     """
-    admit = admit_command(controller_id_for_domain(installation.domain))
+    admit = admit_command(get_controller_id_for_domain(installation.domain))
     return JoinRejected(
         f"this host is already the controller of {installation.domain}, so the token was not used.\n"
         f"If {token.domain} no longer knows this controller after a restore, keep it running, and run this at "

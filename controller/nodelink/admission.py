@@ -166,7 +166,7 @@ class AdmissionQueue:
         previous_timeout = self._waiter_timeouts.pop(key, None)
         if previous_timeout is not None and not previous_timeout.expired():
             previous_timeout.reschedule(asyncio.get_running_loop().time())
-        wait_s = self._remaining_wait_s(hello)
+        wait_s = self._compute_remaining_wait_s(hello)
         if wait_s <= 0 or len(self._waiter_timeouts) >= MAX_WAITING:
             raise self._busy_error(hello.node, limiter)
         timeout = self._waiter_timeouts[key] = asyncio.timeout(wait_s)
@@ -182,7 +182,7 @@ class AdmissionQueue:
             if self._waiter_timeouts.get(key) is timeout:
                 del self._waiter_timeouts[key]
 
-    def _remaining_wait_s(self, hello: nodelink_pb2.AgentHello) -> float:
+    def _compute_remaining_wait_s(self, hello: nodelink_pb2.AgentHello) -> float:
         """Returns how many more seconds a hello frame may stay queued.
 
         During a reconnect storm, the frame has already spent time in gRPC's queue, which does not expose a request's

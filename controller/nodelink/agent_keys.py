@@ -53,7 +53,7 @@ def is_bound_to_certificate(
         fingerprint = bytes.fromhex(pin.certificate)
     except (NameInvalid, ValueError):
         return False
-    if committed_state(state_view).authority.record_of(identity.domain) is None:
+    if committed_state(state_view).authority.get_record(identity.domain) is None:
         # The site has moved, and the revocations of its former domain were copied to the new domain.
         identity = replace(identity, domain=domain)
     # The certificate's serial number and its chain are not stored with the key.

@@ -22,7 +22,11 @@ from controller.fleet.attestation.challenges import CHALLENGE_TTL_S, Challenge, 
 from controller.fleet.attestation.counters import LastCounters
 from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.quotes import read_known_boot, verify_challenge_response
-from controller.fleet.attestation.record import Submission, decide_attestation, pending_trigger_ms
+from controller.fleet.attestation.record import (
+    Submission,
+    decide_attestation,
+    find_pending_trigger_ms,
+)
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import AttestationEvidence, Integrity
 from controller.fleet.commands.targets import delivered_domains
@@ -172,11 +176,11 @@ class AttestationScheduler:
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Schedules challenges after a commit that changes the attestation requirements or requests an attestation."""
-        for key in applied_commit.keys_for(ATTESTATION_TRIGGER):
+        for key in applied_commit.select_keys(ATTESTATION_TRIGGER):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None:
                 self.link_opened(link)
-        if applied_commit.authority_changed or applied_commit.keys_for(ATTESTATION_POLICY):
+        if applied_commit.authority_changed or applied_commit.select_keys(ATTESTATION_POLICY):
             self._released_programs = None
             for link in self._links:
                 self.link_opened(link)
@@ -195,10 +199,10 @@ class AttestationScheduler:
         specs = (
             ARTIFACT.read(self._replica.state, key.domain, key.subject)
             for aspect in aspects
-            for key in applied_commit.keys_for(aspect)
+            for key in applied_commit.select_keys(aspect)
             if key.subject.startswith("artifacts/")
         )
-        return bool(applied_commit.keys_for(SUPPLY_POLICY)) or any(
+        return bool(applied_commit.select_keys(SUPPLY_POLICY)) or any(
             spec.measurements.kernels or spec.measurements.boot_loaders for spec in specs if spec
         )
 
@@ -220,7 +224,7 @@ class AttestationScheduler:
 
     def _send_challenge(self, link: Link, now_s: float) -> None:
         state, link.awaits_challenge = self._replica.state, False
-        trigger_ms = pending_trigger_ms(state, link.domain, f"nodes/{link.node}")
+        trigger_ms = find_pending_trigger_ms(state, link.domain, f"nodes/{link.node}")
         if (
             trigger_ms is None
             and not resolve_attestation_policy(state, link.domain).has_expectations
@@ -302,7 +306,7 @@ class AttestationScheduler:
         )
         submissions = []
         for row in rows.tolist():
-            node = columns.ids.id_at(row)
+            node = columns.ids.get_id(row)
             placement = find_node_placement(state, f"nodes/{node}")
             if placement is not None and placement.domain in own_domains:
                 submissions.append(Submission(node, placement.domain, AttestationEvidence.AGED))

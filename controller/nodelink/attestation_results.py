@@ -12,7 +12,7 @@ from controller.fleet.attestation.record import (
     Submission,
     build_quarantine_request,
     format_findings,
-    recorded_integrity,
+    get_recorded_integrity,
 )
 from controller.fleet.attestation.statement import StatementRejected
 from controller.fleet.attestation.states import Integrity
@@ -113,7 +113,7 @@ def draft_decision(
     )
     if request is not None:
         write(LIFECYCLE, apply_transition(lifecycle, request, proposal.wall_ms))
-    state = recorded_integrity(attestation)
+    state = get_recorded_integrity(attestation)
     has_failed = state is Integrity.FAILED
     has_recovered = attestation.previous_state == int(Integrity.FAILED)
     if request is None and not (

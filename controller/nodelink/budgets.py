@@ -16,7 +16,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from controller.fleet.state_view import StateView, effective_ms
+from controller.fleet.state_view import StateView, get_effective_ms
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, INVENTORY, LOCAL_EVENT
@@ -126,7 +126,7 @@ class NodeBudgets:
             write = state_view.winner(key)
             if write is not None and (aspect != EXISTENCE or not times):
                 times.append(
-                    write.event().report_paid_until_ms or effective_ms(state_view, key, write)
+                    write.event().report_paid_until_ms or get_effective_ms(state_view, key, write)
                 )
         return max(
             (time_ms for time_ms in times if time_ms <= self._max_paid_until_ms(now_ms)),

@@ -35,13 +35,13 @@ from controller.fleet.commands.messages import (
     CommandForNodes,
     answer_from_result,
     command_from_fact,
-    command_subject,
     delivery_from_message,
-    delivery_key,
     delivery_to_message,
+    get_command_subject,
+    get_delivery_key,
 )
 from controller.fleet.commands.targets import delivered_domains
-from controller.fleet.desired.change_rules import check_levels, inherited_freezes
+from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
 from controller.fleet.state_view import set_time
 from controller.fleet.supply.config_files import add_labels
@@ -124,7 +124,7 @@ class Dispatcher:
             self._traces.record_result(target, result)
             self._enqueue(Answered(target, answer, None))
 
-    def has_work_for(self, link: Link) -> bool:
+    def has_pending_work(self, link: Link) -> bool:
         """Returns whether a command or cancellation may be about to be sent over the link."""
         if not self._can_send_commands(link):
             return False
@@ -209,7 +209,7 @@ class Dispatcher:
             if domains != self._domains:
                 self._needs_rebuild = True
                 self._wake_event.set()
-        for key in applied_commit.keys_for(COMMAND, COMMAND_CANCEL):
+        for key in applied_commit.select_keys(COMMAND, COMMAND_CANCEL):
             if key.domain in self._domains:
                 self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
                 self._wake_event.set()
@@ -262,7 +262,7 @@ class Dispatcher:
         domain, now_ms = command.domain, self._clock.now_ms()
         if command.obeys_constraints:
             return not self._desired_states.check_change(domain, node, now_ms).reasons
-        levels = inherited_freezes(self._replica.state, domain, command.override_domain)
+        levels = get_inherited_freezes(self._replica.state, domain, command.override_domain)
         return not check_levels(levels, now_ms).reasons
 
     def _can_send_commands(self, link: Link) -> bool:
@@ -290,7 +290,7 @@ class Dispatcher:
     ) -> CommandSeen | None:
         """Loads a command and its recorded deliveries, or returns None if the command is unknown."""
         state = self._replica.state
-        subject = command_subject(command_id)
+        subject = get_command_subject(command_id)
         write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
@@ -312,7 +312,7 @@ class Dispatcher:
 
     def _load_delivery(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
         """Returns a target's delivery and the write that recorded it, or None if there is no record."""
-        write = self._replica.state.winner(delivery_key(target))
+        write = self._replica.state.winner(get_delivery_key(target))
         delivery = delivery_from_message(target.domain, write.body()) if write else None
         return (delivery, write) if delivery is not None and write is not None else None
 
@@ -331,7 +331,7 @@ class Dispatcher:
             proposal: Proposal, group: list[tuple[DeliveryTarget, command_pb2.Delivery]]
         ) -> None:
             for target, message in group:
-                proposal.write(*delivery_key(target), message, principal=principal)
+                proposal.write(*get_delivery_key(target), message, principal=principal)
 
         for group in split_submissions(records, lambda record: record[1].ByteSize()):
             await commit(journal, partial(draft, group=group))
@@ -339,7 +339,7 @@ class Dispatcher:
         sends = [
             (effect, _build_frame(effect, desired_states))
             for effect in effects
-            if not isinstance(effect, RecordDelivery) and self._link_for(effect) is not None
+            if not isinstance(effect, RecordDelivery) and self._find_effect_link(effect) is not None
         ]
         updates = [
             PlannedApply(
@@ -353,7 +353,9 @@ class Dispatcher:
         for effect, frame in sends:
             self._send(effect, frame)
 
-    def _link_for(self, effect: SendCommand | SendCancel | AcknowledgeAnswer) -> Link | None:
+    def _find_effect_link(
+        self, effect: SendCommand | SendCancel | AcknowledgeAnswer
+    ) -> Link | None:
         """Returns the link on which to perform an effect, or None if that link has closed in the meantime."""
         link = self._links.get(effect.target.node)
         if link is None or not link.is_open or link.domain != effect.target.domain:
@@ -366,7 +368,7 @@ class Dispatcher:
         effect: SendCommand | SendCancel | AcknowledgeAnswer,
         frame: nodelink_pb2.ConnectResponse,
     ) -> None:
-        link = self._link_for(effect)
+        link = self._find_effect_link(effect)
         if link is None:
             return
         if isinstance(effect, SendCommand):
@@ -420,7 +422,7 @@ def _fill_command_frame(frame: nodelink_pb2.CommandFrame, effect: SendCommand, n
 
 def _iter_commands(state: FederationState, domains: frozenset[str]) -> Iterator[tuple[Key, Write]]:
     for domain in domains:
-        for subject in list(state.subjects_of(domain, "commands")):
+        for subject in list(state.iter_subjects(domain, "commands")):
             key = Key(domain, subject, COMMAND)
             write = state.winner(key)
             if write is not None:

@@ -262,7 +262,7 @@ class ConnectivityRecorder:
                         yield subject, domain, stored_link
                 await asyncio.sleep(0)
         for domain in domains:
-            subjects = state.subjects_of(domain, "nodes")
+            subjects = state.iter_subjects(domain, "nodes")
             while batch := list(islice(subjects, NODES_PER_SLICE)):
                 scan = StateScan(state)
                 for subject in batch:

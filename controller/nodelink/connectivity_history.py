@@ -63,7 +63,7 @@ class ChangeQueue:
         due_nodes = (
             node
             for node in self._pending
-            if self._remaining_delay_s(node, now_s) <= 0
+            if self._compute_remaining_delay_s(node, now_s) <= 0
             and self._get_limiter(node, now_s).take(now_s)
         )
         return [self._pending.pop(node) for node in list(islice(due_nodes, limit))]
@@ -71,7 +71,10 @@ class ChangeQueue:
     def wait_s(self, now_s: float) -> float | None:
         """Returns the seconds until the next transition is due, or None if the queue is empty."""
         waits_s = (
-            max(self._remaining_delay_s(node, now_s), self._get_limiter(node, now_s).wait_s(now_s))
+            max(
+                self._compute_remaining_delay_s(node, now_s),
+                self._get_limiter(node, now_s).wait_s(now_s),
+            )
             for node in self._pending
         )
         return min(waits_s, default=None)
@@ -80,7 +83,7 @@ class ChangeQueue:
         """Drops all pending transitions. Modes are determined again in the next leadership term."""
         self._pending.clear()
 
-    def _remaining_delay_s(self, node: str, now_s: float) -> float:
+    def _compute_remaining_delay_s(self, node: str, now_s: float) -> float:
         """Returns how much longer to delay a transient change that is likely to be superseded."""
         change = self._pending[node].change
         is_transient = change.mode in (Mode.RETURNING, Mode.REPLAYING)

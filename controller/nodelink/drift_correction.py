@@ -138,19 +138,19 @@ class DriftCorrector:
                 link.send(nodelink_pb2.ConnectResponse(pin_successions=successions))
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
-        for key in applied_commit.keys_for(*_NODE_ASPECTS):
+        for key in applied_commit.select_keys(*_NODE_ASPECTS):
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:
                 self._nodes.add(node)
-        for key in applied_commit.keys_for(ACTUAL_STATE, INVENTORY):
+        for key in applied_commit.select_keys(ACTUAL_STATE, INVENTORY):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None and link.awaits_report:
                 link.awaits_desired_state = True
                 self._nodes.add(link.node)
-        changed_domains = {key.domain for key in applied_commit.keys_for(*_DOMAIN_ASPECTS)}
+        changed_domains = {key.domain for key in applied_commit.select_keys(*_DOMAIN_ASPECTS)}
         changed_domains |= {
             existence_key.domain
-            for existence_key in applied_commit.keys_for(EXISTENCE)
+            for existence_key in applied_commit.select_keys(EXISTENCE)
             if existence_key.subject.startswith(_DELETABLE_PREFIXES)
         }
         if changed_domains:
@@ -162,7 +162,7 @@ class DriftCorrector:
         """Yields the connected nodes in the changed subtrees, and None for every other link that is scanned."""
         tree, changed_domains = self._replica.state.authority, self._changed_domains
         self._changed_domains = set()
-        domains = {domain for root in changed_domains for domain in tree.subtree_of(root)}
+        domains = {domain for root in changed_domains for domain in tree.list_subtree(root)}
         for link in self._links:
             yield link.node if link.domain in domains else None
 

@@ -197,7 +197,7 @@ class OpenEnrollment:
                 f"create node {hello.node}'",
                 REJECTED_RETRY_S,
             )
-        if not self.state.authority.term_of(journal.identity.domain):
+        if not self.state.authority.get_term(journal.identity.domain):
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
                 f"controller {journal.identity.controller} cannot enroll nodes until it has completed "

@@ -81,7 +81,7 @@ class IncidentRecorder:
         """Writes only an audit entry, for a `caller` that is not one of this controller's nodes. Rate limits apply."""
         if self._admit(str(caller), incident, now_s):
             domain = journal.identity.domain
-            record = _audit_record(caller.principal, f"domains/{domain}", incident)
+            record = _build_audit_record(caller.principal, f"domains/{domain}", incident)
             await commit(journal, lambda proposal: write_audit(proposal, record, domain=domain))
 
     def _admit(self, name: str, incident: reconnect_pb2.ReconnectIncident, now_s: float) -> bool:
@@ -194,11 +194,11 @@ def _draft_incident(
             principal=f"controller:{controller}",
             unconfirmed=authority_record is None or authority_record.master_of_record != controller,
         )
-    audit_record = _audit_record(f"node:{node}", f"domains/{domain}/{subject}", incident)
+    audit_record = _build_audit_record(f"node:{node}", f"domains/{domain}/{subject}", incident)
     write_audit(proposal, audit_record, domain=domain)
 
 
-def _audit_record(
+def _build_audit_record(
     principal: str, resource: str, incident: reconnect_pb2.ReconnectIncident
 ) -> audit_pb2.AuditRecord:
     kind = enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, incident.kind)
@@ -210,11 +210,11 @@ def _audit_record(
         outcome=audit_pb2.AUDIT_OUTCOME_DENIED,
         reason=incident.reason or kind,
         message=incident.evidence,
-        details=_audit_details(incident),
+        details=_build_audit_details(incident),
     )
 
 
-def _audit_details(incident: reconnect_pb2.ReconnectIncident) -> dict[str, str]:
+def _build_audit_details(incident: reconnect_pb2.ReconnectIncident) -> dict[str, str]:
     """Returns the incident's non-empty evidence fields, for its audit entry."""
     backlog = incident.backlog
     details = {

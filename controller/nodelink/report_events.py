@@ -66,7 +66,7 @@ def sanitize_report(report: nodelink_pb2.Report) -> CheckedReport:
     return CheckedReport(report, report.ByteSize(), aspect, is_repaired, is_invalid)
 
 
-def latest_snapshot_sequences(reports: Iterable[CheckedReport]) -> set[int]:
+def get_latest_snapshot_sequences(reports: Iterable[CheckedReport]) -> set[int]:
     """Returns the sequence numbers of the latest state report and the latest inventory report."""
     latest_by_aspect = {
         entry.aspect: entry.report.sequence for entry in reports if entry.aspect != LOCAL_EVENT

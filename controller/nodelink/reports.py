@@ -31,7 +31,7 @@ from controller.nodelink.report_events import (
     CheckedReport,
     Reporter,
     draft_reports,
-    latest_snapshot_sequences,
+    get_latest_snapshot_sequences,
     sanitize_report,
 )
 from controller.replica.blobs import (
@@ -152,7 +152,7 @@ class ReportIntake:
         body = check_report(report, report.ByteSize())
         if len(self._pending) >= MAX_REPORTS_IN_FLIGHT:
             raise LinkProtocolError(f"too many reports in flight (limit {MAX_REPORTS_IN_FLIGHT})")
-        has_chunks = body == "inventory" and bool(inventory_chunk_digests(report.inventory))
+        has_chunks = body == "inventory" and bool(get_inventory_chunk_digests(report.inventory))
         self._pending.append(_PendingReport(sanitize_report(report), None if has_chunks else set()))
         self._last_sequence += 1
         if time.monotonic() < self._skip_batching_until_s:
@@ -242,7 +242,7 @@ class ReportIntake:
             if any(entry.report.inventory.blobs for entry in batch):
                 await self._blobs.additions.wait_until_replicated()
             await wait_for_log_space(self._storage)
-            newest_sequences = latest_snapshot_sequences(
+            newest_sequences = get_latest_snapshot_sequences(
                 pending.checked for pending in self._pending
             )
             result = await commit(journal, partial(draft, reports=batch, newest=newest_sequences))
@@ -265,7 +265,7 @@ class ReportIntake:
         for pending in list(self._pending):
             if pending.missing is not None:
                 continue
-            digests = inventory_chunk_digests(pending.checked.report.inventory)
+            digests = get_inventory_chunk_digests(pending.checked.report.inventory)
             if (
                 len(self._requested_digests) + len(digests) > MAX_REQUESTED_CHUNKS
                 and self._requested_digests
@@ -306,7 +306,7 @@ class ReportIntake:
         return [pending.checked for pending in ready_reports]
 
 
-def inventory_chunk_digests(inventory: observation_pb2.Inventory) -> list[str]:
+def get_inventory_chunk_digests(inventory: observation_pb2.Inventory) -> list[str]:
     """Returns the distinct digests of all chunks that an inventory references."""
     digests: dict[str, None] = {}
     for blob in inventory.blobs:
@@ -333,7 +333,7 @@ def check_report(report: nodelink_pb2.Report, size_bytes: int) -> str:
 
 
 def _check_chunks(report: nodelink_pb2.Report) -> None:
-    digests = inventory_chunk_digests(report.inventory)
+    digests = get_inventory_chunk_digests(report.inventory)
     if len(digests) > MAX_REQUESTED_CHUNKS:
         raise LinkProtocolError(
             f"report {report.sequence} references too many chunks: {len(digests)} (limit {MAX_REQUESTED_CHUNKS})"

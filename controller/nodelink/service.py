@@ -114,7 +114,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Closes the links of nodes that a commit has moved, deleted, re-keyed or assigned to another controller."""
-        for binding in applied_commit.keys_for(TPM_BINDING):
+        for binding in applied_commit.select_keys(TPM_BINDING):
             if (link := self.links.get(binding.subject.partition("/")[2])) is not None:
                 self._recheck_relayed_certificate(link)
         authority_table = self._replica.state.authority
@@ -134,7 +134,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 "the node's domain is retired",
                 lambda link: link.domain in authority_table.retired,
             )
-        for key in applied_commit.keys_for(PLACEMENT, EXISTENCE, LIFECYCLE):
+        for key in applied_commit.select_keys(PLACEMENT, EXISTENCE, LIFECYCLE):
             link = self.links.get(key.subject.removeprefix("nodes/"))
             if link is None or not key.subject.startswith("nodes/"):
                 continue

@@ -198,7 +198,7 @@ class SuspendedReplays:
             self._by_node[staged_backlog.node] = (now_s, staged_backlog)
             self._size_bytes += staged_backlog.size
         while self._by_node and (
-            self._size_bytes > MAX_SUSPENDED_BYTES or self._earliest_expiry_s() < now_s
+            self._size_bytes > MAX_SUSPENDED_BYTES or self._compute_earliest_expiry_s() < now_s
         ):
             self._drop(next(iter(self._by_node)))
 
@@ -229,7 +229,7 @@ class SuspendedReplays:
         self._by_node.clear()
         self._size_bytes = 0
 
-    def _earliest_expiry_s(self) -> float:
+    def _compute_earliest_expiry_s(self) -> float:
         suspended_s, _ = next(iter(self._by_node.values()))
         return suspended_s + SUSPENDED_TTL_S
 

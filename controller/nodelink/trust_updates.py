@@ -29,14 +29,14 @@ class TrustUpdates:
     def link_opened(self, link: Link) -> None:
         """Sends the trust bundle to a newly connected agent, if the agent needs it."""
         if link.installed_trust is not None:
-            _send_bundle(link, self._current_bundle())
+            _send_bundle(link, self._get_current_bundle())
 
     async def run(self) -> None:
         """Sends the trust bundle to the connected agents whenever it changes, until cancelled."""
         while True:
             await self._change_event.wait()
             self._change_event.clear()
-            bundle, sent_count = self._current_bundle(), 0
+            bundle, sent_count = self._get_current_bundle(), 0
             for scanned_count, link in enumerate(self._links if bundle is not None else (), 1):
                 if (
                     _send_bundle(link, bundle)
@@ -48,7 +48,7 @@ class TrustUpdates:
                 if self._change_event.is_set():
                     break
 
-    def _current_bundle(self) -> TrustBundle | None:
+    def _get_current_bundle(self) -> TrustBundle | None:
         return self._authenticator.trust_bundle() if self._authenticator is not None else None
 
 

@@ -20,7 +20,7 @@ from souverix.trust.certificates import (
     MAX_PEM_BYTES,
     ca_domain_path,
     certificate_identity,
-    certificate_key_hash,
+    compute_certificate_key_hash,
     has_tls_key,
     iter_issuers,
     parse_der,
@@ -29,7 +29,7 @@ from souverix.trust.certificates import (
     verify_ca_chain,
 )
 from souverix.trust.errors import CertificateRejected, Reason, TrustError
-from souverix.trust.files import ReloadedCredentials, file_stamp
+from souverix.trust.files import ReloadedCredentials, read_file_version
 
 
 class CaFile(NamedTuple):
@@ -69,7 +69,7 @@ def find_ca_mismatches(
     if (
         file
         and trust
-        and any(map(trust.is_foreign_key, _read_key_hashes(file, file_stamp(file.path))))
+        and any(map(trust.is_foreign_key, _read_key_hashes(file, read_file_version(file.path))))
     ):
         yield ConfigMismatch(
             "trust.certificate_authority",
@@ -81,13 +81,13 @@ def find_ca_mismatches(
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
-def _read_key_hashes(file: CaFile, _stamp: object) -> frozenset[bytes]:
+def _read_key_hashes(file: CaFile, _file_version: object) -> frozenset[bytes]:
     """Returns the key hashes of the CAs in a file, or an empty set if the file is missing or invalid."""
     try:
         certificates = map(parse_der, read_ca_file(file, None))
     except ConfigError:
         return frozenset()
-    return frozenset(map(certificate_key_hash, filter(has_tls_key, certificates)))
+    return frozenset(map(compute_certificate_key_hash, filter(has_tls_key, certificates)))
 
 
 def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple[bytes, ...]:

@@ -54,12 +54,14 @@ class CertificateInventory:
         if self._authenticator is None:
             return []
         return [
-            *self._own_certificates(self._authenticator.credentials),
-            *self._child_cas(self._authenticator),
+            *self._iter_own_certificates(self._authenticator.credentials),
+            *self._iter_child_cas(self._authenticator),
             *_client_certificates(self._authenticator),
         ]
 
-    def _own_certificates(self, credentials: ReloadedCredentials) -> Iterator[CertificateSignal]:
+    def _iter_own_certificates(
+        self, credentials: ReloadedCredentials
+    ) -> Iterator[CertificateSignal]:
         controller = self._config.controller
         inspect_command = (
             f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
@@ -76,7 +78,9 @@ class CertificateInventory:
         for certificate in credentials.current.ca_chain:
             yield _describe_ca(certificate, inspect_command)
 
-    def _child_cas(self, authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
+    def _iter_child_cas(
+        self, authenticator: CertificateAuthenticator
+    ) -> Iterator[CertificateSignal]:
         for domain in self._children().values():
             if published := authenticator.published_cas(domain):
                 yield _describe_ca(
@@ -87,7 +91,7 @@ class CertificateInventory:
 
 def _client_certificates(authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
     latest_by_machine: dict[tuple[Kind, str], ClientIdentity] = {}
-    for client in authenticator.active_clients():
+    for client in authenticator.get_active_clients():
         identity = client.identity
         latest_so_far = latest_by_machine.get((identity.kind, identity.name))
         if identity.kind in MACHINE_COLLECTIONS and (

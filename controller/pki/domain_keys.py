@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from controller.config.sections import ControllerSection
 from controller.fleet.secret_keys import (
     count_exclusions,
+    get_key_names,
     key_epoch,
-    key_names,
     replaced_key_names,
     wrapped_key,
 )
@@ -107,8 +107,8 @@ class DomainKeys:
         """Returns whether a key was published for one of this controller's domains but its seed has been lost."""
         domain = parse_key_domain(name)
         return (
-            domain in self._state.authority.domains_represented_by(self._identity.id)
-            and name in key_names(self._state, domain)
+            domain in self._state.authority.find_domains_represented_by(self._identity.id)
+            and name in get_key_names(self._state, domain)
             and self.find_private_key(name) is None
         )
 

@@ -36,7 +36,7 @@ from souverix.trust.errors import (
     NameInvalid,
 )
 from souverix.trust.files import ReloadedCa
-from souverix.trust.identity import Kind, domain_dns_name, node_server_name
+from souverix.trust.identity import Kind, get_domain_dns_name, get_node_server_name
 from souverix.trust.keys import NamedKey
 
 T = TypeVar("T")
@@ -189,7 +189,7 @@ class Issuer:
                 kind,
                 name,
                 self.now(),
-                life=user_lifetime if kind is Kind.USER else self.machine_lifetime,
+                lifetime=user_lifetime if kind is Kind.USER else self.machine_lifetime,
                 renewed_from=renewed_from,
             )
         except (CertificateRejected, NameInvalid) as error:
@@ -205,18 +205,18 @@ class Issuer:
         Raises `CaUnavailable`, `CertificateRejected` or `NameInvalid`.
         """
         current_certificate, ca = self._authenticator.credentials.current.leaf, self.current_ca()
-        controller_name = domain_dns_name(ca.path, ca.identity.trust_domain)
+        controller_name = get_domain_dns_name(ca.path, ca.identity.trust_domain)
         dns_names = [
             name
             for name in get_dns_names(current_certificate)
-            if name not in (controller_name, node_server_name(controller_name))
+            if name not in (controller_name, get_node_server_name(controller_name))
         ]
         leaf = ca.issue(
             public_key,
             Kind.CONTROLLER,
             certificate_identity(current_certificate).name,
             self.now(),
-            life=self.controller_lifetime,
+            lifetime=self.controller_lifetime,
             servers=ServerNames(dns_names, get_ip_addresses(current_certificate)),
             renewed_from=current_certificate,
         )

@@ -12,7 +12,7 @@ import os
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
-from souverix.trust.ca import RENEWAL_FRACTION, is_from_future, issue_time, renewal_time
+from souverix.trust.ca import RENEWAL_FRACTION, compute_renewal_time, is_from_future, issue_time
 from souverix.trust.certificates import fingerprint
 from souverix.trust.errors import TrustError
 from souverix.trust.files import ReloadedCredentials
@@ -60,7 +60,7 @@ class ControllerCertificateRenewer:
     def _is_due(self) -> bool:
         leaf, now = self._credentials.current.leaf, self._issuer.now()
         return (
-            now >= renewal_time(leaf)
+            now >= compute_renewal_time(leaf)
             or now >= issue_time(leaf) + self._issuer.controller_lifetime * RENEWAL_FRACTION
             or is_from_future(leaf, now)  # Issued while the clock was ahead.
             or self._issuer.has_ca_changed_since(leaf)

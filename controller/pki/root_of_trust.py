@@ -41,7 +41,7 @@ def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession
 def check_roots(state: FederationState, config: ControllerConfig) -> None:
     """Raises `ConfigError` if the event log has a different root of trust, which would make every write invalid."""
     own_domain = config.controller.domain
-    path = state.authority.path_of(own_domain)
+    path = state.authority.get_path(own_domain)
     if path is None:
         if state.siblings(Key(own_domain, f"domains/{own_domain}", GENESIS)) or is_genesis_waiting(
             state

@@ -73,7 +73,7 @@ class SigningKeys:
         stored_keys = reversed(self.store.shared.signing_keys)
         return [self.current, *(key for key in stored_keys if key.key_id != self.key_id)]
 
-    def lost_successors(self) -> tuple[Ed25519Signer, ...]:
+    def find_lost_successors(self) -> tuple[Ed25519Signer, ...]:
         """Returns the stored keys that are newer than the active key, oldest first. Such keys exist if a restore has
         undone key rotations.
         """

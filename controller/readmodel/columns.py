@@ -380,7 +380,7 @@ class NodeColumns:
             default=sys.maxsize,
         )
 
-    def stale_rows(self, staleness: int, limit: int) -> npt.NDArray[np.int64]:
+    def find_stale_rows(self, staleness: int, limit: int) -> npt.NDArray[np.int64]:
         """Returns up to `limit` stale rows that need the given kind of refresh (`READ` or `COMPARE`)."""
         stale = self.column("stale")
         # Fast path: usually no row is stale, and this check is five times faster than the search.

@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.effective import PolicyAtRevision, merge_untagged_policies
 from controller.fleet.state_view import set_duration, set_time
 from controller.fleet.twin.component_views import (
     get_component_version,
 )
 from controller.fleet.twin.connectivity import PRESENT_MS
-from controller.fleet.twin.domain import live_subtree
+from controller.fleet.twin.domain import get_live_subtree
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
@@ -50,7 +50,7 @@ class DomainTree:
         """Returns the domain and its descendants, parents first."""
         domains = self._subtrees.get(domain)
         if domains is None:
-            domains = self._subtrees[domain] = live_subtree(self._state, domain)
+            domains = self._subtrees[domain] = get_live_subtree(self._state, domain)
             domains += (
                 retired_domain
                 for retired_domain in self._retired
@@ -272,7 +272,7 @@ class DomainSummaries:
             self._fill_age(summary, OldestReports(nodes), nodes.domains())
             resource.cluster_summary.CopyFrom(summary)
             if (
-                as_of := self.freshness.oldest_as_of(self.cluster_domains[resource.id])
+                as_of := self.freshness.find_oldest_as_of_time(self.cluster_domains[resource.id])
             ) is not None:
                 resource.cluster_as_of_time.CopyFrom(as_of)
 
@@ -299,7 +299,7 @@ def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAtRevision]) -> dri
         (spec,) = desired.components.values()
         release.version = spec.target_version
         if spec.HasField("configuration"):
-            release.config_hash = configuration_hash(spec.configuration)
+            release.config_hash = compute_configuration_hash(spec.configuration)
     if release.ListFields():
         cluster.desired.CopyFrom(release)
     releases = scope.releases

@@ -151,20 +151,20 @@ def digest_node_inputs(bodies: Bodies, get_assigned_node: Callable[[], AssignedN
     parts.append(spec.component_type.encode())
     placement = bodies.get(PLACEMENT)
     if NODE_ASSIGNMENT in bodies or (placement is not None and placement.assignment_generation):
-        parts += _assignment_inputs(get_assigned_node(), placement)
+        parts += _iter_assignment_inputs(get_assigned_node(), placement)
     if actual_state is not None:
         parts += _report_inputs(actual_state, spec)
     return _digest(parts)
 
 
-def _assignment_inputs(
+def _iter_assignment_inputs(
     node: AssignedNode, placement: facts_pb2.Placement | None
 ) -> Iterator[bytes]:
     """Yields the parts of a node's assignment that affect its drift, serialized for hashing."""
     # A pinned revision may no longer be in the policy history, in which case the cache key does not cover its tags.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
     yield bytes([record.is_in_transit(node.record, placement), *is_selected])
-    yield record.assignment_cache_key(node.record)
+    yield record.get_assignment_cache_key(node.record)
 
 
 def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Iterator[bytes]:
@@ -267,7 +267,7 @@ class DomainInputsCache:
         """Returns the inputs that the nodes of a domain share."""
         domain_inputs = self._by_domain.get(domain)
         if domain_inputs is None:
-            path = self._state.authority.path_of(domain) or (domain,)
+            path = self._state.authority.get_path(domain) or (domain,)
             histories = histories_on_path(self._state, domain)
             parts = [self._policy_inputs(history) for history in histories]
             if releases := [*filter(None, map(self._digest_releases, path))]:
@@ -327,7 +327,7 @@ class DomainInputsCache:
             events = [
                 repr((domain, subject, aspect, write.origin, write.sequence)).encode()
                 for collection, aspects in _RELEASE_ASPECTS.items()
-                for subject in self._state.subjects_of(domain, collection)
+                for subject in self._state.iter_subjects(domain, collection)
                 for aspect in aspects
                 for write in self._state.siblings(Key(domain, subject, aspect))
             ]

@@ -27,12 +27,12 @@ from controller.readmodel.filter_syntax import (
     Expression,
     Negation,
     ValuePredicate,
+    build_version_predicate,
     filter_error,
     parse_duration,
     parse_filter,
     parse_time,
     text_predicate,
-    version_predicate,
 )
 from controller.readmodel.ids import IdIndex
 from controller.readmodel.node_summary import hash_text
@@ -141,7 +141,7 @@ def _require_operator(
         )
 
 
-def _value_error(comparison: Comparison, expected: str) -> InvalidWrite:
+def _build_value_error(comparison: Comparison, expected: str) -> InvalidWrite:
     return filter_error(
         comparison.value_position,
         f"expected {expected} after {comparison.operator}, got {comparison.value[:80]!r}",
@@ -158,14 +158,14 @@ def _compile_enum(field: Field, _: str, comparison: Comparison, comparator: str)
     number = names.get(word, names.get(prefix + word))
     if number is None:
         valid_names = ", ".join(name.removeprefix(prefix) for name in names)
-        raise _value_error(comparison, f"one of {valid_names}")
+        raise _build_value_error(comparison, f"one of {valid_names}")
     return _compare_column(field.column, comparator, number)
 
 
 def _compile_hashed(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     _require_operator(comparison, field.type, *_EQUALITIES)
     if "*" in comparison.value:
-        raise _value_error(comparison, "an exact value without wildcards")
+        raise _build_value_error(comparison, "an exact value without wildcards")
     return _compare_column(field.column, comparator, hash_text(comparison.value))
 
 
@@ -173,7 +173,7 @@ def _compile_number(field: Field, _: str, comparison: Comparison, comparator: st
     try:
         number = float(comparison.value)
     except ValueError as error:
-        raise _value_error(comparison, "a number") from error
+        raise _build_value_error(comparison, "a number") from error
     matches = _compare_column(field.column, comparator, number)
     if not field.empty:
         return matches
@@ -188,7 +188,7 @@ def _compile_flag(field: Field, _: str, comparison: Comparison, comparator: str)
     _require_operator(comparison, field.type, *_EQUALITIES)
     word = comparison.value.lower()
     if word not in ("true", "false"):
-        raise _value_error(comparison, "true or false")
+        raise _build_value_error(comparison, "true or false")
     if word == "true":
         return lambda snapshot, rows: snapshot.column(field.column, rows).copy()
     return lambda snapshot, rows: ~snapshot.column(field.column, rows)
@@ -202,7 +202,7 @@ def _compare_column(column: str, comparator: str, number: float) -> Filter:
 def _compile_time(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     parsed_time = parse_time(comparison.value)
     if parsed_time is None:
-        raise _value_error(comparison, "a timestamp such as 2026-02-27T03:45:00Z")
+        raise _build_value_error(comparison, "a timestamp such as 2026-02-27T03:45:00Z")
     limit, has_fraction = parsed_time
     return _compare_milliseconds(field.column, comparator, limit, has_fraction=has_fraction)
 
@@ -210,9 +210,11 @@ def _compile_time(field: Field, _: str, comparison: Comparison, comparator: str)
 def _compile_duration(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     milliseconds = parse_duration(comparison.value)
     if milliseconds is None:
-        raise _value_error(comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)")
+        raise _build_value_error(
+            comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)"
+        )
     if milliseconds >= 2**62:
-        raise _value_error(comparison, "a duration of less than a hundred million years")
+        raise _build_value_error(comparison, "a duration of less than a hundred million years")
     limit = int(milliseconds)
     if field.column == "stale_ms":
         return _compare_age(comparator, limit, has_fraction=milliseconds > limit)
@@ -285,9 +287,9 @@ def _compile_text(field: Field, _: str, comparison: Comparison, comparator: str)
 
 
 def _compile_version(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
-    predicate = version_predicate(comparison.value, comparator)
+    predicate = build_version_predicate(comparison.value, comparator)
     if predicate is None:
-        raise _value_error(comparison, "a version such as 1.4.7 or souverix-rempart-1.4.7")
+        raise _build_value_error(comparison, "a version such as 1.4.7 or souverix-rempart-1.4.7")
     return _match_interned(field, predicate)
 
 
@@ -428,7 +430,7 @@ def compile_filter(text: str, *, for_change: bool = False) -> Filter:
     return _compile_expression(parse_filter(text), for_change)
 
 
-def rollout_filter(text: str, owner: str) -> Filter:
+def build_rollout_filter(text: str, owner: str) -> Filter:
     """Compiles the node filter of a rollout that belongs to domain `owner`. An empty filter matches all nodes.
 
     A filter on inventory fields never matches a node whose inventory a data policy hides from `owner`, because the

@@ -291,7 +291,7 @@ def _wildcard_predicate(segments: list[str]) -> ValuePredicate:
     return matches
 
 
-def version_predicate(text: str, comparator: str) -> ValuePredicate | None:
+def build_version_predicate(text: str, comparator: str) -> ValuePredicate | None:
     """Builds a predicate that compares versions by SemVer precedence.
 
     Returns None if `comparator` is an ordering operator and `text` is not a valid version.

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import contextlib
 
-from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, declared_edge, load_declared_edges
-from controller.fleet.state_view import resource_name
+from controller.fleet.edges import (
+    RELATIONSHIPS,
+    DeclaredEdges,
+    get_declared_edge,
+    load_declared_edges,
+)
+from controller.fleet.state_view import get_resource_name
 from controller.readmodel.changes import Changes
 from federation.events.aspects import RETIREMENT
 from federation.state.applied import AppliedCommit
@@ -29,13 +34,13 @@ class GraphIndex:
         if self._edges is None:
             self._edges = load_declared_edges(self._state)
         for domain, subject in self._changed_subjects:
-            edge = declared_edge(self._state, domain, subject)
-            self._edges.put(resource_name(domain, subject), edge)
+            edge = get_declared_edge(self._state, domain, subject)
+            self._edges.put(get_resource_name(domain, subject), edge)
         self._changed_subjects.clear()
         return self._edges
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
-        if applied_commit.keys_for(RETIREMENT):
+        if applied_commit.select_keys(RETIREMENT):
             self._edges = None
         if self._edges is not None:
             self._changed_subjects.update(

@@ -99,7 +99,7 @@ class IdIndex:
         matching_rows: _Order = rows[self._ids[rows] == keys]
         return matching_rows
 
-    def id_at(self, row: int) -> str:
+    def get_id(self, row: int) -> str:
         """Returns the node ID in a row."""
         return bytes(self._ids[row]).decode()
 

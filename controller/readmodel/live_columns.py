@@ -415,7 +415,7 @@ class LiveColumns:
         self._read(nodes_to_read)
         read_count = len(nodes_to_read)
         if read_count < limit:
-            stale = self.columns.stale_rows(READ, limit - read_count)
+            stale = self.columns.find_stale_rows(READ, limit - read_count)
             self._notify_watchers(self._read(self.columns.subjects(stale)))
             read_count += len(stale)
         return read_count == limit or self._refresh_drift(limit) or bool(self._partial_updates)
@@ -438,7 +438,7 @@ class LiveColumns:
 
     def _refresh_drift(self, limit: int) -> bool:
         """Refreshes stale drift comparisons, with at most `limit` cache misses. Returns whether work may remain."""
-        rows = self.columns.stale_rows(COMPARE, self._compare_batch_size)
+        rows = self.columns.find_stale_rows(COMPARE, self._compare_batch_size)
         if not len(rows):
             return False
         result = compare_rows(self.columns, self._summariser, rows, self._read, limit)
@@ -449,7 +449,7 @@ class LiveColumns:
         self._compare_batch_size = min(max(size, SLICE), MAX_COMPARE_BATCH)
         return True
 
-    def pending_subjects(self) -> Iterator[str] | None:
+    def find_pending_subjects(self) -> Iterator[str] | None:
         """Returns the nodes whose rows are out of date, or None during the initial load."""
         if self._unread_subjects is not None or not self._started:
             return None
@@ -457,11 +457,11 @@ class LiveColumns:
         return chain([*self._dirty_subjects, *self._partial_updates], self.columns.subjects(stale))
 
     def outdated_subjects(self) -> list[str] | None:
-        """Like `pending_subjects`, but excludes nodes that only need a new drift comparison."""
+        """Like `find_pending_subjects`, but excludes nodes that only need a new drift comparison."""
         if self._unread_subjects is not None or not self._started:
             return None
         self._mark_dirty_domains()
-        stale = self.columns.stale_rows(READ, len(self.columns))
+        stale = self.columns.find_stale_rows(READ, len(self.columns))
         return [*self._dirty_subjects, *self._partial_updates, *self.columns.subjects(stale)]
 
     def _notify_listeners(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
@@ -518,13 +518,13 @@ class LiveColumns:
         """Yields the subject of every node. Nodes may be added during iteration."""
         domains = [domain for domain, kind in self._state.table.subjects if kind == "nodes"]
         for domain in domains:
-            yield from self._state.subjects_of(domain, "nodes")
+            yield from self._state.iter_subjects(domain, "nodes")
 
     def _mark_dirty_domains(self) -> None:
         """Marks the rows in every changed domain's subtree as stale."""
         while self._dirty_domains:
             root, staleness = self._dirty_domains.popitem()
-            domains = set(self._state.authority.subtree_of(root)) or {root}
+            domains = set(self._state.authority.list_subtree(root)) or {root}
             self.columns.mark_stale(self.columns.in_domains(domains), staleness)
 
     def _is_any_supply_policy_enforced(self) -> bool:
@@ -547,7 +547,7 @@ class LiveColumns:
         for subject in applied_commit.nodes(without=_NO_FULL_READ_ASPECTS):
             dirty_subjects[subject] = None
         for aspect, change in CHANGE_BY_ASPECT.items():
-            for subject in applied_commit.nodes_with(aspect):
+            for subject in applied_commit.find_changed_nodes(aspect):
                 if partial_updates.setdefault(subject, change) is not change:
                     partial_updates[subject] |= change
         for key in applied_commit.non_node_keys():
@@ -568,7 +568,9 @@ class LiveColumns:
             elif key.aspect == EXISTENCE:
                 self._invalidate_tree()
         invalidate_trust_after_commit(self.columns, self._state, applied_commit)
-        is_urgent = dirty_subjects or self._dirty_domains or applied_commit.nodes_with(LINK_STATE)
+        is_urgent = (
+            dirty_subjects or self._dirty_domains or applied_commit.find_changed_nodes(LINK_STATE)
+        )
         if is_urgent or (partial_updates and not self._is_in_burst):
             self._wake_event.set()
 

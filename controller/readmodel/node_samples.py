@@ -68,14 +68,16 @@ def sample_policy_nodes(
         *outdated_subjects,
     ):
         located_node = find_node(state_view, subject)
-        if located_node is not None and located_node.home.domain in domains:
-            yield located_node.home.domain, subject
+        if located_node is not None and located_node.placement.domain in domains:
+            yield located_node.placement.domain, subject
     yield from (node for node in _collision_losers(state_view) if node[0] in domains)
 
 
 def _collision_losers(state_view: StateScan) -> Iterator[tuple[str, str]]:
     """Yields (domain, subject) for nodes that lost a name collision. These nodes have no rows."""
-    for domain, collision in state_view.state.subjects_in_all_domains(name_collisions.COLLECTION):
+    for domain, collision in state_view.state.iter_subjects_in_all_domains(
+        name_collisions.COLLECTION
+    ):
         subject = collision.partition("/")[2]
         placement = find_node_placement(state_view, subject, lived_in=domain)
         if placement is not None and exists(state_view, placement.domain, subject):

@@ -22,19 +22,19 @@ from typing import Annotated, Any, Final, NamedTuple
 import numpy as np
 
 from controller.fleet.assignment.record import read_assignment, serialize_outline
-from controller.fleet.attestation.record import recorded_integrity
+from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
-from controller.fleet.drift_onset import step_times_ms
+from controller.fleet.drift_onset import get_step_times_ms
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
 from controller.fleet.state_view import (
     Bodies,
     StateView,
     Winners,
-    effective_ms,
     find_conflicted_aspects,
+    get_effective_ms,
+    get_siblings_by_key,
     optional_ms,
     select_winners,
-    siblings_by_key,
     updated_ms,
 )
 from controller.fleet.supply.installed import InstalledComponent, list_installed_components
@@ -46,7 +46,7 @@ from controller.fleet.twin.component_views import (
     target_versions,
     to_component_versions,
 )
-from controller.fleet.twin.connectivity import recorded_backlog, unchanged_until_ms
+from controller.fleet.twin.connectivity import get_recorded_backlog, unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import (
     clear_measurements,
@@ -297,8 +297,8 @@ def summarize_node(
         located_node: The node and its home domain.
         compare: Given the node's records, returns its (possibly cached) drift comparison and that result's expiry time.
     """
-    domain, subject = located_node.home.domain, located_node.subject
-    values = siblings_by_key(state_view, domain, subject, NODE_ASPECTS)
+    domain, subject = located_node.placement.domain, located_node.subject
+    values = get_siblings_by_key(state_view, domain, subject, NODE_ASPECTS)
     winners = select_winners(state_view, values)
     bodies: Bodies = {
         aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
@@ -313,17 +313,18 @@ def summarize_node(
     fields = _compute_observed_fields(state_view, domain, subject, winners)
     fields |= _copy_fields(_STEADY_READERS, bodies) | _derive_fields(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
-        fields["desired_ms"] = effective_ms(
+        fields["desired_ms"] = get_effective_ms(
             state_view, Key(domain, subject, DESIRED_STATE), desired
         )
     if NODE_ASSIGNMENT in bodies:
         record = read_assignment(state_view, domain, subject)
         fields["steps"] = serialize_outline(record)
-        fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *step_times_ms(record)])
+        fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *get_step_times_ms(record)])
     return NodeSummary(
         domain=domain,
         unconfirmed=has_unconfirmed_writes(state_view, domain, winners),
-        conflicted=located_node.home.disputed or bool(find_conflicted_aspects(state_view, values)),
+        conflicted=located_node.placement.disputed
+        or bool(find_conflicted_aspects(state_view, values)),
         valid_until_ms=valid_until_ms,
         **fields,
         **comparison._asdict(),
@@ -457,7 +458,7 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
         fields["labels"] = tuple(sorted(spec.labels.items()))
         fields["serial_hash"] = hash_text(spec.hardware.serial)
     if actual is not None:
-        fields["release"] = _reported_release(actual, component_type)
+        fields["release"] = _get_reported_release(actual, component_type)
         fields["installed"] = list_installed_components(actual)
         if actual.HasField("last_applied_time"):
             fields["applied_ms"] = actual.last_applied_time.ToMilliseconds()
@@ -476,13 +477,13 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
     ):
         fields["incident"] = True
     if attestation is not None:
-        fields["integrity"] = int(recorded_integrity(attestation))
+        fields["integrity"] = int(get_recorded_integrity(attestation))
         if attestation.HasField("expire_time"):
             fields["attested_until_ms"] = attestation.expire_time.ToMilliseconds()
     return fields
 
 
-def _reported_release(actual: node_pb2.ActualState, component_type: str) -> Release:
+def _get_reported_release(actual: node_pb2.ActualState, component_type: str) -> Release:
     primary_name = find_primary_component(component_type, actual)
     versions = reported_versions(component_type, actual)
     hashes = {
@@ -503,7 +504,7 @@ def _compute_measured_fields(
     report = write.unchecked_body()
     remove_invalid_measurements(report)
     fields = {column: read(report) for column, read in _MEASURED_READERS}
-    fields["report_ms"] = report_ms = effective_ms(
+    fields["report_ms"] = report_ms = get_effective_ms(
         state_view, Key(domain, subject, ACTUAL_STATE), write
     )
     reported_ms = optional_ms(report, "report_time")
@@ -531,10 +532,10 @@ def _compute_observed_fields(
         fields |= _copy_fields(_OBSERVED_READERS, bodies)
         since_ms = optional_ms(link, "since")
         if since_ms is None:
-            since_ms = effective_ms(
+            since_ms = get_effective_ms(
                 state_view, Key(domain, subject, LINK_STATE), winners[LINK_STATE]
             )
-        fields["mode_since_ms"], fields["has_backlog"] = since_ms, recorded_backlog(link) > 0
+        fields["mode_since_ms"], fields["has_backlog"] = since_ms, get_recorded_backlog(link) > 0
         if link.HasField("last_seen_time"):
             fields["last_seen_ms"] = link.last_seen_time.ToMilliseconds()
         if link.HasField("return_time"):

@@ -106,7 +106,7 @@ def build_cursor(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) ->
                 if field.column in snapshot.columns.values
                 else value
             )
-    return [*cursor, snapshot.columns.ids.id_at(row)]
+    return [*cursor, snapshot.columns.ids.get_id(row)]
 
 
 def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
@@ -172,14 +172,14 @@ def _sort_key(snapshot: Snapshot, order_field: OrderField) -> npt.NDArray[Any]:
 def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]]:
     """Returns the sort rank of each interned code, and the sorted list of distinct sort keys."""
     values = snapshot.columns.values[field.column].values
-    keys = [_value_key(field, field.extract_value(value)) for value in values]
+    keys = [_get_value_key(field, field.extract_value(value)) for value in values]
     sorted_keys = sorted(set(keys))
     rank = {key: index for index, key in enumerate(sorted_keys)}
     # Ranks are doubled, so that a cursor value that is not in the column can fall between two ranks.
     return np.array([2 * rank[key] for key in keys], np.int64), sorted_keys
 
 
-def _value_key(field: Field, value: str) -> Any:
+def _get_value_key(field: Field, value: str) -> Any:
     """Returns the sort key for a string. Versions sort by precedence, after strings that are not valid versions."""
     if field.type is not FieldType.VERSION:
         return value
@@ -220,7 +220,7 @@ def _cursor_sort_key(snapshot: Snapshot, order_field: OrderField, value: Any) ->
     """Converts a cursor value to a numeric key that is comparable with the results of `_sort_key`."""
     if order_field.field.column in snapshot.columns.values:
         _, sorted_keys = _ranks(snapshot, order_field.field)
-        key = _value_key(order_field.field, value)
+        key = _get_value_key(order_field.field, value)
         rank = bisect_left(sorted_keys, key)
         value = 2 * rank - (rank == len(sorted_keys) or sorted_keys[rank] != key)
     return -max(value, NEVER + 1) if order_field.descending else value

@@ -66,7 +66,7 @@ class Snapshot:
         if name == "urgency":
             return self._urgency(rows)
         if name == "stale_ms":
-            return self._stale_ms(rows)
+            return self._find_stale_ms(rows)
         if name == "behind_ms":
             return self._behind_ms(rows)
         if name == "compliance_score":
@@ -77,24 +77,24 @@ class Snapshot:
         if name == "pending_updates":
             return np.asarray(sum(self.column(kind, rows).astype(np.int32) for kind in UPDATES))
         if name == "pending_rollouts":
-            return self._all_pending if rows is ALL_ROWS else self._pending_rollouts(rows)
+            return self._all_pending if rows is ALL_ROWS else self._find_pending_rollouts(rows)
         if name == "synced_ms":
             synced_ms: Column = np.minimum(self._unchanged_until_ms(rows), self.now_ms)
             return synced_ms
         if name == "unchanged_until_ms":
             return self._unchanged_until_ms(rows)
         if name == "unknown":
-            is_unknown: Column = self._unreachable_since_ms(rows) != NEVER
+            is_unknown: Column = self._get_unreachable_since_ms(rows) != NEVER
             return is_unknown
         if name == "unreachable_since_ms":
-            return self._unreachable_since_ms(rows)
+            return self._get_unreachable_since_ms(rows)
         if name in ("mode", "last_known_mode"):
             return self._mode(rows, last_known=name == "last_known_mode")
         if name in ("mode_since_ms", "relay") and self._unreachable_domains:
             recorded_values = self.columns.column(name, rows)
             empty_value = recorded_values.dtype.type(NEVER if name == "mode_since_ms" else 0)
             known_values: Column = np.where(
-                self._unreachable_since_ms(rows) == NEVER, recorded_values, empty_value
+                self._get_unreachable_since_ms(rows) == NEVER, recorded_values, empty_value
             )
             return known_values
         return self.columns.column(name, rows)
@@ -114,9 +114,9 @@ class Snapshot:
 
     @cached_property
     def _all_pending(self) -> Column:
-        return self._pending_rollouts(ALL_ROWS)
+        return self._find_pending_rollouts(ALL_ROWS)
 
-    def _pending_rollouts(self, rows: Rows) -> Column:
+    def _find_pending_rollouts(self, rows: Rows) -> Column:
         row_indexes, count_pending = (
             np.arange(len(self.columns))[rows],
             self.columns.pending_rollouts,
@@ -148,7 +148,7 @@ class Snapshot:
                 since_ms[code] = at_ms
         return since_ms
 
-    def _unreachable_since_ms(self, rows: Rows) -> Column:
+    def _get_unreachable_since_ms(self, rows: Rows) -> Column:
         """Returns when each node's controller became unreachable, or `NEVER` if it is reachable or the node has never
         connected.
         """
@@ -163,7 +163,7 @@ class Snapshot:
         mode = self.columns.column("mode", rows)
         if not self._unreachable_domains:
             return np.zeros_like(mode) if last_known else mode
-        is_unknown = self._unreachable_since_ms(rows) != NEVER
+        is_unknown = self._get_unreachable_since_ms(rows) != NEVER
         modes: npt.NDArray[Any] = np.where(is_unknown == last_known, mode, 0)
         return modes
 
@@ -218,14 +218,14 @@ class Snapshot:
         is_offline = ~is_linked & ~is_one_of(mode, (Mode.RETURNING, Mode.REPLAYING))
         offline_ms = self.now_ms - np.clip(seen_ms, 0, self.now_ms)
         behind_ms: Column = np.where(is_offline & (seen_ms != NEVER), offline_ms, NEVER)
-        unreachable_ms = self._unreachable_since_ms(rows)[is_linked]
+        unreachable_ms = self._get_unreachable_since_ms(rows)[is_linked]
         behind_ms[is_linked] = np.where(
             unreachable_ms == NEVER, 0, self.now_ms - np.clip(unreachable_ms, 0, self.now_ms)
         )
         behind_ms[self.column("has_backlog", rows)] = NEVER
         return behind_ms
 
-    def _stale_ms(self, rows: Rows) -> Column:
+    def _find_stale_ms(self, rows: Rows) -> Column:
         """Returns the age of each node's reported state, or `NEVER` if the node has not reported."""
         report_ms = self._unchanged_until_ms(rows)
         stale_ms: npt.NDArray[Any] = np.clip(report_ms, 0, self.now_ms)

@@ -37,7 +37,7 @@ class Summarizer:
         self, state_view: StateView, analyzer: DriftAnalyzer, located_node: LocatedNode
     ) -> tuple[NodeSummary, RowInputs]:
         """Returns the summary of an existing node, and the inputs from which it was computed."""
-        domain_inputs = self.domain_inputs.get(located_node.home.domain)
+        domain_inputs = self.domain_inputs.get(located_node.placement.domain)
         inputs = UNCACHEABLE
 
         def compare(bodies: Bodies) -> tuple[DriftComparison, int]:
@@ -45,7 +45,7 @@ class Summarizer:
             if not domain_inputs.has_supply_policy:
                 inputs = digest_node_inputs(
                     bodies,
-                    lambda: analyzer.assignments(located_node.home.domain).read_node(
+                    lambda: analyzer.assignments(located_node.placement.domain).read_node(
                         located_node.subject
                     ),
                 )

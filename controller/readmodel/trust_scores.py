@@ -55,7 +55,7 @@ def compute_trust_concerns(
     has_key_files = columns.column("key_storage", rows) == KEY_STORAGE_FILES
     codes = columns.column("domain", rows)
     concerns |= has_key_files * _map_distinct(
-        lambda code: evaluator.key_file_concerns(domains[code]), codes, int
+        lambda code: evaluator.get_key_file_concerns(domains[code]), codes, int
     )
     attestation_old_ms, until_ms = (
         columns.column(column_name, rows)
@@ -76,7 +76,7 @@ def invalidate_trust_after_restore(columns: NodeColumns, state: FederationState)
     """Marks restored rows as stale if they may predate a revocation or a change to the trusted TPMs or
     manufacturers.
     """
-    _mark_revoked(columns, state, state.subjects_in_all_domains("revocations"))
+    _mark_revoked(columns, state, state.iter_subjects_in_all_domains("revocations"))
     columns.mark_stale(columns.column("key_storage") > KEY_STORAGE_FILES, READ)
 
 
@@ -94,12 +94,12 @@ def invalidate_trust_after_commit(
         elif collection in (ENTRIES, MANUFACTURERS) or (
             # Deleting a domain also removes its TPM allowlist.
             (collection, aspect) == ("domains", EXISTENCE)
-            and any(state.subjects_of(domain, ENTRIES))
+            and any(state.iter_subjects(domain, ENTRIES))
         ):
             changed_domains.add(domain)
     for domain in changed_domains:
         in_site = columns.in_domains(
-            set(state.authority.subtree_of(enrolling_domain(state, domain)))
+            set(state.authority.list_subtree(enrolling_domain(state, domain)))
         )
         columns.mark_stale(in_site & (columns.column("key_storage") > KEY_STORAGE_FILES), READ)
 

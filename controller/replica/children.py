@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from controller.config.sections import ControllerConfig
 from controller.fleet.twin.domain import is_known_domain
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.moves import find_reserving_move
-from federation.state.name_collisions import domains_with_collision
+from federation.state.name_collisions import find_domains_with_collision
 from federation.state.state import FederationState
 from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration
@@ -35,22 +35,22 @@ def build_child_declaration(
     return DomainDeclaration(
         domain=domain,
         spec=domain_pb2.DomainSpec(parent=parent, display_name=domain, kind=DOMAIN_KINDS[level]),
-        master_of_record=controller_id_for_domain(domain),
+        master_of_record=get_controller_id_for_domain(domain),
         level=level,
-        controller=controller_id_for_domain(domain),
+        controller=get_controller_id_for_domain(domain),
         public_key=public_key,
         sync=authority_pb2.SyncStrategy(mode=mode),
         reason=reason,
     )
 
 
-def child_controllers(config: ControllerConfig, state: FederationState) -> dict[str, str]:
+def get_child_controllers(config: ControllerConfig, state: FederationState) -> dict[str, str]:
     """Returns the domain of each child controller, keyed by controller ID. Retired children are excluded."""
     authority_table = state.authority
     return {
         controller: domain
-        for parent in authority_table.domains_represented_by(config.controller.id)
-        for domain in authority_table.children_of(parent)
+        for parent in authority_table.find_domains_represented_by(config.controller.id)
+        for domain in authority_table.list_children(parent)
         if (controller := authority_table.records[domain].controller)
         and is_known_domain(state, domain)
     }
@@ -65,7 +65,7 @@ def id_conflict_reason(
     """
     if domain in state.authority.retired:
         return f"domain {domain} is retired, and IDs cannot be reused"
-    if domain in state.authority.records or domains_with_collision(state, f"domains/{domain}"):
+    if domain in state.authority.records or find_domains_with_collision(state, f"domains/{domain}"):
         return f"domain ID {domain} has already been used; IDs cannot be reused"
     if serves_other_domain(state, controller, domain):
         return f"controller ID {controller} is already used by another domain"
@@ -74,7 +74,7 @@ def id_conflict_reason(
 
 def successor_id_conflict_reason(state: FederationState, move: DomainMove) -> str:
     """Returns why the IDs of the new domain that `move` creates are unavailable, or "" if they are available."""
-    controller = controller_id_for_domain(move.successor)
+    controller = get_controller_id_for_domain(move.successor)
     return id_conflict_reason(state, move.successor, controller, move.parent, move.source)
 
 

@@ -140,7 +140,7 @@ class ContinuityGuard:
         A restore requires a new incarnation, so that sequence numbers are never reused.
         """
         file_incarnation = await asyncio.to_thread(self.incarnation_file.load)
-        log_incarnation = self._state.own_incarnation()
+        log_incarnation = self._state.get_own_incarnation()
         # If a rolled-back log contains a later incarnation, that incarnation began after the restore, because this
         # replica has applied all earlier commits. If the store was replaced, rely only on the incarnation announced in
         # etcd.
@@ -179,7 +179,7 @@ class ContinuityGuard:
             self._mismatch_found.set()
 
     async def _is_election_rolled_back(self, token: int) -> bool:
-        return token > 0 and self._etcd is not None and await self._etcd.token_floor() < token
+        return token > 0 and self._etcd is not None and await self._etcd.get_token_floor() < token
 
     async def read_head(self) -> Head:
         """Reads the stored head and verifies that it extends the applied head.
@@ -221,7 +221,7 @@ class ContinuityGuard:
         if witness == self._persisted:
             return
         try:
-            await asyncio.to_thread(self._persist, witness, self._state.own_incarnation())
+            await asyncio.to_thread(self._persist, witness, self._state.get_own_incarnation())
             self._persisted = witness
         except OSError as error:
             if str(error) != self._logged_error:

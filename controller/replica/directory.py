@@ -54,7 +54,7 @@ class ReplicaDirectory:
         )
         return {replica.id: replica for replica in replicas}
 
-    async def live_replicas(self) -> set[str]:
+    async def get_live_replicas(self) -> set[str]:
         """Returns the IDs of the replicas that are up, including this one. Raises `LogError`."""
         live_ids = await self.etcd.list_alive(MAX_REPLICAS) if self.etcd is not None else set()
         return live_ids | {self.local_record.id}

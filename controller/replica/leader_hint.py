@@ -15,7 +15,7 @@ from controller.eventlog.port import Log
 CACHE_TTL_S = 1.0
 
 
-def candidate_name(config: ControllerConfig) -> str:
+def get_candidate_name(config: ControllerConfig) -> str:
     """Returns this replica's name in leader elections: "replica@address"."""
     listen = config.listen
     return (
@@ -24,7 +24,7 @@ def candidate_name(config: ControllerConfig) -> str:
 
 
 class LeaderHint:
-    """A cached lookup of the current leader. `own_candidate` is this replica's `candidate_name`."""
+    """A cached lookup of the current leader. `own_candidate` is this replica's `get_candidate_name`."""
 
     def __init__(self, log: Log, own_candidate: str) -> None:
         self._log = log

@@ -9,7 +9,7 @@ from itertools import groupby
 
 from controller.fleet import log_rollback
 from controller.fleet.declared_secrets import secrets_in_domain
-from controller.fleet.state_view import resource_name
+from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.missing_content import (
     describe_missing,
     missing_content,
@@ -68,13 +68,13 @@ def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
 
 def _find_missing_content(replica: Replica) -> Iterator[Loss]:
     state = replica.state
-    for domain in state.authority.subtree_of(replica.config.controller.domain):
-        for subject in sorted(state.subjects_of(domain, "artifacts")):
+    for domain in state.authority.list_subtree(replica.config.controller.domain):
+        for subject in sorted(state.iter_subjects(domain, "artifacts")):
             if missing := missing_content(state, domain, subject):
                 yield Loss(
                     kind=backup_pb2.LOSS_KIND_ARTIFACT_CONTENT,
                     domain=domain,
-                    resource=resource_name(domain, subject),
+                    resource=get_resource_name(domain, subject),
                     message=describe_missing(domain, subject, missing),
                     fix=upload_command(domain, subject),
                 )
@@ -83,7 +83,7 @@ def _find_missing_content(replica: Replica) -> Iterator[Loss]:
 async def _find_audit_gaps(replica: Replica) -> list[Loss]:
     """Finds writes that were recovered from peers without their audit entries."""
     state, domain = replica.state, replica.config.controller.domain
-    origin = Origin(state.controller, max(replica.incarnation, state.own_incarnation()))
+    origin = Origin(state.controller, max(replica.incarnation, state.get_own_incarnation()))
     finder = AuditGapFinder(state, domain, [origin])
     offsets = _recovered_offsets(state, domain, origin)
     while offsets and (commits := await replica.read_commits(offsets[0], READ_BYTES)):

@@ -54,7 +54,7 @@ POLICIES: Permissions = (AutonomyPermission.POLICIES,)
 VERSIONS: Permissions = (AutonomyPermission.VERSIONS,)
 
 
-def current_freshness(replica: Replica) -> Freshness:
+def get_current_freshness(replica: Replica) -> Freshness:
     """Returns a snapshot of the replica's data freshness, for use in a single response."""
     own_domain = replica.config.controller.domain
     live_view = replica.live_view(time.monotonic())
@@ -113,17 +113,17 @@ def resolve_write_domain(state: FederationState, subject: str, caller: Caller) -
 
     For a forwarded write, the node is looked up in the forwarding controller's subtree.
     """
-    return require_node(state, subject, forwarded_from(state, caller.via)).home.domain
+    return require_node(state, subject, forwarded_from(state, caller.via)).placement.domain
 
 
 def require_node_in_domain(state_view: StateView, subject: str, domain: str) -> LocatedNode:
     """Returns the node, checking that it still belongs to `domain`. Raises `NotFound`, `WrongState`."""
     node = require_node(state_view, subject, domain)
-    if node.home.domain != domain:
+    if node.placement.domain != domain:
         raise WrongState(
-            f"{subject} has just moved to domain {node.home.domain}; retry the request",
+            f"{subject} has just moved to domain {node.placement.domain}; retry the request",
             subject=subject,
-            domain=node.home.domain,
+            domain=node.placement.domain,
         )
     return node
 

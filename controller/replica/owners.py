@@ -63,7 +63,7 @@ class OwnerIndex:
             )
         )
 
-    async def owning_domains(self, digest: str) -> frozenset[str]:
+    async def find_owning_domains(self, digest: str) -> frozenset[str]:
         """Returns the domains that own `digest`."""
         if not is_digest(digest):
             return frozenset()

@@ -38,7 +38,7 @@ class WriteArrivalWaiter:
         receipts = [receipt for receipt in _iter_receipts(reply) if receipt.positions]
         if not receipts:
             return response
-        positions = _highest_sequences(receipts)
+        positions = _find_highest_sequences(receipts)
         # Reserve 10% of the remaining time for delivering the response.
         timeout_s = MAX_WAIT_S if remaining_s is None else min(MAX_WAIT_S, remaining_s * 0.9)
         if await self._wait(positions, timeout_s):
@@ -90,7 +90,7 @@ def _iter_receipts(reply: Message) -> Iterator[receipt_pb2.WriteReceipt]:
             yield result.receipt
 
 
-def _highest_sequences(receipts: list[receipt_pb2.WriteReceipt]) -> dict[StreamId, int]:
+def _find_highest_sequences(receipts: list[receipt_pb2.WriteReceipt]) -> dict[StreamId, int]:
     """Returns the highest sequence number of each stream in `receipts`."""
     highest_sequences: dict[StreamId, int] = {}
     for receipt in receipts:

@@ -46,7 +46,7 @@ from controller.readmodel.store.store import Store
 from controller.replica.continuity import ContinuityGuard
 from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal, RebuildRequired
-from controller.replica.leader_hint import LeaderHint, candidate_name
+from controller.replica.leader_hint import LeaderHint, get_candidate_name
 from controller.replica.log_freshness import POLL_INTERVAL_S, LogFreshness
 from controller.replica.read_your_writes import WriteArrivalWaiter
 from controller.replica.retrying_commits import (
@@ -149,7 +149,7 @@ class Replica:
         self.log = log
         #: The private keys shared by all replicas, and this replica's key store.
         self.keys = KeySharing(log, signer, self.state, config.controller, lambda: self.incarnation)
-        self.leader_hint = LeaderHint(log, candidate_name(config))
+        self.leader_hint = LeaderHint(log, get_candidate_name(config))
         #: Detects a restore of the log. Read the log's head through it.
         self.continuity = ContinuityGuard(config, log, self.state)
         #: Tracks how far this replica may lag behind the log.
@@ -379,7 +379,7 @@ class Replica:
         self.changes.publish(applied_commit)
         if applied_commit.authority_changed and self._replayed.is_set():
             return self._on_control_change()
-        if self._blocked_reason in PAUSE_REASONS or applied_commit.keys_for(
+        if self._blocked_reason in PAUSE_REASONS or applied_commit.select_keys(
             DOMAIN_MOVE, MOVE_REPLY
         ):
             self.refresh_signing_key()
@@ -445,7 +445,7 @@ class Replica:
         follow_task = asyncio.create_task(self._follow(), name="follow")
         key_sync = spawn(restart_on_failure(self.keys.follow_leader), on_failure=None)
         campaign = asyncio.create_task(
-            self.log.campaign(candidate_name(self.config), self.config.log.lease_ttl_s),
+            self.log.campaign(get_candidate_name(self.config), self.config.log.lease_ttl_s),
             name="campaign",
         )
         try:
@@ -516,7 +516,7 @@ class Replica:
             # Another replica may have started a new incarnation since this one opened the log.
             announced_incarnation = await self.continuity.announced_incarnation()
             self.incarnation = max(
-                self.incarnation, self.state.own_incarnation(), announced_incarnation
+                self.incarnation, self.state.get_own_incarnation(), announced_incarnation
             )
             await self.keys.fetch()
         except LogUnavailable as error:
@@ -525,7 +525,7 @@ class Replica:
             )
             await asyncio.sleep(RETRY_S)
             return
-        if lost_keys := self.signer.lost_successors():
+        if lost_keys := self.signer.find_lost_successors():
             # The old keys must remain valid for every event that they signed before the rotation.
             rotation_incarnation = self.signer.store.shared.rotation_incarnation
             self.incarnation = max(self.incarnation, rotation_incarnation + 1)

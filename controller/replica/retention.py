@@ -60,11 +60,11 @@ _RETENTION_STEPS = ((1 / 4, 1), (1 / 16, 1), (0, 1), (0, 1 / 4), (0, 1 / 16), (0
 _DAY_MS = 86_400_000
 
 
-def effective_retention(
+def get_effective_retention(
     history: HistorySection, state: FederationState, domain: str
 ) -> HistoryRetention:
     """Returns the effective retention settings for a domain."""
-    return history.retention_for(state.authority.path_of(domain) or (domain,))
+    return history.resolve_retention(state.authority.get_path(domain) or (domain,))
 
 
 class ArchivePruner:
@@ -105,7 +105,7 @@ class ArchivePruner:
         await self._log.delete_temporary_files()
         if not self._log.segments:
             return
-        expiry_time_ms = await self._expiry_time_ms(now_ms, boot_ms)
+        expiry_time_ms = await self._get_expiry_time_ms(now_ms, boot_ms)
         lock = await asyncio.to_thread(self._log.directory.try_lock)
         with lock or nullcontext():
             # Another replica may have pruned events that are under a hold on this replica. Keep the replaced files in
@@ -119,7 +119,7 @@ class ArchivePruner:
                 # Use the wall clock, because the rate-limited clock may lag too far behind to free any space.
                 await self.relieve_disk_pressure(now_ms)
 
-    async def _expiry_time_ms(self, now_ms: int, boot_ms: int) -> int:
+    async def _get_expiry_time_ms(self, now_ms: int, boot_ms: int) -> int:
         """Returns the time used for expiry decisions.
 
         This clock starts at the time of an archived commit and advances at a limited rate, so that a wrong system clock
@@ -229,7 +229,7 @@ class ArchivePruner:
                 now_ms - int(retention.state_days * state_factor * _DAY_MS),
             )
             for domain in {stream.domain for stream in state.streams}
-            if not (retention := effective_retention(self._history, state, domain)).hold
+            if not (retention := get_effective_retention(self._history, state, domain)).hold
         }
 
     def _unknown_domains(self) -> list[DomainHistorySection]:
@@ -238,7 +238,7 @@ class ArchivePruner:
         return [
             section
             for section in self._history.domains
-            if authority.path_of(section.domain) is None
+            if authority.get_path(section.domain) is None
         ]
 
     async def _last_commit_ms(self, segment: Segment) -> int:

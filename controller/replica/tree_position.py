@@ -41,7 +41,7 @@ class TreePosition:
 def find_tree_position(state: FederationState, domain: str) -> TreePosition | None:
     """Returns the position of a domain's controller, or None before its first contact with the parent."""
     authority_table = state.authority
-    path = authority_table.path_of(domain)
+    path = authority_table.get_path(domain)
     if path is None:
         return None
     ancestors = authority_table.controllers_on_path(path[-2]) if len(path) > 1 else ()
@@ -51,7 +51,7 @@ def find_tree_position(state: FederationState, domain: str) -> TreePosition | No
 def check_parent(config: ControllerConfig, state: FederationState) -> None:
     """Raises `ConfigError` if the configured parent differs from the parent recorded in the log."""
     position = find_tree_position(state, config.controller.domain)
-    for problem in _parent_problems(config, position) if position else ():
+    for problem in _iter_parent_problems(config, position) if position else ():
         raise ConfigError(problem)
 
 
@@ -63,10 +63,10 @@ def position_problems(config: ControllerConfig) -> Iterator[str]:
         return
     if position.domain != config.controller.domain:
         return
-    yield from _parent_problems(config, position)
+    yield from _iter_parent_problems(config, position)
 
 
-def _parent_problems(config: ControllerConfig, position: TreePosition) -> Iterator[str]:
+def _iter_parent_problems(config: ControllerConfig, position: TreePosition) -> Iterator[str]:
     configured_parent, recorded_parent = (
         config.parent.controller if config.parent else "",
         position.parent_controller,

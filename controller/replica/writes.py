@@ -270,7 +270,7 @@ class Writer:
         if not call.caller.via:
             return
         first_hop = call.caller.via[0]
-        domain = self._state.authority.domain_served_by(first_hop)
+        domain = self._state.authority.find_domain_served_by(first_hop)
         if domain is None or not self._state.authority.is_within(call.domain, domain):
             raise DomainOutOfScope(
                 f"{first_hop} cannot forward a write for domain {call.domain}, which is outside its "
@@ -371,7 +371,7 @@ class Writer:
         outcome = self._state.requests.get((call.caller.principal, call.request_id))
         if outcome is None:
             return _Decision(repeated=True), None
-        positions = self._state.positions_at(outcome.stream, outcome.offset)
+        positions = self._state.get_positions(outcome.stream, outcome.offset)
         return _Decision(repeated=True, positions=positions), outcome.offset
 
     async def _wait_durable(self, call: WriteCall, positions: Sequence[EventPosition]) -> None:
@@ -417,7 +417,7 @@ class Writer:
 
     def _durability_levels(self) -> list[str]:
         """Returns this controller's domain, then its ancestors up to the root."""
-        path = self._state.authority.path_of(self._own_domain)
+        path = self._state.authority.get_path(self._own_domain)
         return list(reversed(path)) if path else [self._own_domain]
 
 

@@ -43,7 +43,7 @@ class BlobDownloads(ServicePart):
         """
         check_digest(request.digest, "digest")
         check_reader(self._replica, caller, BLOBS)
-        can_read = self._replica.authorizer.visibility_for(caller)
+        can_read = self._replica.authorizer.build_visibility_predicate(caller)
         domain, reference, is_available = await self._find(request.digest, can_read)
         if not is_available:
             raise self._not_found_error(request.digest, domain)
@@ -86,8 +86,8 @@ class BlobDownloads(ServicePart):
             ):
                 return domain, reference, True
             referring_domain = domain
-        reporters = await self._blobs.owners.reported.owning_domains(digest)
-        uploaders = await self._blobs.owners.uploaded.owning_domains(digest)
+        reporters = await self._blobs.owners.reported.find_owning_domains(digest)
+        uploaders = await self._blobs.owners.uploaded.find_owning_domains(digest)
         # Content that no domain has reported belongs to the controller's own domain.
         return (
             referring_domain,
@@ -129,7 +129,7 @@ def _find_references(
     digest_bytes, can_read = digest.encode(), cache(can_read)
     scan = StateScan(state)
     references: dict[str, observation_pb2.BlobRef] = {}
-    for domain, subject in state.subjects_in_all_domains("nodes"):
+    for domain, subject in state.iter_subjects_in_all_domains("nodes"):
         if (
             domain in references
             or not can_read(domain)

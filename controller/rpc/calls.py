@@ -19,7 +19,7 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import CLIENTS, Caller
 from controller.auth.client_identity import (
     AUTHORIZATION,
-    current_identity,
+    get_current_identity,
     identity_scope,
     set_current_identity,
     uses_tls,
@@ -68,7 +68,7 @@ MAX_TEXT_LENGTH = 1024
 def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
     """Builds the `Caller` for an RPC. Raises `ServiceError` for a malformed principal or a token sent without TLS."""
     headers = context.invocation_metadata() or ()
-    metadata, identity = dict(headers), current_identity()
+    metadata, identity = dict(headers), get_current_identity()
     principal, issued_by = ANONYMOUS, ""
     groups: tuple[str, ...] = ()
     if identity is not None:
@@ -158,14 +158,14 @@ def _defer_parse_errors(deserialize: Callable[[bytes], Any]) -> Callable[[bytes]
 def _validate_request(request: Any) -> None:
     """Rejects unparsable requests, unknown fields and invalid times, and converts resource names to plain IDs."""
     if isinstance(request, _MalformedRequest):
-        raise _malformed_request_error()
+        raise _build_malformed_request_error()
     if isinstance(request, Message):
         reject_unknown_fields(request)
         check_times(request)
         names_to_ids(request)
 
 
-def _malformed_request_error() -> ServiceError:
+def _build_malformed_request_error() -> ServiceError:
     return ServiceError(
         grpc.StatusCode.INVALID_ARGUMENT,
         "MALFORMED",
@@ -206,7 +206,7 @@ _RESOURCE_NAME_TEMPLATES = {
 }
 
 
-def _target_resource(request: Any, own_domain: str) -> str:
+def _get_target_resource(request: Any, own_domain: str) -> str:
     """Returns the name of the resource that a request acts on, or an empty string."""
     if not isinstance(request, Message):
         return ""
@@ -273,7 +273,7 @@ class RejectionAudit:
         own_domain = self.replica.config.controller.domain
         subject, requested_resource = (
             metadata.get("subject", ""),
-            _target_resource(request, own_domain),
+            _get_target_resource(request, own_domain),
         )
         resource = requested_resource if requested_resource.endswith(subject) else subject
         record = caller.audit_record(
@@ -343,7 +343,7 @@ class PermissionCheck:
 
     def can_read(self, domain: str) -> bool:
         """Returns whether the caller may read a domain's data."""
-        return self._authorizer is None or self._authorizer.visibility_for(
+        return self._authorizer is None or self._authorizer.build_visibility_predicate(
             get_caller(self._context)
         )(domain)
 
@@ -470,7 +470,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         if isinstance(error, (grpc.aio.AbortError, grpc.aio.InternalError)):
             raise error  # The RPC was already aborted, or the client disconnected.
         if isinstance(error, MalformedFrame):
-            error = _malformed_request_error()
+            error = _build_malformed_request_error()
         if isinstance(error, NotImplementedError):
             error = ServiceError(
                 grpc.StatusCode.UNIMPLEMENTED,

@@ -26,7 +26,7 @@ from controller.eventlog.errors import LogError
 from controller.readmodel.fields import resolve_field
 from controller.readmodel.node_summary import BACKLOG
 from controller.replica.log_freshness import ReplicaStale
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.scopes import is_historical_request
 from federation.state.state import FederationState
@@ -168,13 +168,13 @@ class ReadFreshnessChecker:
             async with self._freshness.abort_if_stale():
                 yield
         except ReplicaStale as error:
-            raise self._stale_replica_error() from error
+            raise self._build_stale_replica_error() from error
 
     def _get_staleness(
         self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
     ) -> tuple[int, StalenessCause, list[str]] | None:
         """Returns (as-of time in ms, cause, unreachable domains), or None if the requested data is up to date."""
-        freshness, replica = current_freshness(self._replica), self._replica
+        freshness, replica = get_current_freshness(self._replica), self._replica
         if self._freshness.is_stale:
             return freshness.known_ms, StalenessCause.LOG, []
         own_domain = replica.config.controller.domain
@@ -212,7 +212,7 @@ class ReadFreshnessChecker:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
                 await self._freshness.wait_until_current()
         except (LogError, TimeoutError) as error:
-            raise self._stale_replica_error() from error
+            raise self._build_stale_replica_error() from error
         self._check_domains(method, request, scope, can_read)
         if _uses_node_index(method, request):
             await self._wait_for_node_index()
@@ -233,13 +233,13 @@ class ReadFreshnessChecker:
         self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
     ) -> None:
         """Rejects the read if data from a requested domain, or policies inherited from an ancestor, may be stale."""
-        state, freshness = self._replica.state, current_freshness(self._replica)
+        state, freshness = self._replica.state, get_current_freshness(self._replica)
         requested = requested_domains(
             scope, request, state, self._replica.config.controller.domain, can_read
         )
         unreachable = sorted(freshness.unreachable_domains(sorted(requested)))
         if unreachable:
-            raise _stale_read_error(
+            raise _build_stale_read_error(
                 "NOT_CURRENT",
                 unreachable,
                 f"data from {_abbreviate(unreachable)} may be stale because a sync link is down; query "
@@ -247,11 +247,11 @@ class ReadFreshnessChecker:
             )
         ancestors = sorted(
             freshness.unreachable_domains(
-                sorted(governing_ancestors(method, request, requested, state))
+                sorted(find_governing_ancestors(method, request, requested, state))
             )
         )
         if ancestors:
-            raise _stale_read_error(
+            raise _build_stale_read_error(
                 "POLICIES_NOT_CURRENT",
                 ancestors,
                 f"the response depends on policies from {_abbreviate(ancestors)}, which may be stale "
@@ -259,9 +259,9 @@ class ReadFreshnessChecker:
                 "not depend on policies, or allow stale reads",
             )
 
-    def _stale_replica_error(self) -> ServiceError:
+    def _build_stale_replica_error(self) -> ServiceError:
         replica = self._replica.config.controller.replica
-        as_of = _format_time(current_freshness(self._replica).known_ms)
+        as_of = _format_time(get_current_freshness(self._replica).known_ms)
         return ServiceError(
             grpc.StatusCode.UNAVAILABLE,
             "NOT_CURRENT",
@@ -271,7 +271,7 @@ class ReadFreshnessChecker:
         )
 
 
-def _stale_read_error(reason: str, domains: list[str], message: str) -> ServiceError:
+def _build_stale_read_error(reason: str, domains: list[str], message: str) -> ServiceError:
     return ServiceError(grpc.StatusCode.UNAVAILABLE, reason, message, {"domain": domains[0]})
 
 
@@ -315,19 +315,19 @@ def requested_domains(
         domains = set(filter(can_read, state.authority.records))
     if getattr(request, "include_subtree", False):
         domains = {
-            descendant for domain in domains for descendant in state.authority.subtree_of(domain)
+            descendant for domain in domains for descendant in state.authority.list_subtree(domain)
         }
     return domains
 
 
-def governing_ancestors(
+def find_governing_ancestors(
     method: str, request: Any, requested: set[str], state: FederationState
 ) -> set[str]:
     """Returns the ancestors of the `requested` domains whose policies affect the response."""
     if not _depends_on_policies(method, request):
         return set()
     return {
-        ancestor for domain in requested for ancestor in state.authority.path_of(domain) or ()
+        ancestor for domain in requested for ancestor in state.authority.get_path(domain) or ()
     } - requested
 
 

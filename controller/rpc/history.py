@@ -25,8 +25,8 @@ import grpc
 from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
-from controller.fleet.revisions.history import history_keys as policy_keys
-from controller.fleet.state_view import subject_domains
+from controller.fleet.revisions.history import get_history_keys as policy_keys
+from controller.fleet.state_view import get_subject_domains
 from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -41,7 +41,7 @@ from controller.readmodel.lineage import (
     predecessors_in_domain,
 )
 from controller.readmodel.node_summary import summarize_node
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
@@ -134,14 +134,16 @@ class HistoryReader:
 
     async def read_event(self, ref: EventRef) -> HistoricalEvent | None:
         """Reads an event, or returns None if it is no longer in the log. Raises `ReadLimitExceeded` or `LogError`."""
-        event = await self.read_event_at(ref.stream, ref.dot.sequence)
+        event = await self.read_event_by_position(ref.stream, ref.dot.sequence)
         # The reference is untrusted: it may come from a page token or from a compromised controller's event.
         if event is not None and event.ref.key != ref.key:
             self.missing_count += 1
             return None
         return event
 
-    async def read_event_at(self, stream: StreamId, sequence: int) -> HistoricalEvent | None:
+    async def read_event_by_position(
+        self, stream: StreamId, sequence: int
+    ) -> HistoricalEvent | None:
         """Reads an event by stream position, without checking its key. Otherwise the same as `read_event`."""
         stream_state = self._state.streams.get(stream)
         if (
@@ -285,7 +287,7 @@ class HistoricalView:
         return pick_winner(key, siblings, self.state.rank) if siblings else None
 
 
-async def nodes_at(
+async def read_past_nodes(
     replica: Replica, subjects: Sequence[str], time_ms: int, *, prefetch: bool = False
 ) -> HistoricalView:
     """Returns the state of the given nodes at `time_ms`, including their policies, releases and authority records.
@@ -293,14 +295,16 @@ async def nodes_at(
     If `prefetch` is True, the log is read in a single pass for all nodes. Raises `ServiceError` or `LogError`.
     """
     state = replica.state
-    domains = {domain for subject in subjects for domain in subject_domains(state, subject)}
+    domains = {domain for subject in subjects for domain in get_subject_domains(state, subject)}
     ancestors = _with_ancestors(state, domains)
     label = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
-    keys = _node_and_policy_keys(state, subjects, ancestors)
+    keys = _get_node_and_policy_keys(state, subjects, ancestors)
     return await _build_view(replica, keys, ancestors, time_ms, label, prefetch=prefetch)
 
 
-async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> HistoricalView:
+async def read_past_domains(
+    replica: Replica, domains: Sequence[str], time_ms: int
+) -> HistoricalView:
     """Returns a view of `domains` at `time_ms`. Raises `ServiceError` or `LogError`."""
     # Domains inherit rules from their ancestors.
     ancestors = _with_ancestors(replica.state, domains)
@@ -312,7 +316,7 @@ async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> 
     return await _build_view(replica, keys, ancestors, time_ms, "a requested domain")
 
 
-async def conflicts_at(
+async def read_past_conflicts(
     replica: Replica, domain_filter: Callable[[str], bool], time_ms: int
 ) -> HistoricalView:
     """Returns the conflicts that existed at `time_ms` in the domains that match `domain_filter`.
@@ -326,7 +330,9 @@ async def conflicts_at(
     return await _build_view(replica, keys, domains, time_ms, "a resource with a conflict")
 
 
-async def all_records_at(replica: Replica, domains: Sequence[str], time_ms: int) -> HistoricalView:
+async def read_all_past_records(
+    replica: Replica, domains: Sequence[str], time_ms: int
+) -> HistoricalView:
     """Returns a view of all records in `domains`, their ancestors and their children at `time_ms`.
 
     Nodes are included only for `domains` themselves. Raises `ServiceError` or `LogError`.
@@ -337,7 +343,7 @@ async def all_records_at(replica: Replica, domains: Sequence[str], time_ms: int)
     related_domains += [
         child
         for parent in domains
-        for child in state.authority.children_of(parent)
+        for child in state.authority.list_children(parent)
         if child not in requested_domains
     ]
     subjects = [
@@ -379,29 +385,29 @@ async def _build_view(
         if prefetch:
             await reader.read_ahead(time_ms, set(domains))
         for count, key in enumerate(keys, 1):
-            siblings[key] = await siblings_at(reader, key, time_ms)
+            siblings[key] = await read_past_siblings(reader, key, time_ms)
             if count % KEYS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-        own_path = state.authority.path_of(replica.config.controller.domain) or ()
+        own_path = state.authority.get_path(replica.config.controller.domain) or ()
         for domain in {*domains, *own_path}:
-            for peer in state.subjects_of(domain, "controllers"):
+            for peer in state.iter_subjects(domain, "controllers"):
                 key = Key(domain, peer, PEER_LINK)
-                siblings[key] = await siblings_at(reader, key, time_ms)
-        authority = await _authority_at(reader, state, domains, time_ms)
+                siblings[key] = await read_past_siblings(reader, key, time_ms)
+        authority = await _read_past_authority(reader, state, domains, time_ms)
     except ReadLimitExceeded as error:
-        raise history_unavailable_error(
+        raise build_history_unavailable_error(
             f"{label} has changed too many times since the requested time to reconstruct its state"
         ) from error
     if reader.missing_count:
-        raise history_unavailable_error(
+        raise build_history_unavailable_error(
             f"the event log no longer contains the state of {label} at the requested time"
         )
     return HistoricalView(
-        state, siblings, authority, _conflicts_at(reader, state, siblings, time_ms)
+        state, siblings, authority, _rebuild_conflicts(reader, state, siblings, time_ms)
     )
 
 
-def _conflicts_at(
+def _rebuild_conflicts(
     reader: HistoryReader, state: FederationState, siblings: dict[Key, Siblings], time_ms: int
 ) -> ConflictLedger:
     """Rebuilds the conflict ledger for the keys in `siblings` as of `time_ms`."""
@@ -419,7 +425,7 @@ async def _require_log_covers(replica: Replica, time_ms: int) -> None:
     """Raises `ServiceError` if the log starts after `time_ms`, because an empty result would be misleading."""
     first_commits = await replica.read_commits(0, 1)
     if not first_commits or first_commits[0].time_ms > time_ms:
-        raise history_unavailable_error(
+        raise build_history_unavailable_error(
             "this controller's event log starts after the requested time"
         )
 
@@ -430,22 +436,22 @@ def _with_ancestors(state: FederationState, domains: Iterable[str]) -> list[str]
         dict.fromkeys(
             ancestor
             for domain in domains
-            for ancestor in state.authority.path_of(domain) or (domain,)
+            for ancestor in state.authority.get_path(domain) or (domain,)
         )
     )
 
 
-async def _authority_at(
+async def _read_past_authority(
     reader: HistoryReader, state: FederationState, domains: Iterable[str], time_ms: int
 ) -> AuthorityTable:
     """Returns the authority records of `domains` at `time_ms`. The root domain's record never changes."""
     table = AuthorityTable()
     for domain in _with_ancestors(state, domains):
         current_record = state.authority.records.get(domain)
-        if await siblings_at(reader, retirement_key(domain), time_ms):
+        if await read_past_siblings(reader, retirement_key(domain), time_ms):
             table.retire(domain)
         key = Key(domain, f"domains/{domain}", AUTHORITY)
-        siblings = await siblings_at(reader, key, time_ms)
+        siblings = await read_past_siblings(reader, key, time_ms)
         if siblings:
             table.put(pick_winner(key, siblings, state.rank).body())
         elif current_record is not None and not current_record.parent and not state.siblings(key):
@@ -453,7 +459,7 @@ async def _authority_at(
     return table
 
 
-async def siblings_at(
+async def read_past_siblings(
     reader: HistoryReader,
     key: Key,
     time_ms: int,
@@ -502,28 +508,28 @@ async def siblings_at(
     return merge_writes(writes)
 
 
-def _node_and_policy_keys(
+def _get_node_and_policy_keys(
     state: FederationState, subjects: Sequence[str], ancestors: Iterable[str]
 ) -> list[Key]:
     """Returns the keys needed to reconstruct the given nodes and the policies that they inherit from `ancestors`."""
     keys = [
         Key(domain, subject, aspect)
         for subject in subjects
-        for domain in subject_domains(state, subject)
+        for domain in get_subject_domains(state, subject)
         for aspect in NODE_ASPECTS
     ]
-    keys += (key for subject in subjects for key in hardware.entry_keys(state, subject))
+    keys += (key for subject in subjects for key in hardware.iter_entry_keys(state, subject))
     for domain in ancestors:
-        keys += (*governing_keys(state, domain), *hardware.domain_keys(state, domain))
+        keys += (*find_governing_keys(state, domain), *hardware.domain_keys(state, domain))
     return keys
 
 
-def governing_keys(state: FederationState, domain: str) -> list[Key]:
+def find_governing_keys(state: FederationState, domain: str) -> list[Key]:
     """Returns the keys of the policies, artifacts and trust records against which a domain's nodes are evaluated."""
     keys: list[Key] = [Key(domain, f"domains/{domain}", SUPPLY_POLICY), trust_key(domain)]
     keys += policy_keys(state, domain)
     for collection in ("artifacts", "releases", "revocations"):
-        for subject in state.subjects_of(domain, collection):
+        for subject in state.iter_subjects(domain, collection):
             keys += (Key(domain, subject, aspect) for aspect in state.table.peek(domain, subject))
     return keys
 
@@ -536,7 +542,7 @@ def parse_as_of_time_ms(request: Any) -> int:
     return time_ms
 
 
-def history_unavailable_error(message: str) -> ServiceError:
+def build_history_unavailable_error(message: str) -> ServiceError:
     """Returns the error for a time whose state cannot be reconstructed."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
@@ -556,16 +562,16 @@ def query_too_large_error(
     )
 
 
-def freshness_at(replica: Replica, state_view: HistoricalView, time_ms: int) -> Freshness:
+def compute_past_freshness(replica: Replica, state_view: HistoricalView, time_ms: int) -> Freshness:
     """Returns the data freshness as it was at `time_ms`, computed from the historical view."""
     own_domain = replica.config.controller.domain
-    log_lag_ms = max(0, time_ms - current_freshness(replica).known_ms)
+    log_lag_ms = max(0, time_ms - get_current_freshness(replica).known_ms)
     return Freshness(
         replica.state, own_domain, time_ms, historical_state=state_view, log_age_ms=log_lag_ms
     )
 
 
-async def columns_at(
+async def read_past_columns(
     replica: Replica, domains: Iterable[str], time_ms: int
 ) -> tuple[HistoricalView, NodeColumns]:
     """Returns a view and a node index for the nodes that may have been in `domains` at `time_ms`.
@@ -576,12 +582,12 @@ async def columns_at(
         dict.fromkeys(
             node_subject
             for domain in domains
-            for node_subject in replica.state.subjects_of(domain, "nodes")
+            for node_subject in replica.state.iter_subjects(domain, "nodes")
         )
     )
     if len(subjects) > MAX_HISTORICAL_NODES:
         raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
-    state_view = await nodes_at(replica, subjects, time_ms, prefetch=True)
+    state_view = await read_past_nodes(replica, subjects, time_ms, prefetch=True)
     columns, analyzer = NodeColumns(state_view), DriftAnalyzer(state_view, time_ms)
     for count, subject in enumerate(subjects, 1):
         node = find_node(state_view, subject)

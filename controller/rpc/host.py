@@ -260,7 +260,7 @@ def _create_payload_components(
     def find_delta_bases(digest: str) -> set[str]:
         state = replica.state
         return find_delta_base_digests(
-            state, state.authority.subtree_of(config.controller.domain), digest
+            state, state.authority.list_subtree(config.controller.domain), digest
         )
 
     payloads = ReplicatedPayloads(

@@ -76,7 +76,7 @@ class PageBudget:
         return True
 
 
-def effective_page_size(request: Any) -> int:
+def get_effective_page_size(request: Any) -> int:
     """Returns the request's page size after applying the default and maximum. Raises `InvalidWrite`."""
     if request.page_size < 0:
         raise InvalidField("page_size", "must not be negative; omit it to use the default of 100")
@@ -85,7 +85,7 @@ def effective_page_size(request: Any) -> int:
 
 def parse_page(request: Any) -> Page:
     """Parses a list request's pagination fields. Raises `InvalidField` if they are invalid."""
-    size = effective_page_size(request)
+    size = get_effective_page_size(request)
     query = query_digest(request)
     if not request.page_token:
         return Page(size, "", query)
@@ -154,10 +154,10 @@ def decode_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
                     if isinstance(position, kind):
                         return query, position
         except (binascii.Error, ValueError) as error:
-            raise invalid_token_error(field) from error
-    raise invalid_token_error(field)
+            raise build_invalid_token_error(field) from error
+    raise build_invalid_token_error(field)
 
 
-def invalid_token_error(field: str = "page_token") -> InvalidField:
+def build_invalid_token_error(field: str = "page_token") -> InvalidField:
     """Returns the error for an invalid page or resume token."""
     return InvalidField(field, "was not issued by this service; retry without the token")

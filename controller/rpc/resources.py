@@ -98,7 +98,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         Raises `InvalidField` if the spec is missing, and `AlreadyExists` if the ID is in use.
         """
         domain = check_id(request.domain, "domain")
-        field = f"{self._resource_field_name(create_response(request))}_id"
+        field = f"{self._get_resource_field_name(create_response(request))}_id"
         subject = self.kind.subject(check_id(getattr(request, field), field))
         if not request.HasField("spec"):
             raise InvalidField("spec", "is required")
@@ -119,7 +119,7 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     async def update(self, request: Any, caller: Caller) -> Any:
         """Updates the spec fields in the update mask, or the populated fields if there is no mask."""
-        resource = getattr(request, self._resource_field_name(request))
+        resource = getattr(request, self._get_resource_field_name(request))
         self.kind.parse_name(resource.name)
         mask = split_update_mask(request, resource, "spec")["spec"]
 
@@ -148,7 +148,7 @@ class ResourceMethods(ServicePart, Generic[M]):
     async def get(self, request: Any, caller: Caller) -> Any:
         """Returns one resource."""
         reply, resource = create_response(request), self.get_or_raise(request.name)
-        getattr(reply, self._resource_field_name(reply)).CopyFrom(resource)
+        getattr(reply, self._get_resource_field_name(reply)).CopyFrom(resource)
         return reply
 
     async def list(self, request: Any, caller: Caller) -> Any:
@@ -212,7 +212,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         """
 
         def fill_response(state_view: StateView, reply: Any) -> None:
-            field = self._resource_field_name(reply)
+            field = self._get_resource_field_name(reply)
             resource = self.read(state_view, domain, subject) if field else None
             # If this is a retry, the resource may have been deleted since the original request.
             if resource is not None:
@@ -246,7 +246,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         current = self.kind.aspect.read(state_view, domain, subject)
         return self.kind.message().spec if current is None else current
 
-    def _resource_field_name(self, message: Message) -> str:
+    def _get_resource_field_name(self, message: Message) -> str:
         """Returns the name of the field in `message` that has this resource type, or an empty string."""
         kind = self.kind.message.DESCRIPTOR.full_name
         fields = message.DESCRIPTOR.fields

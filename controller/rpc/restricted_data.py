@@ -32,7 +32,7 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
 def redact_restricted_data(state: FederationState, node: node_pb2.Node, caller: Caller) -> None:
     """Removes a node's observations from the response to a forwarded write if a data policy requires it."""
     for controller in caller.via:
-        reader_domain = state.authority.domain_served_by(controller) or ""
+        reader_domain = state.authority.find_domain_served_by(controller) or ""
         restricted_by = restricting_domain(state, OBSERVATIONS, node.domain, reader_domain)
         if restricted_by:
             for field in ("inventory", "observations", "supply_chain"):

@@ -14,9 +14,9 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Filter, Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.readmodel.subset import ROWS_PER_SLICE
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.history import columns_at, freshness_at, parse_as_of_time_ms
+from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_columns
 from controller.rpc.scopes import is_historical_request
 from federation.errors import InvalidWrite
 
@@ -46,19 +46,19 @@ class NodeSelection(NamedTuple):
 async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -> NodeSelection:
     """Returns the nodes in `domains` that match a request. The caller must have authorized access to the domains.
 
-    Raises `InvalidWrite` for an invalid filter. A historical request can also raise the errors of `columns_at`.
+    Raises `InvalidWrite` for an invalid filter. A historical request can also raise the errors of `read_past_columns`.
     """
     matches = _compile_node_filter(request)
     state_view: StateView
     if is_historical_request(request):
         time_ms = parse_as_of_time_ms(request)
-        view, columns = await columns_at(replica, domains, time_ms)
-        state_view, freshness = view, freshness_at(replica, view, time_ms)
+        view, columns = await read_past_columns(replica, domains, time_ms)
+        state_view, freshness = view, compute_past_freshness(replica, view, time_ms)
     else:
         await replica.nodes.catch_up()
         state_view, freshness, columns = (
             replica.state,
-            current_freshness(replica),
+            get_current_freshness(replica),
             replica.nodes.columns,
         )
     mask = columns.in_domains(set(domains))

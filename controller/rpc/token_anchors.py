@@ -20,8 +20,8 @@ from controller.auth.caller import Caller
 from controller.eventlog.errors import HashUnknown
 from controller.eventlog.port import Head
 from controller.replica.replica import Replica
-from controller.rpc.paging import invalid_token_error
-from controller.rpc.watches import token_expired_error
+from controller.rpc.paging import build_invalid_token_error
+from controller.rpc.watches import build_token_expired_error
 
 _ANCHORED_TOKEN = re.compile(r"([^.]+)\.([0-9]{1,20}\.([0-9]{1,20})\.[0-9a-f]+)")
 
@@ -54,28 +54,30 @@ class TokenAnchors:
             async for response in responses:
                 token_message = response if hasattr(response, "resume_token") else response.bookmark
                 if token_message.resume_token:
-                    token_message.resume_token += f".{self._current_anchor()}"
+                    token_message.resume_token += f".{self._get_current_anchor()}"
                 yield response
 
     async def _verify(self, token: str) -> str:
         """Checks that a resume token belongs to this log's history, and returns the token without its anchor suffix."""
         match = _ANCHORED_TOKEN.fullmatch(token)
         if match is None:
-            raise invalid_token_error("resume_token")
+            raise build_invalid_token_error("resume_token")
         position, anchor, next_offset = match.groups()
-        if anchor != self._current_anchor() and anchor != await self._anchor_at(int(next_offset)):
-            raise token_expired_error(
+        if anchor != self._get_current_anchor() and anchor != await self._find_anchor(
+            int(next_offset)
+        ):
+            raise build_token_expired_error(
                 "the event log was restored or replaced, or resume_token is too old"
             )
         return position
 
-    def _current_anchor(self) -> str:
+    def _get_current_anchor(self) -> str:
         head = self._replica.continuity.applied_head
         if self._cached is None or self._cached[0] is not head:
             self._cached = head, self._anchor(head.next_offset, head.hash)
         return self._cached[1]
 
-    async def _anchor_at(self, next_offset: int) -> str | None:
+    async def _find_anchor(self, next_offset: int) -> str | None:
         """Returns the anchor of an offset in this log, or None if the log does not contain the offset."""
         replica = self._replica
         if next_offset > replica.state.next_offset:
@@ -88,5 +90,5 @@ class TokenAnchors:
             return None
 
     def _anchor(self, next_offset: int, log_hash: bytes) -> str:
-        incarnation = self._replica.state.own_incarnation()
+        incarnation = self._replica.state.get_own_incarnation()
         return f"{incarnation}.{next_offset}.{log_hash[:_HASH_PREFIX_BYTES].hex()}"

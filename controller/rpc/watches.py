@@ -125,7 +125,7 @@ class Watch(Generic[R]):
                 self._is_newer(retirement_key(domain), resume_offset)
                 for domain in self._state.authority.retired
             ):
-                raise _domain_retired_error()
+                raise _build_domain_retired_error()
             else:
                 self._resumed = True
                 for item in self._changed_since(resume_offset):
@@ -152,8 +152,8 @@ class Watch(Generic[R]):
                 yield WatchEvent(token)
                 raise
             if applied_commit is not None:
-                if applied_commit.keys_for(RETIREMENT):
-                    raise _domain_retired_error()
+                if applied_commit.select_keys(RETIREMENT):
+                    raise _build_domain_retired_error()
                 for item in dict.fromkeys(self._view.touched(applied_commit)):
                     event = self._build_event(item, token)
                     if event is not None:
@@ -207,12 +207,12 @@ class Watch(Generic[R]):
         return False
 
 
-def _domain_retired_error() -> ServiceError:
+def _build_domain_retired_error() -> ServiceError:
     """Returns the error that forces a relist. Retiring a domain removes its items without individual writes."""
-    return token_expired_error("a domain was retired and its resources were removed")
+    return build_token_expired_error("a domain was retired and its resources were removed")
 
 
-def token_expired_error(cause: str) -> ServiceError:
+def build_token_expired_error(cause: str) -> ServiceError:
     """Returns the error that tells a client to restart its watch, because of `cause`."""
     message = f"{cause}; restart the watch without a resume_token"
     return ServiceError(grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED", message)
@@ -255,7 +255,7 @@ def resume_position(
     """
     token_query, position = decode_token(token, "resume_token", kind)
     if token_query != query or (known_positions is not None and position not in known_positions):
-        raise token_expired_error(
+        raise build_token_expired_error(
             "resume_token is too old or belongs to a different event log, process or query"
         )
     return position

@@ -9,10 +9,10 @@ import time
 from collections.abc import Iterable
 
 from controller.fleet.twin.hops import Hop, recorded_link
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
-from controller.sync.strategy import effective_sync_strategy
+from controller.sync.strategy import get_effective_sync_strategy
 from federation.rules.authority import AutonomyPermission
 
 
@@ -30,10 +30,10 @@ def is_autonomy_restricted(
     live_view = replica.live_view(time.monotonic())
     if live_view is not None and live_view.reach.link_up(parent):
         return False
-    planned_absence_s = effective_sync_strategy(replica).planned_absence_s
+    planned_absence_s = get_effective_sync_strategy(replica).planned_absence_s
     if not planned_absence_s:
         return True
-    freshness = current_freshness(replica)
+    freshness = get_current_freshness(replica)
     hop = Hop(config.controller.id, parent, record.domain)
     ledger_entry = BundleLedger(config.controller.data_dir / BUNDLES_DIRECTORY).peer(parent)
     last_contact_ms = max(

@@ -73,7 +73,7 @@ class ChildBudgets:
     def _get_limit(self, controller: str) -> child_limit_pb2.ChildLimit:
         # Look up the limit on every use, because budgets are restored before the log is replayed.
         config, state = self._replica.config, self._replica.state
-        child = state.authority.domain_served_by(controller) or ""
+        child = state.authority.find_domain_served_by(controller) or ""
         return read_child_limit(state, config.controller.domain, child)
 
     def _encode_usage(self) -> bytes:

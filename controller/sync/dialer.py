@@ -23,7 +23,7 @@ from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
 from controller.sync.log_search import search_log
 from controller.sync.pending_grants import admit_command
-from controller.sync.strategy import EffectiveSyncStrategy, effective_sync_strategy
+from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import is_declined
 from federation.sync.backoff import Backoff
@@ -88,7 +88,7 @@ class ParentDialer:
         self._dial_now = asyncio.Event()
         self._dialer = dial.Dialer(CHANNEL_OPTIONS)
         self._leader_since_s = 0.0
-        self._strategy = effective_sync_strategy(replica)
+        self._strategy = get_effective_sync_strategy(replica)
         self._notice: RetirementNotice | None = None
         self._rejection: UnknownToParent | None = None
         links.dial_now = self._dial_now.set
@@ -102,7 +102,7 @@ class ParentDialer:
         await self._addresses.load()
         self._leader_since_s, self._strategy = (
             time.monotonic(),
-            effective_sync_strategy(self._replica),
+            get_effective_sync_strategy(self._replica),
         )
         with self._replica.changes.listen(self._update_strategy):
             await self._maintain_link(journal)
@@ -122,7 +122,7 @@ class ParentDialer:
         """Interrupts the current wait when the sync strategy changes, for example through a bundle import."""
         if (
             applied_commit.authority_changed
-            and (strategy := effective_sync_strategy(self._replica)) != self._strategy
+            and (strategy := get_effective_sync_strategy(self._replica)) != self._strategy
         ):
             self._strategy = strategy
             if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
@@ -242,8 +242,8 @@ class ParentDialer:
                 leader_for_ms=int((time.monotonic() - self._leader_since_s) * 1000),
                 get_batch_size=lambda parent: strategy.batch_events,
                 heartbeat_ms=min(HEARTBEAT_MS, int(strategy.frequency_s * 1000)),
-                backlog_events=self._backlog_events(),
-                path_of=self._links.peer_path,
+                backlog_events=self._estimate_backlog_events(),
+                get_peer_path=self._links.peer_path,
             ),
         )
         return SessionDriver(
@@ -267,7 +267,7 @@ class ParentDialer:
             # The first session of a domain delivers the record that contains its sync strategy.
             if (
                 applied_commit.authority_changed
-                and effective_sync_strategy(self._replica) != strategy
+                and get_effective_sync_strategy(self._replica) != strategy
             ):
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
 
@@ -341,11 +341,11 @@ class ParentDialer:
             f"sync after an administrator runs this command at {parent}: {admit_command(controller.id)}"
         )
 
-    def _backlog_events(self) -> int:
+    def _estimate_backlog_events(self) -> int:
         """Returns an upper bound on the number of events in this subtree that the parent has not acknowledged."""
         state, durability = self._replica.state, self._replica.durability
         own_domain = self._replica.config.controller.domain
-        path = state.authority.path_of(own_domain)
+        path = state.authority.get_path(own_domain)
         parent = path[-2] if path and len(path) > 1 else ""
         return sum(
             max(0, stream_state.received - durability.durable_sequence(parent, stream))

@@ -152,7 +152,9 @@ class SessionDriver:
             try:
                 await self._ended.wait()
                 # Wait for the peer to close, because cancelling a read cancels the RPC and drops unsent frames.
-                await asyncio.wait({receive_task}, timeout=self.link_timeout_s(GOODBYE_TIMEOUT_S))
+                await asyncio.wait(
+                    {receive_task}, timeout=self.compute_link_timeout_s(GOODBYE_TIMEOUT_S)
+                )
             finally:
                 self._trace.end()
                 await cancel_and_wait(*self._tasks)
@@ -167,7 +169,7 @@ class SessionDriver:
             await self._may_have_frames.wait()
         return frame
 
-    def link_timeout_s(self, work_s: float, size_bytes: int = 0) -> float:
+    def compute_link_timeout_s(self, work_s: float, size_bytes: int = 0) -> float:
         """Returns a timeout of `work_s` plus the estimated time to transfer `size_bytes` over this link."""
         return work_s + min(self.session.transport.path.transfer_s(size_bytes), MAX_SILENCE_S)
 
@@ -420,7 +422,7 @@ class SessionDriver:
 
     def _on_applied(self, applied_commit: AppliedCommit) -> None:
         # A domain spec includes the data policy, which determines whether observations are sent.
-        if applied_commit.authority_changed or applied_commit.keys_for(DOMAIN_SPEC):
+        if applied_commit.authority_changed or applied_commit.select_keys(DOMAIN_SPEC):
             self._tree_changed = True
         self._only_reports = self._only_reports and has_only_reports(applied_commit)
         if self.downstream is not None:

@@ -25,7 +25,7 @@ class BundledFeeds(Protocol):
     def record_child_request(self, child: str, wanted_feeds: feeds_pb2.WantedFeeds) -> None:
         """Records the feed request from a child's newest bundle."""
 
-    async def packs_for(
+    async def build_child_packs(
         self, child: str, domain: str, sboms: Collection[DeclaredSbom], *, full: bool
     ) -> list[str]:
         """Prepares the advisory packs for a child's bundle, and returns their payload digests.

@@ -123,7 +123,7 @@ class WriteForwarder:
             )
         timeout_s = caller.remaining_s
         if timeout_s is None:
-            timeout_s = driver.link_timeout_s(FORWARD_TIMEOUT_S, len(request))
+            timeout_s = driver.compute_link_timeout_s(FORWARD_TIMEOUT_S, len(request))
         self._last_forward_id += 1
         forward_id = self._last_forward_id
         future: asyncio.Future[sync_pb2.ForwardReply] = asyncio.get_running_loop().create_future()
@@ -178,7 +178,9 @@ class WriteForwarder:
         next_hop = self._next_hop(forward.to_controller)
         is_local = forward.to_controller == self._replica.config.controller.id
         driver.flush(
-            0.0 if is_local or next_hop is None else next_hop.link_timeout_s(FORWARD_TIMEOUT_S)
+            0.0
+            if is_local or next_hop is None
+            else next_hop.compute_link_timeout_s(FORWARD_TIMEOUT_S)
         )
         driver.send(sync_pb2.Frame(forward_reply=reply))
 
@@ -261,7 +263,9 @@ class WriteForwarder:
                 "PRINCIPAL_MALFORMED",
                 f"{peer} forwarded a write with an invalid principal or group list",
             )
-        route_domains = [authority_table.domain_served_by(controller) for controller in forward.via]
+        route_domains = [
+            authority_table.find_domain_served_by(controller) for controller in forward.via
+        ]
         is_valid = 0 < len(forward.via) <= MAX_HOPS and forward.via[-1] == peer
         if driver.is_child:
             is_valid = is_valid and all(

@@ -19,7 +19,7 @@ from controller.fleet.connectivity.peer_links import (
     known_until_s,
 )
 from controller.replica.blobs import BlobStore
-from controller.replica.children import child_controllers
+from controller.replica.children import get_child_controllers
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.content.blobs import BlobExchange
@@ -211,7 +211,7 @@ class Links:
             driver.inherit_in_sync_period(previous_driver)
             loop = asyncio.get_running_loop()
             loop.call_later(
-                previous_driver.link_timeout_s(DRAIN_TIMEOUT_S),
+                previous_driver.compute_link_timeout_s(DRAIN_TIMEOUT_S),
                 previous_driver.close,
                 reason,
                 message,
@@ -221,7 +221,7 @@ class Links:
         """Waits, with a timeout, until a replaced session has no forwarded writes in flight."""
         for _ in range(int(DRAIN_TIMEOUT_S / DRAIN_POLL_INTERVAL_S)):
             # Frames that the other side sent before it learned of the new session may still arrive.
-            await asyncio.sleep(driver.link_timeout_s(DRAIN_POLL_INTERVAL_S))
+            await asyncio.sleep(driver.compute_link_timeout_s(DRAIN_POLL_INTERVAL_S))
             if not self._forwarder.is_busy(driver):
                 return
 
@@ -270,7 +270,7 @@ class Links:
 
     # Views.
 
-    def active_sessions(self) -> dict[str, SessionDriver]:
+    def get_active_sessions(self) -> dict[str, SessionDriver]:
         """Returns the established sessions, keyed by peer ID."""
         drivers = [*self.children.values(), *([self.parent] if self.parent is not None else [])]
         return {
@@ -279,7 +279,7 @@ class Links:
             if driver.session.phase is SyncPhase.SYNCING
         }
 
-    def parent_clock_ms(self) -> int | None:
+    def get_parent_clock_ms(self) -> int | None:
         """Returns the parent's clock in Unix milliseconds, or None if the parent is disconnected."""
         return self.parent.peer_clock_ms if self.parent is not None else None
 
@@ -289,18 +289,18 @@ class Links:
             return True
         return self.parent.session.has_recovered_events if self.parent is not None else None
 
-    def latest_clock_ms(self) -> int | None:
+    def get_latest_clock_ms(self) -> int | None:
         """Returns the maximum of the local and connected peers' clocks, or None if no peer has reported its time."""
         clocks_ms = [
             clock_ms
-            for driver in self.active_sessions().values()
+            for driver in self.get_active_sessions().values()
             if (clock_ms := driver.peer_clock_ms) is not None
         ]
         return max(wall_ms(), *clocks_ms) if clocks_ms else None
 
     def last_frame_s(self, controller: str) -> float | None:
         """Returns the monotonic time of a peer's last frame in an established session, or None if there was none."""
-        driver = self.active_sessions().get(controller)
+        driver = self.get_active_sessions().get(controller)
         return driver.last_frame_s if driver is not None else self._last_frame_s.get(controller)
 
     def acknowledged_by(self, controller: str, incarnation: int) -> Mapping[StreamId, int]:
@@ -327,7 +327,7 @@ class Links:
                     ",".join(self.parent_addresses.current),
                 )
             )
-        child_domains = child_controllers(config, self._replica.state)
+        child_domains = get_child_controllers(config, self._replica.state)
         for controller in sorted(child_domains.keys() | self.children.keys()):
             driver = self.children.get(controller)
             domain = child_domains.get(controller) or (driver.session.peer_domain if driver else "")
@@ -446,7 +446,7 @@ class Links:
         `report_delay_s` is the peer's maximum delay in reporting a change. Returns None if the link has not caught up
         since this process started.
         """
-        domain = self._replica.state.authority.domain_served_by(controller)
+        domain = self._replica.state.authority.find_domain_served_by(controller)
         periods = [
             period
             for peer, peer_periods in self._in_sync_periods.items()
@@ -467,7 +467,7 @@ class Links:
         replica = self._replica
         authority_table = replica.state.authority
         own_domain = replica.config.controller.domain
-        domain = authority_table.domain_served_by(controller)
+        domain = authority_table.find_domain_served_by(controller)
         if domain is None:
             return None
         if not authority_table.is_within(domain, own_domain):
@@ -493,7 +493,7 @@ class Links:
         parent = replica.config.parent
         if parent is not None and peer == parent.controller:
             return not is_downstream
-        peer_domain = authority_table.domain_served_by(peer)
+        peer_domain = authority_table.find_domain_served_by(peer)
         return (
             is_downstream
             and peer_domain is not None

@@ -31,11 +31,13 @@ def admit_command(controller: str) -> str:
     return f"souverixctl federation confirm-membership --admit {controller} --reason TEXT"
 
 
-def lost_children(replica: Replica) -> list[AuthorityRecord]:
+def find_lost_children(replica: Replica) -> list[AuthorityRecord]:
     """Returns the children that are missing after a restore but that, according to peers, joined after the backup."""
     own_domain = replica.config.controller.domain
     return [
-        member for member in replica.membership_copies.lost_members() if member.parent == own_domain
+        member
+        for member in replica.membership_copies.find_lost_members()
+        if member.parent == own_domain
     ]
 
 
@@ -83,7 +85,7 @@ class PendingGrants:
         restarts, and this method raises `JournalClosed`.
         """
         existing = self._grants.get(grant.controller)
-        if existing is None or _event_count(grant) > _event_count(existing):
+        if existing is None or _count_events(grant) > _count_events(existing):
             await asyncio.to_thread(self._store, grant)
             self._grants[grant.controller] = grant
             _log.warning(
@@ -101,5 +103,5 @@ class PendingGrants:
         write_durably(self._directory / grant.controller, data, private=True)
 
 
-def _event_count(grant: Grant) -> int:
+def _count_events(grant: Grant) -> int:
     return sum(len(run.events) for run in grant.runs)

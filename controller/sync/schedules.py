@@ -8,7 +8,7 @@ import time
 from controller.fleet.connectivity.peer_links import NextSync
 from controller.replica.replica import Replica
 from controller.sync.driver import SessionDriver
-from controller.sync.strategy import child_sync_interval_s, effective_sync_strategy
+from controller.sync.strategy import get_child_sync_interval_s, get_effective_sync_strategy
 from souverix.formatting import format_whole_duration
 from souverix.internal.v1 import sync_pb2
 
@@ -57,5 +57,5 @@ class SyncSchedules:
 
 def _interval_s(replica: Replica, driver: SessionDriver) -> float:
     if driver.is_child:
-        return child_sync_interval_s(driver.session.peer_hello)
-    return effective_sync_strategy(replica).interval_s
+        return get_child_sync_interval_s(driver.session.peer_hello)
+    return get_effective_sync_strategy(replica).interval_s

@@ -10,9 +10,9 @@ from typing import Any
 import grpc
 
 from controller.auth.active_calls import ClientRejected
-from controller.auth.client_identity import current_client
+from controller.auth.client_identity import get_current_client
 from controller.errors.exceptions import JournalClosed
-from controller.replica.children import child_controllers
+from controller.replica.children import get_child_controllers
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
@@ -97,7 +97,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             return
         replay_limit = ReplayLimiter(self._replaying)
         config = self._replica.config
-        downstream = DownstreamBatcher(config, child_controllers(config, self._replica.state))
+        downstream = DownstreamBatcher(config, get_child_controllers(config, self._replica.state))
         session = downstream.session = SyncSession(
             self._replica.state,
             SyncSessionSettings(
@@ -109,15 +109,15 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 lease_ttl_s=self._replica.lease_ttl_s,
                 stores_blobs=True,
                 peer_role=PeerRole.CHILD,
-                peers=self._allowed_peers(),
+                peers=self._get_allowed_peers(),
                 replay_limit=replay_limit,
                 get_batch_size=downstream.batch_events,
                 should_defer=downstream.should_defer if downstream.may_defer else None,
                 get_budget=self._links.budgets.for_child,
-                path_of=self._links.peer_path,
+                get_peer_path=self._links.peer_path,
             ),
         )
-        client = current_client()
+        client = get_current_client()
         driver = SessionDriver(
             self._replica,
             journal,
@@ -140,7 +140,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         def on_session_end(_: asyncio.Task[None]) -> None:
             # Otherwise, a peer that has stopped reading would keep the RPC open indefinitely.
             if call is not None:
-                loop.call_later(driver.link_timeout_s(GOODBYE_TIMEOUT_S), call.cancel)
+                loop.call_later(driver.compute_link_timeout_s(GOODBYE_TIMEOUT_S), call.cancel)
 
         context.add_done_callback(on_call_done)
         session_task.add_done_callback(on_session_end)
@@ -162,12 +162,12 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             return sync_pb2.PresentGrantResponse(rejection=str(error))
         return sync_pb2.PresentGrantResponse()
 
-    def _allowed_peers(self) -> dict[str, str]:
+    def _get_allowed_peers(self) -> dict[str, str]:
         """Returns the child controllers that the caller may claim to be. With TLS, only its certificate identity is
         allowed.
         """
-        children = child_controllers(self._replica.config, self._replica.state)
-        client = current_client()
+        children = get_child_controllers(self._replica.config, self._replica.state)
+        client = get_current_client()
         if client is None:
             return children
         identity = client.identity

@@ -60,7 +60,7 @@ class EffectiveSyncStrategy:
         return self.frequency_s if self.mode == authority_pb2.SYNC_MODE_PERIODIC else 0.0
 
 
-def effective_sync_strategy(replica: Replica) -> EffectiveSyncStrategy:
+def get_effective_sync_strategy(replica: Replica) -> EffectiveSyncStrategy:
     """Returns the effective sync strategy.
 
     A strategy set through the API takes precedence, followed by the `[sync]` configuration section, and then the
@@ -73,7 +73,7 @@ def effective_sync_strategy(replica: Replica) -> EffectiveSyncStrategy:
     return EffectiveSyncStrategy(_MODES[section.mode], section.frequency_s, section.batch_size)
 
 
-def child_sync_interval_s(hello: sync_pb2.Hello) -> float:
+def get_child_sync_interval_s(hello: sync_pb2.Hello) -> float:
     """Returns the sync interval that a child announced in `hello`, in seconds, or 0 if it has no schedule."""
     return min(hello.sync_interval_ms / 1000, MAX_INTERVAL_S)
 

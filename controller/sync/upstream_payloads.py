@@ -13,7 +13,7 @@ import grpc
 from controller.config.sections import ParentSection
 from controller.replica.replica import Replica
 from controller.sync.links import Links
-from controller.sync.strategy import effective_sync_strategy
+from controller.sync.strategy import get_effective_sync_strategy
 from souverix.dial.dialer import Dialer
 from souverix.payloads.download import OPTIONS, download, find_delta
 from souverix.payloads.errors import PayloadUnavailable
@@ -96,7 +96,7 @@ class ParentPayloadClient:
         )
 
     def _check_may_connect(self) -> None:
-        if effective_sync_strategy(self._replica).mode == authority_pb2.SYNC_MODE_MANUAL:
+        if get_effective_sync_strategy(self._replica).mode == authority_pb2.SYNC_MODE_MANUAL:
             raise PayloadUnavailable(
                 "cannot fetch payloads from the parent in manual sync mode; upload the payload to "
                 "this controller"

@@ -47,7 +47,7 @@ class CallTelemetry:
                 try:
                     return await inner_handler(request, context)
                 finally:
-                    code = _status_code_name(context)
+                    code = _get_status_code_name(context)
                     span.set("rpc.response.status_code", code)
                     if code != "OK":
                         span.set_error(code)
@@ -56,7 +56,7 @@ class CallTelemetry:
         return handler
 
 
-def _status_code_name(context: Any) -> str:
+def _get_status_code_name(context: Any) -> str:
     if context.cancelled():
         return "CANCELLED"
     code = context.code()

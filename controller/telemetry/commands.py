@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import cache
 
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryTarget
-from controller.fleet.commands.messages import command_subject
+from controller.fleet.commands.messages import get_command_subject
 from federation.events.aspects import COMMAND, DELIVERY
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -42,8 +42,8 @@ class CommandTraces:
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Records a commit's final delivery states for commands that this controller issued."""
         # A command lists all its nodes and can be large, so decode it only once per commit.
-        get_traceparent = cache(self._own_traceparent)
-        for key in applied_commit.keys_for(DELIVERY):
+        get_traceparent = cache(self._get_own_traceparent)
+        for key in applied_commit.select_keys(DELIVERY):
             _, command_id, node = key.subject.split("/", 2)
             traceparent = get_traceparent(key.domain, command_id)
             delivery = key.read(self._state) if traceparent else None
@@ -54,9 +54,9 @@ class CommandTraces:
                 }
                 self._record("command.outcome", "INTERNAL", target, traceparent, extra_attributes)
 
-    def _own_traceparent(self, domain: str, command_id: str) -> str:
+    def _get_own_traceparent(self, domain: str, command_id: str) -> str:
         """Returns a command's trace context, or "" unless this controller issued the command."""
-        command = COMMAND.read(self._state, domain, command_subject(command_id))
+        command = COMMAND.read(self._state, domain, get_command_subject(command_id))
         if command is None or command.issuing_controller != self._controller:
             return ""
         return command.traceparent

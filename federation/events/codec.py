@@ -176,7 +176,7 @@ class EventDecoder:
             raise InvalidWrite(
                 f"event {sequence} of {stream} is not a valid Event message"
             ) from error
-        aspect = event_aspect(stream, event)
+        aspect = get_event_aspect(stream, event)
         return (
             None
             if aspect is None
@@ -218,7 +218,7 @@ class EventDecoder:
         ):
             aspect = lane_aspects.get(event.WhichOneof("body"))
             if aspect is None or not can_use_fast_path or (has_context and event.context):
-                aspect = event_aspect(stream, event)
+                aspect = get_event_aspect(stream, event)
                 writes.append(
                     self._build_write(origin, sequence, event, aspect, encoded_event)
                     if aspect
@@ -311,7 +311,7 @@ def aspect_by_name(name: str) -> Aspect:
     )
 
 
-def event_aspect(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
+def get_event_aspect(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
     """Returns an event's aspect, or None for a pruned event or an unknown event type in the audit lane.
 
     Raises:
@@ -390,7 +390,7 @@ def with_context(
     return event.SerializeToString()
 
 
-def with_audit_stamp(write: Write, audit_stamp: int) -> Write:
+def with_audit_timestamp(write: Write, audit_stamp: int) -> Write:
     """Returns a copy of an uncommitted write that refers to its audit entry by timestamp.
 
     Protobuf merges concatenated messages, so the field can be appended without parsing the event.

@@ -167,6 +167,6 @@ class Identity:
         return Origin(self.controller, self.incarnation)
 
 
-def controller_id_for_domain(domain: str) -> str:
+def get_controller_id_for_domain(domain: str) -> str:
     """Returns the controller ID to assign to a new domain."""
     return f"{domain}-control"

@@ -119,7 +119,7 @@ def _build_sanitizers(descriptor: Descriptor) -> tuple[_Sanitizer, ...]:
 
 def build_field_sanitizer(field: FieldDescriptor) -> _Sanitizer | None:
     """Returns a function that removes invalid values from `field`, or None if the field cannot have any."""
-    name, message_type, is_valid = field.name, field.message_type, _field_validator(field)
+    name, message_type, is_valid = field.name, field.message_type, _build_field_validator(field)
     if is_valid is not None:
         return functools.partial(
             _sanitize_list if field.is_repeated else _sanitize_field, name, is_valid
@@ -138,7 +138,7 @@ def build_field_sanitizer(field: FieldDescriptor) -> _Sanitizer | None:
     return lambda message: message.HasField(name) and _sanitize_known_fields(getattr(message, name))
 
 
-def _field_validator(field: FieldDescriptor) -> Callable[[Any], bool] | None:
+def _build_field_validator(field: FieldDescriptor) -> Callable[[Any], bool] | None:
     if field.message_type is not None:
         return _VALIDATORS.get(field.message_type.full_name)
     if field.enum_type is not None:

@@ -102,10 +102,10 @@ def check_run(
     if not verified and not keys.is_seal_valid(stream, seal):
         return "SEAL_INVALID"
     domain = stream.domain
-    if table.path_of(domain) is None:
-        parent = _declared_parent(stream, first_write)
+    if table.get_path(domain) is None:
+        parent = _get_declared_parent(stream, first_write)
         if not parent or not _is_within_any(
-            table, parent, keys.domains_of_key(controller, seal.key_id)
+            table, parent, keys.find_domains_of_key(controller, seal.key_id)
         ):
             return "DOMAIN_UNKNOWN"
         domain = parent
@@ -155,7 +155,7 @@ def find_anchor_key(
     )
 
 
-def _declared_parent(stream: StreamId, first_write: Write | None) -> str:
+def _get_declared_parent(stream: StreamId, first_write: Write | None) -> str:
     """Returns the parent domain if `first_write` is the authority record of the stream's domain, or an empty string."""
     if stream.lane is not Lane.CONTROL or first_write is None or first_write.aspect != AUTHORITY:
         return ""
@@ -197,19 +197,21 @@ def check_granting_write(
         table: The domain tree.
     """
     author = stream.origin.controller
-    if stream.domain in keys.domains_of(author) and not _is_root_ca_write(stream, write, table):
+    if stream.domain in keys.list_granted_domains(author) and not _is_root_ca_write(
+        stream, write, table
+    ):
         return "SELF_GRANT"
     body = write.body()
     if body.domain != stream.domain:
         return "WRONG_DOMAIN"
     if write.aspect == AUTHORITY:
-        existing_record = table.record_of(stream.domain)
+        existing_record = table.get_record(stream.domain)
         if existing_record is not None and existing_record.parent != body.parent:
             return "PARENT_CHANGED"
     elif write.aspect == KEY_GRANT:
         # Granting a key under an ancestor's controller ID would let the author forge that ancestor's events.
-        ancestors = (table.path_of(stream.domain) or ())[:-1]
-        if not keys.domains_of(body.controller).isdisjoint(ancestors):
+        ancestors = (table.get_path(stream.domain) or ())[:-1]
+        if not keys.list_granted_domains(body.controller).isdisjoint(ancestors):
             return "NOT_ABOVE_ORIGIN"
     elif write.aspect in BATCH_DECISION_ASPECTS:
         if not _is_upstream(author, body.controller, stream.domain, keys, table):
@@ -221,7 +223,7 @@ def check_granting_write(
 
 def _is_root_ca_write(stream: StreamId, write: Write, table: AuthorityTable) -> bool:
     """Returns whether the write sets the root domain's CA, for which there is no upstream controller."""
-    return write.aspect == CERTIFICATE_AUTHORITY and table.path_of(stream.domain) == (
+    return write.aspect == CERTIFICATE_AUTHORITY and table.get_path(stream.domain) == (
         stream.domain,
     )
 
@@ -234,14 +236,14 @@ def _is_upstream(
     This is false if `controller` has a key grant in the author's domain or one of its ancestors. Such grants always
     arrive before any event from a descendant domain, so the result does not depend on delivery order.
     """
-    controller_domains = keys.domains_of(controller)
+    controller_domains = keys.list_granted_domains(controller)
     return any(
         table.is_within(domain, author_domain)
         and not any(
             table.is_within(author_domain, controller_domain)
             for controller_domain in controller_domains
         )
-        for author_domain in keys.domains_of(author)
+        for author_domain in keys.list_granted_domains(author)
     )
 
 
@@ -289,7 +291,7 @@ def _check_root_succession(
     stream: StreamId, body: signing_key_pb2.RootSuccession, keys: KeyRing, table: AuthorityTable
 ) -> str:
     """Checks a root key rotation. Any writer may publish it in the root domain, because both root keys sign it."""
-    if table.path_of(stream.domain) != (stream.domain,):
+    if table.get_path(stream.domain) != (stream.domain,):
         return "WRONG_DOMAIN"
     rejection = keys.roots.rejection_reason(body)
     return rejection.value if rejection is not None else ""
@@ -307,8 +309,8 @@ def _check_timestamp_cap(
         return "LANE_UNKNOWN"
     if record.controller == stream.origin.controller:
         return ""
-    author_domains = keys.domains_of(stream.origin.controller)
-    capped_domains = keys.domains_of(record.controller)
+    author_domains = keys.list_granted_domains(stream.origin.controller)
+    capped_domains = keys.list_granted_domains(record.controller)
     if not capped_domains:
         return "KEY_UNKNOWN"
     if not any(

@@ -64,7 +64,7 @@ class AuthorityTable:
     The table assumes that domains are only added and never change parents. `federation.rules.acceptance` rejects any
     record that changes the parent of a known domain.
 
-    A retired domain is removed from `records`, and from the results of `children_of` and `subtree_of`, so it is not
+    A retired domain is removed from `records`, and from the results of `list_children` and `list_subtree`, so it is not
     counted, listed or waited for. Its path and terms remain available, because its events must still be checked and
     ranked.
     """
@@ -99,7 +99,7 @@ class AuthorityTable:
         if domain in self.records:
             self._remove_subtree(domain)
 
-    def record_of(self, domain: str) -> authority_pb2.AuthorityRecord | None:
+    def get_record(self, domain: str) -> authority_pb2.AuthorityRecord | None:
         """Returns the authority record of an active or retired domain, or None if the domain is unknown."""
         return self.records.get(domain) or self.retired.get(domain)
 
@@ -107,7 +107,7 @@ class AuthorityTable:
         subtree = [domain]
         for member in subtree:
             if member in self.records:
-                subtree.extend(self.children_of(member))
+                subtree.extend(self.list_children(member))
                 self.retired[member] = self.records.pop(member)
         self._clear_caches()
 
@@ -131,20 +131,20 @@ class AuthorityTable:
         A known term can be higher than the active term, because the writer may have used a record that later lost a
         conflict.
         """
-        if term <= self.term_of(domain):
+        if term <= self.get_term(domain):
             return True
         return term <= tuple(
-            self.highest_terms[ancestor] for ancestor in self.path_of(domain) or ()
+            self.highest_terms[ancestor] for ancestor in self.get_path(domain) or ()
         )
 
-    def path_of(self, domain: str) -> tuple[str, ...] | None:
+    def get_path(self, domain: str) -> tuple[str, ...] | None:
         """Returns the domain IDs from the root down to `domain`, or None if part of the path is unknown."""
         if domain in self._paths:
             return self._paths[domain]
         path: list[str] = []
         ancestor = domain
         while ancestor not in path:
-            record = self.record_of(ancestor)
+            record = self.get_record(ancestor)
             if record is None:
                 self._paths[domain] = None
                 return None
@@ -157,13 +157,13 @@ class AuthorityTable:
         self._paths[domain] = None
         return None
 
-    def term_of(self, domain: str) -> Term:
+    def get_term(self, domain: str) -> Term:
         """Returns the domain's current term path, or an empty tuple if its path to the root is unknown."""
         cached = self._terms.get(domain)
         if cached is not None:
             return cached
         term: Term = ()
-        for ancestor in self.path_of(domain) or ():
+        for ancestor in self.get_path(domain) or ():
             # A record also contains the ancestors' terms at the time it was written. After a log rollback, these can be
             # newer than the ancestor records in this table.
             record = self.records.get(ancestor) or self.retired[ancestor]
@@ -180,7 +180,7 @@ class AuthorityTable:
         if cached is not None:
             return cached
         records = (
-            self.record_of(ancestor) for ancestor in reversed(self.path_of(domain) or (domain,))
+            self.get_record(ancestor) for ancestor in reversed(self.get_path(domain) or (domain,))
         )
         controllers = tuple(
             record.controller for record in records if record is not None and record.controller
@@ -188,7 +188,7 @@ class AuthorityTable:
         self._controllers[domain] = controllers
         return controllers
 
-    def domains_represented_by(self, controller: str) -> frozenset[str]:
+    def find_domains_represented_by(self, controller: str) -> frozenset[str]:
         """Returns the domain that `controller` serves, plus the descendant domains that have no closer controller."""
         domains = self._represented_domains.get(controller)
         if domains is None:
@@ -206,7 +206,7 @@ class AuthorityTable:
         master-of-record, or from another controller under last-write-wins. All other writes keep their original term,
         including writes by a competing master-of-record.
         """
-        record = self.record_of(domain)
+        record = self.get_record(domain)
         if record is None:
             return write.term
         is_by_master_of_record = (
@@ -218,31 +218,31 @@ class AuthorityTable:
         # Also compare the domain's own counter. A write from before the transfer may carry a newer ancestor term than
         # the transfer record does.
         if write.term >= tenure_start_term and write.term[-1:] >= tenure_start_term[-1:]:
-            return max(self.term_of(domain), write.term)
+            return max(self.get_term(domain), write.term)
         return write.term
 
     def is_within(self, domain: str, ancestor: str) -> bool:
         """Returns whether `domain` is `ancestor` or one of its descendants."""
         if domain == ancestor:
             return True
-        path = self.path_of(domain)
+        path = self.get_path(domain)
         return path is not None and ancestor in path
 
-    def children_of(self, domain: str) -> Sequence[str]:
+    def list_children(self, domain: str) -> Sequence[str]:
         """Returns the sorted IDs of the domain's direct children."""
         if not self._children:
             for child in sorted(self.records):
                 self._children.setdefault(self.records[child].parent, []).append(child)
         return self._children.get(domain, ())
 
-    def subtree_of(self, domain: str) -> list[str]:
+    def list_subtree(self, domain: str) -> list[str]:
         """Returns the domain and all its descendants, parents first."""
         subtree = [domain]
         for parent in subtree:
-            subtree.extend(self.children_of(parent))
+            subtree.extend(self.list_children(parent))
         return subtree
 
-    def domain_served_by(self, controller: str) -> str | None:
+    def find_domain_served_by(self, controller: str) -> str | None:
         """Returns the domain that a controller serves, or None if the controller is unknown."""
         if not self._domain_by_controller:
             records = [*self.records.values(), *self.retired.values()]

@@ -89,7 +89,7 @@ class KeyRing:
         grants[scope] = max(
             grant, grants.get(scope, grant), key=lambda candidate: candidate.endorsement.signature
         )
-        self._domains[controller] = self.domains_of(controller) | {grant.domain}
+        self._domains[controller] = self.list_granted_domains(controller) | {grant.domain}
         if grant.first_incarnation:
             self._restricted_controllers.add(controller)
         self._entitlements.clear()
@@ -131,15 +131,15 @@ class KeyRing:
         for by_digest in self._successions.values():
             yield from by_digest.values()
 
-    def domain_of(self, controller: str) -> str | None:
+    def find_domain(self, controller: str) -> str | None:
         """Returns the domain that a controller serves (the first by name, if several), or None without a grant."""
-        return min(self.domains_of(controller), default=None)
+        return min(self.list_granted_domains(controller), default=None)
 
-    def domains_of(self, controller: str) -> frozenset[str]:
+    def list_granted_domains(self, controller: str) -> frozenset[str]:
         """Returns the domains in which a controller was granted keys."""
         return self._domains.get(controller, frozenset())
 
-    def domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
+    def find_domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
         """Returns the domains in which a controller's key is authorized to sign."""
         return frozenset(
             entitlement.domain for entitlement in self.entitlements(controller, key_id)
@@ -149,7 +149,7 @@ class KeyRing:
         """Returns whether the key ring contains the controller's key."""
         return (controller, key_id) in self._keys
 
-    def key_count(self, controller: str) -> int:
+    def count_keys(self, controller: str) -> int:
         """Returns the number of known keys for a controller."""
         return sum(owner == controller for owner, _ in self._keys)
 
@@ -185,7 +185,7 @@ class KeyRing:
     def unrevoked_keys(self, domain: str, table: AuthorityTable) -> Iterator[tuple[str, bytes]]:
         """Yields (controller ID, public key) for every current or former key of `domain` that is not revoked."""
         for (controller, key_id), public_key in self._keys.items():
-            is_entitled = domain in self.domains_of_key(controller, key_id)
+            is_entitled = domain in self.find_domains_of_key(controller, key_id)
             if is_entitled and not self.is_revoked(controller, domain, key_id, table):
                 yield controller, public_key
 
@@ -283,7 +283,7 @@ class KeyRing:
         """Yields a key's signing permissions, including those inherited through rotations republished after a
         restore.
         """
-        yield from self._own_entitlements(key)
+        yield from self._iter_own_entitlements(key)
         pending_successions = list(self._successions.get(key, {}).values())
         seen = set()
         while pending_successions:
@@ -293,7 +293,7 @@ class KeyRing:
                 seen.add((old_key, domain))
                 yield from (
                     entitlement
-                    for entitlement in self._own_entitlements(old_key)
+                    for entitlement in self._iter_own_entitlements(old_key)
                     if entitlement.domain == domain
                 )
                 pending_successions += (
@@ -302,7 +302,7 @@ class KeyRing:
                     if predecessor.domain == domain
                 )
 
-    def _own_entitlements(self, key: _Key) -> Iterator[Entitlement]:
+    def _iter_own_entitlements(self, key: _Key) -> Iterator[Entitlement]:
         controller, _ = key
         for domain, incarnation in sorted(self._grants.get(key, ())):
             yield Entitlement(domain, incarnation)

@@ -37,9 +37,9 @@ class StreamIndex:
     ) -> None:
         """Appends a run from the commit at `offset`. `hlc_timestamp` is the HLC timestamp of the run's last event."""
         # Clamp timestamps from a writer whose clock is ahead.
-        max_stamp = ms_to_hlc(time_ms + MAX_AHEAD_MS)
+        max_timestamp = ms_to_hlc(time_ms + MAX_AHEAD_MS)
         self._hlc_timestamps.append(
-            max(self.run_timestamp(len(self) - 1), min(hlc_timestamp, max_stamp))
+            max(self.run_timestamp(len(self) - 1), min(hlc_timestamp, max_timestamp))
         )
         self._last_sequences.append(last_sequence)
         self._offsets.append(offset)

@@ -75,7 +75,7 @@ class StreamState:
         if not self.keys or self.keys[-1][1] != key_id:
             self.keys.append((self.applied + 1, key_id))
 
-    def key_ranges(self) -> Iterator[tuple[int, int, str]]:
+    def iter_key_ranges(self) -> Iterator[tuple[int, int, str]]:
         """Yields (first, last, key ID) for each range of applied events, omitting ranges without a key ID."""
         ends = [first_sequence - 1 for first_sequence, _ in self.keys[1:]] + [self.applied]
         for (first_sequence, key_id), last_sequence in zip(self.keys, ends, strict=True):
@@ -91,7 +91,7 @@ class StreamState:
         """Returns whether the event was skipped instead of applied."""
         return any(first <= sequence <= last for first, last in self.skipped)
 
-    def chain_hash_at(self, sequence: int, expected_hash: bytes) -> bytes | None:
+    def get_chain_hash(self, sequence: int, expected_hash: bytes) -> bytes | None:
         """Returns the chain hash after event `sequence`, or None if it cannot be determined from memory.
 
         Only the last received event and the unapplied events are in memory. If pruning makes the hash impossible to
@@ -113,11 +113,11 @@ class StreamState:
 
     def is_consistent_with(self, sequence: int, chain_hash: bytes) -> bool:
         """Returns whether the chain hash after event `sequence` matches, or the event has not been received yet."""
-        return sequence > self.received or self.chain_hash_at(sequence, chain_hash) == chain_hash
+        return sequence > self.received or self.get_chain_hash(sequence, chain_hash) == chain_hash
 
 
 @lru_cache(OWN_STREAM_CACHE_SIZE)
-def own_stream(domain: str, origin: Origin, aspect: Aspect) -> StreamId:
+def get_own_stream(domain: str, origin: Origin, aspect: Aspect) -> StreamId:
     """Returns the stream to which `origin` writes events for the given domain and aspect."""
     return StreamId(domain, origin, aspect.lane)
 

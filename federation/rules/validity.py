@@ -192,12 +192,12 @@ class ValidityChecker:
     def limit(self, stream: StreamId) -> StreamLimit | None:
         """Returns the position of the stream's last valid event, or None if the stream is unrestricted."""
         restrictions, is_within = self.restrictions, self._authority.is_within
-        if not restrictions.affects(stream) or self._authority.path_of(stream.domain) is not None:
+        if not restrictions.affects(stream) or self._authority.get_path(stream.domain) is not None:
             return restrictions.limit(stream, is_within)
         # The domain is not in the tree yet, so assume that it descends from the domains that its writer serves.
         # Revocations always apply to local events, which may have been written before the tree was known.
         is_local = stream.origin.controller == self._controller
-        writer_domains = self._keys.domains_of(stream.origin.controller)
+        writer_domains = self._keys.list_granted_domains(stream.origin.controller)
         return restrictions.limit(
             stream,
             lambda _, ancestor: (
@@ -225,11 +225,11 @@ class ValidityChecker:
             # If the chain hash at the limit matches the revocation, the upstream controller has certified all events up
             # to that point, whichever keys signed them.
             is_certified = (
-                stream_state.chain_hash_at(limit.last, limit.chain_hash) == limit.chain_hash
+                stream_state.get_chain_hash(limit.last, limit.chain_hash) == limit.chain_hash
             )
         decision = self._find_decision(stream, stream_state, next_sequence)
         if decision is not None and decision.discards:
-            if stream_state.chain_hash_at(decision.last, decision.chain_hash) is None:
+            if stream_state.get_chain_hash(decision.last, decision.chain_hash) is None:
                 return RunSegment(reason="DECISION_AHEAD")
             return RunSegment(min(end_sequence, decision.last), skipped=True)
         if decision is not None:
@@ -251,7 +251,7 @@ class ValidityChecker:
         if stream_state.applied >= limit.last:
             return limit.reason
         if limit.chain_hash and run.seal.sequence >= limit.last:
-            local_hash = stream_state.chain_hash_at(limit.last, limit.chain_hash)
+            local_hash = stream_state.get_chain_hash(limit.last, limit.chain_hash)
             if local_hash is not None and local_hash != limit.chain_hash:
                 self.restrictions.mark_contradicted(stream)
                 self.discovered.contradicted.add(stream)
@@ -269,7 +269,7 @@ class ValidityChecker:
         """
         for decision in self.restrictions.decisions(stream):
             if decision.first <= sequence <= decision.last:
-                local_hash = stream_state.chain_hash_at(decision.last, decision.chain_hash)
+                local_hash = stream_state.get_chain_hash(decision.last, decision.chain_hash)
                 if local_hash == decision.chain_hash or (local_hash is None and decision.discards):
                     return decision
         return None
@@ -317,7 +317,7 @@ class ValidityChecker:
             and decision.first <= stream_state.applied
             and not stream_state.has_skipped(decision.first)
             # Only the last event's hash is in memory. Checking an earlier event requires a replay.
-            and stream_state.chain_hash_at(decision.last, decision.chain_hash)
+            and stream_state.get_chain_hash(decision.last, decision.chain_hash)
             in (None, decision.chain_hash)
             for decision in self.restrictions.decisions(stream)
         ):
@@ -326,5 +326,5 @@ class ValidityChecker:
             self._keys.check_entitlement(
                 stream, stream.domain, first_sequence, last_sequence, key_id, self._authority
             )
-            for first_sequence, last_sequence, key_id in stream_state.key_ranges()
+            for first_sequence, last_sequence, key_id in stream_state.iter_key_ranges()
         )

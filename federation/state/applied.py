@@ -88,12 +88,12 @@ class AppliedCommit:
     _groups: _KeyGroups | None = field(default=None, init=False, repr=False)
 
     @overload
-    def keys_for(self, aspect: Aspect[B], /) -> list[Key[B]]: ...
+    def select_keys(self, aspect: Aspect[B], /) -> list[Key[B]]: ...
 
     @overload
-    def keys_for(self, *aspects: Aspect) -> list[Key]: ...
+    def select_keys(self, *aspects: Aspect) -> list[Key]: ...
 
-    def keys_for(self, *aspects: Aspect) -> list[Key]:
+    def select_keys(self, *aspects: Aspect) -> list[Key]:
         """Returns the changed keys that have one of the given aspects."""
         by_aspect = self._group_keys().by_aspect
         return [key for aspect in aspects for key in by_aspect.get(aspect, ())]
@@ -106,7 +106,7 @@ class AppliedCommit:
                 node_subjects += subjects
         return node_subjects
 
-    def nodes_with(self, aspect: Aspect) -> list[str]:
+    def find_changed_nodes(self, aspect: Aspect) -> list[str]:
         """Returns the names of the nodes for which `aspect` changed. Do not modify the result."""
         return self._group_keys().nodes.get(aspect, [])
 

@@ -52,9 +52,10 @@ class AuditGapFinder:
         self._current_incarnations = {
             controller: incarnation
             for controller, incarnation in sorted(set(origins))
-            if incarnation > 1 and tree.is_within(tree.domain_served_by(controller) or "", domain)
+            if incarnation > 1
+            and tree.is_within(tree.find_domain_served_by(controller) or "", domain)
         }
-        self._entry_stamps: dict[str, set[int]] = defaultdict(set)
+        self._entry_timestamps: dict[str, set[int]] = defaultdict(set)
         #: Writes without an audit entry, by (controller, entry timestamp) and then by (domain, subject).
         self._unmatched_writes: dict[tuple[str, int], dict[tuple[str, str], _AuditedWrite]] = (
             defaultdict(dict)
@@ -68,11 +69,14 @@ class AuditGapFinder:
             return
         if stream.lane is Lane.AUDIT:
             for _, event in _parse_events(run):
-                self._entry_stamps[controller].add(event.stamp)
+                self._entry_timestamps[controller].add(event.stamp)
                 self._unmatched_writes.pop((controller, event.stamp), None)
         elif incarnation < current_incarnation:
             for sequence, event in _parse_events(run):
-                if event.audit_stamp and event.audit_stamp not in self._entry_stamps[controller]:
+                if (
+                    event.audit_stamp
+                    and event.audit_stamp not in self._entry_timestamps[controller]
+                ):
                     self._add_unmatched(stream, sequence, event)
 
     def gaps(self) -> dict[StreamId, audit_pb2.AuditGap]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Key, Lane, Origin, StreamId
-from federation.rules.streams import own_stream
+from federation.rules.streams import get_own_stream
 from souverix.internal.v1 import facts_pb2
 
 
@@ -26,7 +26,7 @@ class Confirmations:
 
     def is_confirmed(self, domain: str, write: Write) -> bool:
         """Returns whether the master-of-record has confirmed an autonomous write."""
-        stream = own_stream(domain, write.origin, write.aspect)
+        stream = get_own_stream(domain, write.origin, write.aspect)
         return write.sequence <= self.confirmed_sequences.get(stream, 0)
 
     def record_unconfirmed(self, stream: StreamId, key: Key, write: Write) -> None:

@@ -179,7 +179,9 @@ class ConflictLedger:
         return [conflict for conflict in self.unrecorded.values() if conflict.is_complete]
 
 
-def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts_pb2.RecordedValue]:
+def build_conflict_values(
+    key: Key, writes: Iterable[Write], rank: Rank
+) -> list[facts_pb2.RecordedValue]:
     """Converts concurrent writes to conflict record entries, winner first."""
     ranked_writes = sorted(((rank(key, write), write) for write in writes), reverse=True)
     return [
@@ -200,7 +202,7 @@ def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts
     ]
 
 
-def recorded_win_reason(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:
+def get_recorded_win_reason(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:
     """Returns why the first conflicting value won over the second, or UNSPECIFIED if that cannot be determined."""
     if len(values) < 2 or not values[1].effective_stamp:
         return conflict_pb2.WIN_REASON_UNSPECIFIED
@@ -229,7 +231,7 @@ def build_conflict_record(
         domain=key.domain,
         subject=key.subject,
         aspect=key.aspect,
-        siblings=conflict_values(key, conflict.siblings.values(), rank),
+        siblings=build_conflict_values(key, conflict.siblings.values(), rank),
         resolved_when_recorded=resolved,
     )
     for dot in conflict.dots:

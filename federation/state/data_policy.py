@@ -30,7 +30,7 @@ def restricting_domain(
     blobs.
     """
     authority_table = state.authority
-    for ancestor in authority_table.path_of(domain) or (domain,):
+    for ancestor in authority_table.get_path(domain) or (domain,):
         if authority_table.is_within(reader_domain, ancestor):
             continue
         spec = state.winner(Key(ancestor, f"domains/{ancestor}", DOMAIN_SPEC))

@@ -36,7 +36,7 @@ class EventIdentity(NamedTuple):
     principal: str
 
 
-def _event_identity(write: Write) -> EventIdentity:
+def _get_event_identity(write: Write) -> EventIdentity:
     return EventIdentity(
         write.origin.controller, write.stamp, write.subject, write.aspect, write.principal
     )
@@ -58,7 +58,7 @@ class DroppedEvents:
             if write.aspect == KEY_SUCCESSION:
                 # Key rotations are never reappended. The writer republishes them as new events if needed.
                 continue
-            missing[_event_identity(write)] = None
+            missing[_get_event_identity(write)] = None
             if len(missing) > MAX_TRACKED_EVENTS:
                 del missing[next(iter(missing))]
         self.change_count += 1
@@ -67,7 +67,7 @@ class DroppedEvents:
         """Stops tracking any dropped events that have reappeared in `writes`."""
         missing = self.missing.get(domain)
         if missing:
-            for identity in missing.keys() & map(_event_identity, filter(None, writes)):
+            for identity in missing.keys() & map(_get_event_identity, filter(None, writes)):
                 del missing[identity]
                 self.change_count += 1
 

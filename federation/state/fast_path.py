@@ -56,7 +56,7 @@ def merge_fast_path(
         yield from writes
         return
     domain, origin, _ = stream
-    term, last_applied = state.authority.term_of(domain), state.streams[stream].applied
+    term, last_applied = state.authority.get_term(domain), state.streams[stream].applied
     get_aspects, changed_keys = state.table.mutable_aspects, applied_commit.keys
     values: Siblings
     for write in writes:
@@ -77,7 +77,7 @@ def merge_fast_path(
         ) = write
         if write_term != term or unconfirmed or resolves or aspect in CORE_ASPECTS:
             yield write
-            term = state.authority.term_of(domain)
+            term = state.authority.get_term(domain)
             continue
         if aspect is AUDIT:
             item = as_audit_item((stream, sequence, raw))

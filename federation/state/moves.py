@@ -49,14 +49,14 @@ def moves_in_domain(state: FederationState, domain: str) -> Iterator[DomainMove]
     A move is valid only if its coordinator wrote it, and every known domain that it involves is in the coordinator's
     subtree.
     """
-    for subject in state.subjects_of(domain, COLLECTION):
+    for subject in state.iter_subjects(domain, COLLECTION):
         for write in state.siblings(Key(domain, subject, DOMAIN_MOVE)):
             move = write.body()
             participants = (move.source, move.parent, move.successor)
             known_participants = (
                 participant
                 for participant in participants
-                if state.authority.path_of(participant) is not None
+                if state.authority.get_path(participant) is not None
             )
             if (
                 (move.coordinator, subject)
@@ -71,7 +71,7 @@ def moves_in_domain(state: FederationState, domain: str) -> Iterator[DomainMove]
                 yield move
 
 
-def known_moves(state: FederationState) -> list[DomainMove]:
+def get_known_moves(state: FederationState) -> list[DomainMove]:
     """Returns all known domain moves, oldest first. For each move, the record in the new domain takes precedence."""
     domains = [domain for domain, kind in state.table.subjects if kind == COLLECTION]
     moves = [move for domain in domains for move in moves_in_domain(state, domain)]
@@ -89,7 +89,7 @@ def is_trusted_move(state: FederationState, move: DomainMove) -> bool:
     """Returns whether the move was started by this controller or an ancestor. Other moves could be forged."""
     return move.coordinator == state.controller or any(
         has_domain_in_scope(state, move.coordinator, own_domain)
-        for own_domain in state.keys.domains_of(state.controller)
+        for own_domain in state.keys.list_granted_domains(state.controller)
     )
 
 
@@ -101,7 +101,7 @@ def find_reserving_move(
     A cancelled move keeps its ID reserved, because a CA certificate may already have been issued for that ID. Only the
     same source domain may retry with the ID, so moves from `source` are ignored.
     """
-    for move in known_moves(state):
+    for move in get_known_moves(state):
         is_reserved = move.successor == domain and move.source != source
         if is_reserved and (move.parent == parent or is_trusted_move(state, move)):
             return move
@@ -110,7 +110,7 @@ def find_reserving_move(
 
 def find_completed_move(state: FederationState, source: str) -> DomainMove | None:
     """Returns the completed move with which this controller retired the domain `source`, or None."""
-    for move in known_moves(state) if source in state.authority.retired else ():
+    for move in get_known_moves(state) if source in state.authority.retired else ():
         if (move.coordinator, move.source, move.phase) == (
             state.controller,
             source,

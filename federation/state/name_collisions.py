@@ -28,7 +28,7 @@ def collision_key(domain: str, subject: str) -> Key[facts_pb2.NameCollision]:
     return Key(domain, f"{COLLECTION}/{subject}", NAME_COLLISION)
 
 
-def domains_with_collision(state: FederationState, subject: str) -> tuple[str, ...]:
+def find_domains_with_collision(state: FederationState, subject: str) -> tuple[str, ...]:
     """Returns the domains that have a collision record for `subject`, which is "domains/{id}" or "nodes/{id}"."""
     return state.domains_of_subject.get(f"{COLLECTION}/{subject}", ())
 
@@ -37,7 +37,8 @@ def has_domain_in_scope(state: FederationState, controller: str, domain: str) ->
     """Returns whether `controller` was granted a key for `domain` or one of its ancestors."""
     is_within = state.authority.is_within
     return any(
-        is_within(domain, granted_domain) for granted_domain in state.keys.domains_of(controller)
+        is_within(domain, granted_domain)
+        for granted_domain in state.keys.list_granted_domains(controller)
     )
 
 
@@ -48,12 +49,12 @@ def is_declined(state: FederationState, child_domain: str, domain: str) -> bool:
     """
     if (child_domain, COLLECTION) not in state.table.subjects:
         return False
-    path_of = state.authority.path_of
-    child_path = path_of(child_domain) or (child_domain,)
+    get_path = state.authority.get_path
+    child_path = get_path(child_domain) or (child_domain,)
     return any(
         ancestor not in child_path
-        and child_domain in domains_with_collision(state, f"domains/{ancestor}")
-        for ancestor in path_of(domain) or (domain,)
+        and child_domain in find_domains_with_collision(state, f"domains/{ancestor}")
+        for ancestor in get_path(domain) or (domain,)
     )
 
 
@@ -64,12 +65,12 @@ def is_hidden_by_collision(state: FederationState, domain: str) -> bool:
     `testing`. The first region still has the domain, but the root never receives or writes its records again.
     """
     tree = state.authority
-    master_domain = tree.domain_served_by(tree.records[domain].master_of_record)
+    master_domain = tree.find_domain_served_by(tree.records[domain].master_of_record)
     return any(
         tree.is_within(domain, link_domain)
         and is_declined(state, link_domain, domain)
-        and master_domain in (tree.path_of(link_domain) or ())[:-1]
-        for link_domain in domains_with_collision(state, f"domains/{domain}")
+        and master_domain in (tree.get_path(link_domain) or ())[:-1]
+        for link_domain in find_domains_with_collision(state, f"domains/{domain}")
     )
 
 
@@ -83,14 +84,14 @@ def refers_to_other_domain(state: FederationState, writer: str, domain: str) -> 
     def is_downstream(controller: str, link_domain: str) -> bool:
         return any(
             is_within(granted_domain, link_domain)
-            for granted_domain in state.keys.domains_of(controller)
+            for granted_domain in state.keys.list_granted_domains(controller)
         )
 
     return any(
         is_downstream(writer, link_domain)
         and not is_downstream(state.controller, link_domain)
         and is_declined(state, link_domain, domain)
-        for link_domain in domains_with_collision(state, f"domains/{domain}")
+        for link_domain in find_domains_with_collision(state, f"domains/{domain}")
     )
 
 

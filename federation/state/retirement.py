@@ -23,7 +23,7 @@ def retirement_key(domain: str) -> Key[authority_pb2.Retirement]:
 def find_retirement(state: FederationState, domain: str) -> authority_pb2.Retirement | None:
     """Returns the record that retired `domain` or an ancestor, preferring the one closest to the root, or None."""
     records = (
-        retirement_key(ancestor).read(state) for ancestor in state.authority.path_of(domain) or ()
+        retirement_key(ancestor).read(state) for ancestor in state.authority.get_path(domain) or ()
     )
     return next((record for record in records if record is not None), None)
 
@@ -42,7 +42,7 @@ def domains_retired_after(state: FederationState, time_ms: int) -> list[str]:
     return [
         retired_domain
         for retired_domain in authority_table.retired
-        if not any(map(was_already_retired, authority_table.path_of(retired_domain) or ()))
+        if not any(map(was_already_retired, authority_table.get_path(retired_domain) or ()))
     ]
 
 
@@ -66,7 +66,7 @@ def _format_received(state: FederationState, domain: str) -> str:
         stream_state.index.commit_time_ms(stream_state.received) or 0
         for stream, stream_state in state.streams.items()
         if authority_table.is_within(
-            authority_table.domain_served_by(stream.origin.controller) or "", domain
+            authority_table.find_domain_served_by(stream.origin.controller) or "", domain
         )
     )
     last_ms = max(arrivals_ms, default=0)

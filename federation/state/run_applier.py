@@ -89,7 +89,7 @@ class RunApplier:
         is_local = stream.origin.controller == self.controller
         last_sequence = run.seal.sequence
         base_sequence = last_sequence - len(run.writes)
-        term_of = self.authority.term_of
+        get_term = self.authority.get_term
         is_restricted = self.validity.restrictions.affects(stream)
         while (applied_count := state.applied - base_sequence) < len(run.writes):
             end_sequence, is_certified = last_sequence, False
@@ -115,7 +115,7 @@ class RunApplier:
             for write in merges.plain(stream, writes, applied_commit):
                 state.applied = write.sequence - 1
                 if not is_local and (
-                    stream.lane is Lane.CONTROL or write.term > term_of(stream.domain)
+                    stream.lane is Lane.CONTROL or write.term > get_term(stream.domain)
                 ):
                     reason = check_event(stream, write, run.seal, self.keys, self.authority)
                     if reason:

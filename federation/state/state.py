@@ -120,7 +120,7 @@ class FederationState:
         self.reappend_queue = ReappendQueue()
         self.dropped = DroppedEvents()
         #: For each domain, the timestamp of the authority record that started the master-of-record's tenure.
-        self.term_start_stamps: dict[str, int] = {}
+        self.term_start_timestamps: dict[str, int] = {}
         #: True if a newly applied control record may have unblocked a stream.
         self._needs_recheck = False
         #: Detects events that have been invalidated retroactively.
@@ -167,7 +167,7 @@ class FederationState:
         stream_state = self.streams.get(stream)
         return stream_state.chain_hash if stream_state else chain_start(stream)
 
-    def positions_at(self, stream: StreamId, offset: int) -> tuple[tuple[StreamId, int], ...]:
+    def get_positions(self, stream: StreamId, offset: int) -> tuple[tuple[StreamId, int], ...]:
         """Returns (stream, last sequence number) pairs for the events in the commit at `offset`.
 
         Only non-audit streams with the same domain and origin as `stream` are included.
@@ -206,7 +206,7 @@ class FederationState:
             ]
         )
 
-    def own_incarnation(self) -> int:
+    def get_own_incarnation(self) -> int:
         """Returns the lowest incarnation under which this controller may write, according to its log."""
         used_incarnations = [
             stream.origin.incarnation
@@ -230,11 +230,11 @@ class FederationState:
             offsets[bisect_left(offsets, first_offset) : bisect_right(offsets, last_offset)]
         )
 
-    def subjects_of(self, domain: str, kind: str) -> Iterator[str]:
+    def iter_subjects(self, domain: str, kind: str) -> Iterator[str]:
         """Returns the names of all resources of one kind ("nodes", "policies", …) ever written in a domain."""
         return iter(self.table.subjects.get((domain, kind), ()))
 
-    def subjects_in_all_domains(self, kind: str) -> Iterator[tuple[str, str]]:
+    def iter_subjects_in_all_domains(self, kind: str) -> Iterator[tuple[str, str]]:
         """Yields (domain, subject) for every subject of one kind, across all domains."""
         for (domain, subject_kind), subjects in list(self.table.subjects.items()):
             if subject_kind == kind:
@@ -411,7 +411,7 @@ class FederationState:
         if write.request_id:
             self.requests.add(stream, write, applied_commit.offset)
         if aspect.contested:
-            if write.term < self.authority.term_of(domain):
+            if write.term < self.authority.get_term(domain):
                 self._report_late_write(key, write, applied_commit)
             # A write cannot be concurrent with a deletion by the same origin.
             existence = aspects.get(EXISTENCE, ())
@@ -456,9 +456,9 @@ class FederationState:
         """
         if write.unconfirmed or key.aspect == AUTHORITY:
             return
-        term = self.authority.term_of(key.domain)
+        term = self.authority.get_term(key.domain)
         is_outranked = self.authority.rank_term(key.domain, write) < term
-        if is_outranked and write.stamp > self.term_start_stamps.get(key.domain, 0):
+        if is_outranked and write.stamp > self.term_start_timestamps.get(key.domain, 0):
             applied_commit.superseded.append((key, write))
 
     def _update_lost_changes(self, key: Key, aspects: Aspects) -> None:
@@ -495,7 +495,7 @@ class FederationState:
             self._update_authority(key, applied_commit)
         elif aspect == RETIREMENT:
             # A retired controller only loses its uplink. It still treats its own domain as active.
-            own_domain = self.authority.domain_served_by(self.controller) or ""
+            own_domain = self.authority.find_domain_served_by(self.controller) or ""
             if not self.authority.is_within(own_domain, key.domain):
                 self.authority.retire(key.domain)
         elif aspect == KEY_GRANT:
@@ -521,7 +521,7 @@ class FederationState:
         # They were checked when they were written, and must remain effective.
         precedes_domain = (
             stream.origin.controller == self.controller
-            and self.authority.path_of(stream.domain) is None
+            and self.authority.get_path(stream.domain) is None
         )
         needs_check = aspect in BATCH_DECISION_ASPECTS and not precedes_domain
         if needs_check and check_granting_write(stream, write, self.keys, self.authority):
@@ -537,9 +537,9 @@ class FederationState:
         if winner is None:
             return
         record = winner.body_as(AUTHORITY)
-        previous = self.authority.record_of(record.domain)
+        previous = self.authority.get_record(record.domain)
         if previous is None or previous.since != record.since:
-            self.term_start_stamps[record.domain] = self.effective_stamp(key, winner)
+            self.term_start_timestamps[record.domain] = self.effective_stamp(key, winner)
         self.authority.put(record)
         for open_key in self.conflicts.open_keys:
             if self.authority.is_within(open_key.domain, record.domain):
@@ -552,8 +552,10 @@ class FederationState:
                 applied_commit.keys.append(key)
         authority_key = Key(capped_stream.domain, f"domains/{capped_stream.domain}", AUTHORITY)
         record = self.winner(authority_key)
-        if record is not None and record.stamp == self.term_start_stamps.get(capped_stream.domain):
-            self.term_start_stamps[capped_stream.domain] = self.effective_stamp(
+        if record is not None and record.stamp == self.term_start_timestamps.get(
+            capped_stream.domain
+        ):
+            self.term_start_timestamps[capped_stream.domain] = self.effective_stamp(
                 authority_key, record
             )
             applied_commit.authority_changed = True

@@ -152,18 +152,18 @@ class TimestampCaps:
             commit: The enclosing commit, whose time is used as the cap.
         """
         max_timestamp = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
-        stamps = {
+        timestamps = {
             write.sequence: write.stamp
             for write in writes
             if write is not None
             and write.stamp > max_timestamp
             and write.event().HasField("moved_from")
         }
-        if stamps:
+        if timestamps:
             record = build_cap(
-                stream, list(stamps), chain_hash, max(commit.clock, ms_to_hlc(commit.time_ms))
+                stream, list(timestamps), chain_hash, max(commit.clock, ms_to_hlc(commit.time_ms))
             )
-            record.copied_stamp = max(stamps.values())
+            record.copied_stamp = max(timestamps.values())
             self._add_pending(stream, record)
 
     def handle_clock_regression(

@@ -101,7 +101,7 @@ class CheckpointRecorder:
         self._stored_offset_count = len(state.control_offsets)
         self._stored_conflict_count = state.conflicts.records_seen
         self._unrecorded_conflicts = {
-            conflict_id: _value_counts(conflict)
+            conflict_id: _get_value_counts(conflict)
             for conflict_id, conflict in state.conflicts.unrecorded.items()
         }
         self._open_conflicts = dict(state.conflicts.open_keys)
@@ -224,11 +224,11 @@ class CheckpointRecorder:
         for conflict_id in islice(reversed(conflicts.recorded), new_record_count):
             key, write = conflicts.recorded[conflict_id]
             delta.put[f"recorded/{conflict_id}"] = snapshot_pb2.RecordedConflict(
-                key=_conflict_key(conflict_id, key), record=pack_writes([write])
+                key=_get_conflict_key(conflict_id, key), record=pack_writes([write])
             ).SerializeToString()
         self._stored_conflict_count = conflicts.records_seen
         value_counts = {
-            conflict_id: _value_counts(conflict)
+            conflict_id: _get_value_counts(conflict)
             for conflict_id, conflict in conflicts.unrecorded.items()
         }
         if value_counts != self._unrecorded_conflicts:
@@ -244,7 +244,9 @@ class CheckpointRecorder:
             self._unrecorded_conflicts = value_counts
         if conflicts.open_keys != self._open_conflicts:
             self._open_conflicts = dict(conflicts.open_keys)
-            keys = [_conflict_key(entry_id, key) for key, entry_id in self._open_conflicts.items()]
+            keys = [
+                _get_conflict_key(entry_id, key) for key, entry_id in self._open_conflicts.items()
+            ]
             delta.put["open"] = snapshot_pb2.OpenConflicts(keys=keys).SerializeToString()
 
     def _put_requests(self, delta: CheckpointDelta) -> None:
@@ -363,7 +365,7 @@ def _encode_authorities(state: FederationState) -> bytes:
     return snapshot_pb2.Authorities(
         records=[*state.authority.records.values(), *state.authority.retired.values()],
         retirements=sorted(state.authority.retirements),
-        tenure_start=state.term_start_stamps,
+        tenure_start=state.term_start_timestamps,
         highest_terms=state.authority.highest_terms,
         grants=state.keys.grants(),
         successions=state.keys.successions(),
@@ -437,25 +439,25 @@ def _encode_timestamp_caps(state: FederationState) -> bytes:
     for stream in dict.fromkeys([*ranges, *uncapped]):
         part = stored.streams.add(stream=stream_to_message(stream))
         part.unadmitted.extend(uncapped.get(stream, ()))
-        for first, last, stamp in ranges.get(stream, ()):
-            part.ranges.add(first_sequence=first, last_sequence=last, received_stamp=stamp)
+        for first, last, timestamp in ranges.get(stream, ()):
+            part.ranges.add(first_sequence=first, last_sequence=last, received_stamp=timestamp)
     return stored.SerializeToString()
 
 
-def _conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
+def _get_conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
     return snapshot_pb2.ConflictKey(
         conflict_id=conflict_id, domain=key.domain, subject=key.subject, aspect=key.aspect
     )
 
 
-def _value_counts(conflict: UnrecordedConflict) -> tuple[int, int]:
+def _get_value_counts(conflict: UnrecordedConflict) -> tuple[int, int]:
     """Returns a conflict's numbers of received and unavailable values, which are used to detect changes."""
     return len(conflict.siblings), len(conflict.unavailable)
 
 
 def _encode_unrecorded_conflict(conflict: UnrecordedConflict) -> bytes:
     return snapshot_pb2.DueConflict(
-        key=_conflict_key(conflict.conflict_id, conflict.key),
+        key=_get_conflict_key(conflict.conflict_id, conflict.key),
         dots=[dot_to_message(dot) for dot in conflict.dots],
         siblings=pack_writes(conflict.siblings.values()),
         gone=[dot_to_message(dot) for dot in sorted(conflict.unavailable)],

@@ -87,7 +87,7 @@ class _Restorer:
                 state.authority.put(copy)
             for domain in part.retirements:
                 state.authority.retire(domain)
-            state.term_start_stamps.update(part.tenure_start)
+            state.term_start_timestamps.update(part.tenure_start)
             state.authority.highest_terms.update(part.highest_terms)
             state.keys.roots.genesis_hash = part.genesis_hash
             for root in part.root_chain.successions:

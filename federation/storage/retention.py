@@ -28,7 +28,7 @@ from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
 from federation.events.chain import PRUNABLE_LANES, PRUNED_EVENT
-from federation.events.codec import event_aspect, stream_from_message
+from federation.events.codec import get_event_aspect, stream_from_message
 from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
@@ -92,7 +92,7 @@ class SupersededEventFinder:
         domain, writer, max_superseded = stream.domain, stream.origin, self._max_superseded
         for sequence, event in zip(range(run.seal.sequence, 0, -1), reversed(events), strict=False):
             try:
-                aspect = event_aspect(stream, event)
+                aspect = get_event_aspect(stream, event)
             except InvalidWrite:
                 continue
             if aspect is None or not self._is_expired(stream, event, aspect, time_ms):

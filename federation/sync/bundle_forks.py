@@ -19,10 +19,10 @@ from federation.sync.fork_search import (
     ForkResult,
     LogQuery,
     PeerPosition,
-    chain_hash_at,
+    build_peer_position,
     compare,
+    get_chain_hash,
     has_position,
-    peer_position,
     plan_parent_truncations,
     resolves_forks,
 )
@@ -43,13 +43,13 @@ class _StreamFork:
     runs: list[event_pb2.Run] = field(default_factory=list)
     size_bytes: int = 0
 
-    def index_of(self, sequence: int) -> int:
+    def find_index(self, sequence: int) -> int:
         return bisect_left(self.runs, sequence, key=lambda run: run.seal.sequence)
 
     def contains(self, point: sync_pb2.StreamPosition) -> bool:
         if point.sequence <= self.base.sequence:
             return True
-        index = self.index_of(point.sequence)
+        index = self.find_index(point.sequence)
         if index == len(self.runs):
             return False
         run = self.runs[index]
@@ -89,7 +89,7 @@ class ChildForkDetector:
         rejected_ends = {fork.head.chain_hash: fork.last_sequence for fork in rejected_versions}
         for position in positions:
             stream = stream_from_message(position.stream)
-            head = peer_position(stream, position)
+            head = build_peer_position(stream, position)
             is_local_decision = resolves_forks(state, stream, scope.peer, peer_is_parent=False)
             if not (is_local_decision and scope.is_shared(stream.domain)) or (
                 yield from has_position(state, head)
@@ -115,7 +115,7 @@ class ChildForkDetector:
         if stream not in self._heads:
             return
         if stream not in self._versions:
-            previous_hash = yield from chain_hash_at(state, stream, run.first_sequence - 1)
+            previous_hash = yield from get_chain_hash(state, stream, run.first_sequence - 1)
             self._versions[stream] = None
             if previous_hash and matches_seal(previous_hash, run):
                 self._versions[stream] = _StreamFork(
@@ -206,7 +206,7 @@ def _answer_show_run(
     """Returns the requested event run from the child's bundle."""
     fork, after_sequence = forks[stream_from_message(query.after.stream)], query.after.sequence
     return sync_pb2.RunShown(
-        run=trim_run(fork.runs[fork.index_of(after_sequence + 1)], after_sequence)
+        run=trim_run(fork.runs[fork.find_index(after_sequence + 1)], after_sequence)
     )
 
 
@@ -219,7 +219,7 @@ def plan_bundle_truncations(
     """
     request = sync_pb2.Truncate()
     for fork in rejected_versions:
-        head = peer_position(stream_from_message(fork.head.stream), fork.head)
-        if (yield from chain_hash_at(state, head.stream, head.sequence)) == head.chain_hash:
+        head = build_peer_position(stream_from_message(fork.head.stream), fork.head)
+        if (yield from get_chain_hash(state, head.stream, head.sequence)) == head.chain_hash:
             request.streams.add(stream=fork.head.stream, sequence=fork.last_sequence)
     return (yield from plan_parent_truncations(state, request))

@@ -10,7 +10,7 @@ from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.name_collisions import is_declined
 from federation.sync.fork_search import (
     PeerPosition,
-    peer_position,
+    build_peer_position,
     resolves_forks,
     third_party_revocation,
 )
@@ -45,7 +45,7 @@ class DivergenceTracker:
         state = self._state
         local_position = state.received(stream), state.chain_hash(stream)
         peer_is_parent = self._scope.peer_role is PeerRole.PARENT
-        is_writer_known = bool(state.keys.domains_of(stream.origin.controller))
+        is_writer_known = bool(state.keys.list_granted_domains(stream.origin.controller))
         if (
             not peer_is_parent
             and position.sequence > state.received(stream)
@@ -55,7 +55,7 @@ class DivergenceTracker:
         if (position.sequence, position.chain_hash) == local_position:
             return
         if resolves_forks(state, stream, self._scope.peer, peer_is_parent=peer_is_parent):
-            self.differing.append(peer_position(stream, position))
+            self.differing.append(build_peer_position(stream, position))
             writer = stream.origin.controller
             if (
                 not peer_is_parent
@@ -64,10 +64,10 @@ class DivergenceTracker:
             ):
                 self._child_ahead_positions.setdefault(writer, []).append(self.differing[-1])
                 if writer not in self._key_counts:
-                    self._key_counts[writer] = state.keys.key_count(writer)
+                    self._key_counts[writer] = state.keys.count_keys(writer)
         elif state.received(stream) and not self._is_restricted(stream):
             self._peer_resolved_positions[stream] = (
-                peer_position(stream, position),
+                build_peer_position(stream, position),
                 self._revocation(stream),
             )
 
@@ -136,7 +136,7 @@ class DivergenceTracker:
             if any(position.sequence > state.received(position.stream) for position in positions)
         }
         return any(
-            state.keys.key_count(writer) > self._key_counts[writer]
+            state.keys.count_keys(writer) > self._key_counts[writer]
             for writer in self._child_ahead_positions
         )
 
@@ -149,7 +149,7 @@ class DivergenceTracker:
         identified_streams = {
             stream_id
             for stream_id in unknown_writers
-            if state.keys.domains_of(stream_id.origin.controller)
+            if state.keys.list_granted_domains(stream_id.origin.controller)
         }
         unknown_writers -= identified_streams
         return any(

@@ -72,7 +72,7 @@ class PeerPosition(NamedTuple):
     stamp: int = 0
 
 
-def peer_position(stream: StreamId, position: sync_pb2.StreamPosition) -> PeerPosition:
+def build_peer_position(stream: StreamId, position: sync_pb2.StreamPosition) -> PeerPosition:
     """Converts a `StreamPosition` message from the peer."""
     return PeerPosition(stream, position.sequence, position.chain_hash, position.stamp)
 
@@ -113,7 +113,7 @@ class _SearchRange:
         return [self.common + unknown_count * n // count for n in range(1, count + 1)]
 
 
-def chain_hash_at(
+def get_chain_hash(
     state: FederationState, stream: StreamId, sequence: int
 ) -> LogQuery[bytes | None]:
     """Returns a stream's chain hash after event `sequence`.
@@ -133,7 +133,7 @@ def chain_hash_at(
     events = run.events[: sequence - run.first_sequence + 1]
     if PRUNED_EVENT in events:
         return None
-    previous_hash = yield from chain_hash_at(state, stream, run.first_sequence - 1)
+    previous_hash = yield from get_chain_hash(state, stream, run.first_sequence - 1)
     return previous_hash and extend_chain(previous_hash, events)
 
 
@@ -144,7 +144,7 @@ def has_position(state: FederationState, position: PeerPosition) -> LogQuery[boo
     are newer than the events that previously had the same sequence numbers.
     """
     stream, sequence, peer_hash, hlc_timestamp = position
-    local_hash = yield from chain_hash_at(state, stream, sequence)
+    local_hash = yield from get_chain_hash(state, stream, sequence)
     if local_hash is not None and peer_hash:
         return local_hash == peer_hash
     stream_state = state.streams.get(stream)
@@ -174,7 +174,7 @@ def answer_find_fork(
             )
         stream = stream_from_message(entry.stream)
         if entry.points:
-            points = [peer_position(stream, point) for point in entry.points]
+            points = [build_peer_position(stream, point) for point in entry.points]
             common_sequence = yield from find_last_common(state, points)
             response.streams.add(stream=entry.stream, sequence=common_sequence)
         else:
@@ -244,8 +244,8 @@ def resolves_forks(
         return True
     if writer == peer or state.limit(stream) is not None:
         return False
-    writer_domains = state.keys.domains_of(writer)
-    child_domains = state.keys.domains_of(state.controller if peer_is_parent else peer)
+    writer_domains = state.keys.list_granted_domains(writer)
+    child_domains = state.keys.list_granted_domains(state.controller if peer_is_parent else peer)
     is_in_child_subtree = any(
         state.authority.is_within(domain, child_domain)
         for domain in writer_domains
@@ -416,7 +416,7 @@ def _fetch_revoked(
     Fetching starts after event `after`. If `adopt_into` is given, the events are also stored. Pruned runs never
     match, because only a signature from the revoked key could verify them.
     """
-    chain_hash = yield from chain_hash_at(state, stream, after)
+    chain_hash = yield from get_chain_hash(state, stream, after)
     while chain_hash and after < revoked_end.last:
         run = yield from _fetch_run_after(stream, after)
         is_key_known = state.keys.has_key(stream.origin.controller, run.seal.key_id)
@@ -475,7 +475,7 @@ def _adopt_peer_events(
     """
     first_offset = None
     for stream, last_sequence, end_sequence in ranges:
-        chain_hash = yield from chain_hash_at(state, stream, last_sequence)
+        chain_hash = yield from get_chain_hash(state, stream, last_sequence)
         while last_sequence < end_sequence:
             run = yield from _fetch_run_after(stream, last_sequence)
             if peer_is_parent and not state.keys.has_key(stream.origin.controller, run.seal.key_id):
@@ -518,7 +518,7 @@ def _verify_positions(
             is_key_known = state.keys.has_key(writer, seal.key_id)
             if matches and is_key_known and state.keys.is_seal_valid(position.stream, seal):
                 key_ids[position] = seal.key_id
-            elif writer == state.controller and state.authority.record_of(position.stream.domain):
+            elif writer == state.controller and state.authority.get_record(position.stream.domain):
                 # This is an error only in a known domain. Elsewhere, another controller may have the same ID.
                 if matches and not is_key_known:
                     raise PeerError(
@@ -543,10 +543,10 @@ def plan_parent_truncations(
         InvalidWrite: If a stream ID is malformed.
     """
     streams = {}
-    own_domains = state.keys.domains_of(state.controller)
+    own_domains = state.keys.list_granted_domains(state.controller)
     for position in request.streams:
         stream = stream_from_message(position.stream)
-        writer_domains = state.keys.domains_of(stream.origin.controller)
+        writer_domains = state.keys.list_granted_domains(stream.origin.controller)
         if any(
             state.authority.is_within(domain, own_domain)
             for domain in writer_domains
@@ -587,7 +587,7 @@ def _find_forks(
             points = query.streams.add(stream=stream_to_message(search_range.stream))
             for run in search_range.points():
                 sequence = index.last_sequence(run)
-                chain_hash = yield from chain_hash_at(state, search_range.stream, sequence)
+                chain_hash = yield from get_chain_hash(state, search_range.stream, sequence)
                 points.points.add(
                     sequence=sequence, chain_hash=chain_hash, stamp=index.run_timestamp(run)
                 )

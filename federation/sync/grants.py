@@ -101,7 +101,7 @@ def verify_grant(
             f"the membership grant exceeds {MAX_GRANT_RUNS} event batches or {MAX_GRANT_BYTES} bytes"
         )
     try:
-        writes = list(_verified_writes(state, own_domain, signed_grant.runs))
+        writes = list(_verify_and_decode_runs(state, own_domain, signed_grant.runs))
     except InvalidWrite as error:
         raise GrantRejected("the membership grant is malformed") from error
     keys = [write.body() for write in writes if write.aspect == KEY_GRANT]
@@ -153,7 +153,7 @@ def _is_too_large(grant: sync_pb2.SignedGrant) -> bool:
     return len(grant.runs) > MAX_GRANT_RUNS or grant.ByteSize() > MAX_GRANT_BYTES
 
 
-def _verified_writes(
+def _verify_and_decode_runs(
     state: FederationState, own_domain: str, runs: Sequence[event_pb2.Run]
 ) -> Iterator[Write]:
     """Verifies and decodes runs, which must be gapless prefixes of this controller's control streams in a domain."""

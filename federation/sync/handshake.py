@@ -27,7 +27,7 @@ def build_hello(
         replica=settings.replica,
         domain=settings.domain,
         incarnation=settings.incarnation,
-        term=state.authority.term_of(settings.domain),
+        term=state.authority.get_term(settings.domain),
         clock=clock,
         log_kind=settings.log_kind,
         lease_ttl_s=settings.lease_ttl_s,

@@ -50,8 +50,8 @@ class LinkScope:
     @property
     def ancestors(self) -> tuple[str, ...]:
         """The child's ancestors. If a rollback made the child unknown, this controller's own path is used instead."""
-        path = self.table.path_of(self.child_domain)
-        return path[:-1] if path else self.table.path_of(self.own_domain) or ()
+        path = self.table.get_path(self.child_domain)
+        return path[:-1] if path else self.table.get_path(self.own_domain) or ()
 
     @property
     def is_retired(self) -> bool:
@@ -65,7 +65,7 @@ class LinkScope:
     def _is_on_branch(self, domain: str) -> bool:
         """Returns whether `domain` is the child's domain, or an ancestor or descendant of it."""
         child = self.child_domain
-        return domain in (self.table.path_of(child) or ()) or self.table.is_within(domain, child)
+        return domain in (self.table.get_path(child) or ()) or self.table.is_within(domain, child)
 
     def is_foreign(self, domain: str) -> bool:
         """Returns whether the peer is a child and the ID `domain` belongs to a different subtree."""
@@ -73,7 +73,7 @@ class LinkScope:
             self.peer_role is PeerRole.CHILD
             and not self._is_on_branch(domain)
             and domain not in self.ancestors
-            and self.table.path_of(domain) is not None
+            and self.table.get_path(domain) is not None
         )
 
     def is_unambiguous(self, domain: str) -> bool:
@@ -99,12 +99,12 @@ class LinkScope:
 
     def is_from_downstream(self, stream: StreamId) -> bool:
         """Returns whether the stream's writer is in the child's subtree. Returns True for an unknown writer."""
-        domain = self.table.domain_served_by(stream.origin.controller)
+        domain = self.table.find_domain_served_by(stream.origin.controller)
         return domain is None or self.table.is_within(domain, self.peer_domain)
 
     def _is_in_child_subtree(self, controller: str) -> bool:
         """Returns whether `controller` is known to be in the child's subtree."""
-        domain = self.table.domain_served_by(controller)
+        domain = self.table.find_domain_served_by(controller)
         return domain is not None and self.table.is_within(domain, self.peer_domain)
 
     def is_accepted(self, stream: StreamId) -> bool:

@@ -52,7 +52,7 @@ def receive_on_link(
     collision = _find_collision(proposal, scope, stream, claims)
     if (
         collision is not None
-        and state.authority.path_of(scope.child_domain)
+        and state.authority.get_path(scope.child_domain)
         and not proposal.signing_blocked
     ):
         collision.time.FromMilliseconds(proposal.wall_ms)
@@ -97,14 +97,14 @@ def _find_collision(
     state, domain = proposal.state, stream.domain
     if scope.is_foreign(domain):
         return facts_pb2.NameCollision()
-    parent = _parent_declared_by(claims[0]) if claims else ""
+    parent = _get_parent_declared_by(claims[0]) if claims else ""
     if parent:
         if any(known_parent != parent for known_parent in _known_parents(state, domain)):
             return facts_pb2.NameCollision()
         is_parent_declined = _has_collision_record(
             proposal, scope, parent
         ) or not scope.is_unambiguous(parent)
-        if is_parent_declined and state.authority.record_of(domain) is None:
+        if is_parent_declined and state.authority.get_record(domain) is None:
             return facts_pb2.NameCollision(declined_parent=parent)
     if scope.peer_role is PeerRole.CHILD:
         for claim in claims:
@@ -113,7 +113,7 @@ def _find_collision(
     return None
 
 
-def _parent_declared_by(write: Write | None) -> str:
+def _get_parent_declared_by(write: Write | None) -> str:
     """Returns the parent domain if `write` is an authority record that starts a stream, or an empty string."""
     is_first_record = write is not None and (write.sequence, write.aspect) == (1, AUTHORITY)
     return write.body_as(AUTHORITY).parent if write is not None and is_first_record else ""
@@ -121,25 +121,25 @@ def _parent_declared_by(write: Write | None) -> str:
 
 def _known_parents(state: FederationState, domain: str) -> Iterator[str]:
     """Yields the domain's parent from its authority record or, if there is none, from any pending declarations."""
-    record = state.authority.record_of(domain)
+    record = state.authority.get_record(domain)
     if record is not None:
         yield record.parent
         return
     for stream in state.blocked:
         waiting = state.streams[stream].waiting if stream.domain == domain else None
-        if waiting and (parent := _parent_declared_by(waiting[0].writes[0])):
+        if waiting and (parent := _get_parent_declared_by(waiting[0].writes[0])):
             yield parent
 
 
 def serves_other_domain(state: FederationState, controller: str, domain: str) -> bool:
     """Returns whether the controller ID is already assigned to a different domain and not to `domain`."""
-    served_domains = set(state.keys.domains_of(controller))
-    if controller and (assigned_domain := state.authority.domain_served_by(controller)):
+    served_domains = set(state.keys.list_granted_domains(controller))
+    if controller and (assigned_domain := state.authority.find_domain_served_by(controller)):
         served_domains.add(assigned_domain)
     return bool(served_domains) and domain not in served_domains
 
 
-def pending_withdrawals(
+def find_pending_withdrawals(
     state: FederationState, own_domain: str
 ) -> list[tuple[Key, facts_pb2.NameCollision]]:
     """Returns updated collision records that tell the parent whether each colliding domain still exists.
@@ -147,7 +147,7 @@ def pending_withdrawals(
     A colliding domain's streams are not replicated, so the parent would otherwise never learn of its deletion.
     """
     updates = []
-    for subject in state.subjects_of(own_domain, COLLECTION):
+    for subject in state.iter_subjects(own_domain, COLLECTION):
         key = Key(own_domain, subject, NAME_COLLISION)
         _, _, colliding_subject = subject.partition("/")
         kind, _, domain = colliding_subject.partition("/")
@@ -168,7 +168,7 @@ def pending_withdrawals(
 def write_withdrawals(proposal: Proposal) -> None:
     """Writes as many pending collision record updates as fit in the proposal."""
     identity = proposal.identity
-    for key, collision in pending_withdrawals(proposal.state, identity.domain):
+    for key, collision in find_pending_withdrawals(proposal.state, identity.domain):
         proposal.write(*key, collision, principal=f"controller:{identity.controller}")
         if proposal.is_full:
             return

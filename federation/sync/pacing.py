@@ -23,7 +23,7 @@ BURST = 4
 def has_only_reports(applied_commit: AppliedCommit) -> bool:
     """Returns whether a commit contains only node reports, and so may be delayed until the next tick."""
     return not applied_commit.audits and 0 < len(applied_commit.keys) == len(
-        applied_commit.keys_for(*REPORTS)
+        applied_commit.select_keys(*REPORTS)
     )
 
 

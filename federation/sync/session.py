@@ -87,7 +87,7 @@ class SyncSession:
         #: The data categories that the parent is currently throttling.
         self.throttles: tuple[ChildThrottle, ...] = ()
         #: The driver queues outgoing frames here, and polls it for data to write to the connection.
-        self.transport = Transport(settings.path_of)
+        self.transport = Transport(settings.get_peer_path)
         self.heartbeats = Heartbeats(
             self.transport, settings.heartbeat_ms, settings.peer_heartbeat_ms
         )

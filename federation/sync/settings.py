@@ -64,6 +64,6 @@ class SyncSessionSettings:
     #: Returns a child's rate limiter by controller ID. None on the connecting side.
     get_budget: Callable[[str], ChildBudget] | None = None
     #: Returns the link state saved by earlier sessions, by peer ID.
-    path_of: Callable[[str], PeerPath] = lambda peer: PeerPath()
+    get_peer_path: Callable[[str], PeerPath] = lambda peer: PeerPath()
     #: True if the driver stores blobs. Telemetry is then acknowledged only after its blobs have arrived.
     stores_blobs: bool = False

@@ -16,7 +16,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, facts_pb2
 
 
-def pending_lost_changes(state: FederationState, controller: str) -> list[tuple[str, str]]:
+def find_pending_lost_changes(state: FederationState, controller: str) -> list[tuple[str, str]]:
     """Returns the resources that were concurrently updated and deleted, and whose conflict `controller` must record."""
     return [
         (domain, subject)
@@ -27,7 +27,7 @@ def pending_lost_changes(state: FederationState, controller: str) -> list[tuple[
 
 def write_deletion_conflicts(proposal: Proposal) -> None:
     """Creates a conflict for each update that was concurrent with a deletion, until the proposal is full."""
-    for domain, subject in pending_lost_changes(proposal.state, proposal.identity.controller):
+    for domain, subject in find_pending_lost_changes(proposal.state, proposal.identity.controller):
         if proposal.is_full:
             return
         _write_deletion_conflict(proposal, domain, subject)

@@ -97,16 +97,16 @@ class MembershipCopies:
         """
         if not self._is_loaded:
             return
-        for key in applied_commit.keys_for(*_COLLECTIONS):
+        for key in applied_commit.select_keys(*_COLLECTIONS):
             is_copy = key.aspect == MEMBERSHIP_COPY
             is_relevant = (
                 key.domain == self._own_domain if is_copy else bool(self._find_uncopied(key))
             )
             if is_relevant:
                 self._pending[key] = None
-        if applied_commit.authority_changed or applied_commit.keys_for(MEMBERSHIP_COPY):
+        if applied_commit.authority_changed or applied_commit.select_keys(MEMBERSHIP_COPY):
             for copy_key, (key, _) in self._orphans.items():
-                if key.aspect == RETIREMENT or self._state.authority.path_of(key.domain):
+                if key.aspect == RETIREMENT or self._state.authority.get_path(key.domain):
                     self._pending[copy_key] = None
 
     def has_work(self) -> bool:
@@ -132,7 +132,7 @@ class MembershipCopies:
                     self._copy(proposal, decision)
         return reinstated
 
-    def lost_members(self) -> list[authority_pb2.AuthorityRecord]:
+    def find_lost_members(self) -> list[authority_pb2.AuthorityRecord]:
         """Returns the authority records of the domains that joined after the restored backup was taken.
 
         The result is complete only when `has_work` returns False.
@@ -142,7 +142,7 @@ class MembershipCopies:
         return [
             records[domain]
             for domain in sorted(records)
-            if not self._state.authority.record_of(domain)
+            if not self._state.authority.get_record(domain)
         ]
 
     def _next_batch(self) -> dict[Key, list[MembershipDecision]]:
@@ -152,7 +152,7 @@ class MembershipCopies:
             self._pending = {
                 Key(domain, subject, aspect): None
                 for aspect, collection in _COLLECTIONS.items()
-                for domain, subject in self._state.subjects_in_all_domains(collection)
+                for domain, subject in self._state.iter_subjects_in_all_domains(collection)
             }
         batch = {}
         for key in list(islice(self._pending, BATCH_SIZE)):
@@ -164,7 +164,7 @@ class MembershipCopies:
         return batch
 
     def _is_descendant(self, domain: str) -> bool:
-        return self._own_domain in (self._state.authority.path_of(domain) or ())[:-1]
+        return self._own_domain in (self._state.authority.get_path(domain) or ())[:-1]
 
     def _copy_keys(self, key: Key, timestamp: int = 0) -> Iterator[Key]:
         """Yields the possible keys of a record's backup copy. All authority records of a domain share one copy."""
@@ -214,7 +214,7 @@ class MembershipCopies:
         if decision is None or _is_invalidated(self._state, decision):
             return []
         domain, _, aspect = decision.key
-        if self._state.authority.path_of(domain) is not None:
+        if self._state.authority.get_path(domain) is not None:
             can_reinstate = aspect != AUTHORITY and self._is_descendant(domain)
             return (
                 [decision]
@@ -234,7 +234,7 @@ class MembershipCopies:
         """
         tree = self._state.authority
         for decision in filter(None, map(self._read, self._copy_keys(authority_key(domain)))):
-            if self._own_domain in (tree.path_of(decision.write.body().parent) or ()):
+            if self._own_domain in (tree.get_path(decision.write.body().parent) or ()):
                 return decision
         return None
 
@@ -278,7 +278,7 @@ def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecisi
         )
     if any(value.stamp == write.stamp or covers(value.context, write.dot) for value in values):
         return False
-    return not is_preempted(state, key, Origin(state.controller, state.own_incarnation()))
+    return not is_preempted(state, key, Origin(state.controller, state.get_own_incarnation()))
 
 
 def _reinstate(proposal: Proposal, decision: MembershipDecision) -> None:

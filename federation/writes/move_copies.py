@@ -89,7 +89,7 @@ _CONNECTED_MODES: Final = (
 MAX_NODE_BATCH_BYTES: Final = 128 * 1024
 
 
-def nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable[str]) -> list[str]:
+def find_nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable[str]) -> list[str]:
     """Returns the nodes that are still in the source domain. Deleted nodes are included to keep their IDs reserved."""
     placements = (
         (subject, reader.winner(Key(move.source, subject, PLACEMENT))) for subject in subjects
@@ -116,7 +116,7 @@ def move_nodes(
     for index, subject in enumerate(subjects):
         if index and proposal.size > MAX_NODE_BATCH_BYTES:
             return subjects[index:]
-        if nodes_to_move(proposal, move, [subject]):
+        if find_nodes_to_move(proposal, move, [subject]):
             source, target = move.source, move.successor
             move_node(
                 proposal,
@@ -160,7 +160,7 @@ def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple
     uncopied_writes = [
         (key, write)
         for kind in COPIED_KINDS
-        for subject in state.subjects_of(move.source, kind)
+        for subject in state.iter_subjects(move.source, kind)
         for aspect, siblings in state.table.peek(move.source, subject).items()
         if aspect in COPIED_ASPECTS
         and (key := Key(move.source, subject, aspect)) != source_existence

@@ -19,18 +19,18 @@ from typing import Final
 
 from federation.errors import WrongState
 from federation.events.aspects import DOMAIN_SPEC
-from federation.events.identifiers import Lane, StreamId, controller_id_for_domain
+from federation.events.identifiers import Lane, StreamId, get_controller_id_for_domain
 from federation.events.merge import context_after
 from federation.rules.keys import index_stream_ends
 from federation.state.moves import (
+    get_known_moves,
     has_applied,
-    known_moves,
     move_key,
     read_reply,
     reply_key,
     stream_name,
 )
-from federation.state.name_collisions import domains_with_collision
+from federation.state.name_collisions import find_domains_with_collision
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child, retire_domain
@@ -106,14 +106,14 @@ PROPOSAL_START: Final = Savepoint(0, 0, 0, 0, closed=False)
 
 def coordinated_moves(state: FederationState) -> list[DomainMove]:
     """Returns the moves that this controller coordinates."""
-    return [move for move in known_moves(state) if move.coordinator == state.controller]
+    return [move for move in get_known_moves(state) if move.coordinator == state.controller]
 
 
 def reload_move(state: FederationState, move: DomainMove) -> DomainMove:
     """Returns the latest committed version of `move`, or `move` itself if it is not committed."""
     matches = (
         stored
-        for stored in known_moves(state)
+        for stored in get_known_moves(state)
         if (stored.coordinator, stored.order_id) == (move.coordinator, move.order_id)
     )
     return next(matches, move)
@@ -122,9 +122,9 @@ def reload_move(state: FederationState, move: DomainMove) -> DomainMove:
 def is_id_available(state: FederationState, successor: str) -> bool:
     """Returns whether the successor's domain ID and controller ID are unused, as far as this controller knows."""
     return not (
-        state.authority.path_of(successor)
-        or domains_with_collision(state, f"domains/{successor}")
-        or state.keys.domains_of(controller_id_for_domain(successor))
+        state.authority.get_path(successor)
+        or find_domains_with_collision(state, f"domains/{successor}")
+        or state.keys.list_granted_domains(get_controller_id_for_domain(successor))
     )
 
 
@@ -225,7 +225,7 @@ def finished_writers(state: FederationState, move: DomainMove) -> list[str]:
 
 def _is_writer_finished(state: FederationState, move: DomainMove, writer: str) -> bool:
     authority_table = state.authority
-    domain = authority_table.domain_served_by(writer) or ""
+    domain = authority_table.find_domain_served_by(writer) or ""
     writer_reply = read_reply(state, move, domain)
     if writer_reply.HasField("ended") and has_applied(
         state, index_stream_ends(writer, writer_reply.ended.ends)
@@ -368,7 +368,7 @@ def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     authority_table = proposal.state.authority
     source, controller = (
         authority_table.records[move.source],
-        controller_id_for_domain(move.successor),
+        get_controller_id_for_domain(move.successor),
     )
     master_of_record = source.master_of_record
     if master_of_record == source.controller:
@@ -390,7 +390,7 @@ def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     write = partial(proposal.write, principal=move.principal)
     ca_certificates = move.offer.certificates[:1]
     declare_child(
-        write, declaration, ca_certificates, authority_table.term_of(move.parent), proposal.wall_ms
+        write, declaration, ca_certificates, authority_table.get_term(move.parent), proposal.wall_ms
     )
 
 

@@ -20,7 +20,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import B, Key, Lane, StreamId, as_key
 from federation.state.name_collisions import (
     collision_key,
-    domains_with_collision,
+    find_domains_with_collision,
     has_domain_in_scope,
     refers_to_other_domain,
 )
@@ -44,7 +44,7 @@ class PlacementChain(NamedTuple):
     """One node's current and former domains."""
 
     #: The node's current domain, or None if it moved to a domain that this controller has declined.
-    home: str | None
+    home_domain: str | None
     epoch: int
     #: The domains that have a placement record for the node.
     domains: tuple[str, ...]
@@ -109,11 +109,11 @@ def _is_valid_reference(state: FederationState, write: Write, domain: str) -> bo
         return True
     if refers_to_other_domain(state, writer, domain):
         return False
-    if state.authority.record_of(domain) is not None:
+    if state.authority.get_record(domain) is not None:
         return has_domain_in_scope(state, writer, domain)
     return any(
         has_domain_in_scope(state, writer, own_domain)
-        for own_domain in state.keys.domains_of(state.controller)
+        for own_domain in state.keys.list_granted_domains(state.controller)
     )
 
 
@@ -158,8 +158,8 @@ def _build_chain(
                 target == domain or _is_valid_reference(state, write, target),
             )
         )
-    epoch, _, home, is_valid = max(candidates)
-    return PlacementChain(home if is_valid else None, epoch, domains, claim_count)
+    epoch, _, home_domain, is_valid = max(candidates)
+    return PlacementChain(home_domain if is_valid else None, epoch, domains, claim_count)
 
 
 def _ownership_sort_key(
@@ -169,18 +169,18 @@ def _ownership_sort_key(
 
     A node that this controller serves directly sorts before downstream nodes, because no other controller can serve it.
     """
-    controller, home = state.controller, chain.home or ""
+    controller, home_domain = state.controller, chain.home_domain or ""
     return (
-        bool(within_domain) and not state.authority.is_within(home, within_domain),
+        bool(within_domain) and not state.authority.is_within(home_domain, within_domain),
         has_lost_collision(state, subject, chain),
-        not (chain.claims and has_domain_in_scope(state, controller, home)),
-        home not in state.authority.domains_represented_by(controller),
-        min(_first_seen_offset(state, domain, subject) for domain in chain.domains),
-        home,
+        not (chain.claims and has_domain_in_scope(state, controller, home_domain)),
+        home_domain not in state.authority.find_domains_represented_by(controller),
+        min(_get_first_seen_offset(state, domain, subject) for domain in chain.domains),
+        home_domain,
     )
 
 
-def _first_seen_offset(state: FederationState, domain: str, subject: str) -> int:
+def _get_first_seen_offset(state: FederationState, domain: str, subject: str) -> int:
     """Returns the log offset at which a node first appeared in a domain.
 
     The existence record is included because moves overwrite the placement record.
@@ -198,12 +198,12 @@ def _first_seen_offset(state: FederationState, domain: str, subject: str) -> int
 def has_lost_collision(state: FederationState, subject: str, chain: PlacementChain) -> bool:
     """Returns whether this or a downstream controller has recorded that the node lost an ID collision."""
     return any(
-        has_domain_in_scope(state, writer, chain.home or "")
+        has_domain_in_scope(state, writer, chain.home_domain or "")
         and all(
             has_domain_in_scope(state, state.controller, writer_domain)
-            for writer_domain in state.keys.domains_of(writer)
+            for writer_domain in state.keys.list_granted_domains(writer)
         )
-        for domain in domains_with_collision(state, subject)
+        for domain in find_domains_with_collision(state, subject)
         if domain in chain.domains
         for writer in (
             write.origin.controller for write in state.siblings(collision_key(domain, subject))
@@ -211,14 +211,15 @@ def has_lost_collision(state: FederationState, subject: str, chain: PlacementCha
     )
 
 
-def pending_collisions(state: FederationState, subject: str) -> list[Key]:
+def find_pending_collisions(state: FederationState, subject: str) -> list[Key]:
     """Returns the keys of the node ID collisions that this controller must record as the nearest common ancestor."""
     controller, table = state.controller, state.authority
     domains = state.domains_of_subject.get(subject, ())
     claimants = [
-        (chain.home, chain)
+        (chain.home_domain, chain)
         for chain in find_placement_chains(state, state, subject, domains)
-        if chain.home in chain.domains and has_domain_in_scope(state, controller, chain.home)
+        if chain.home_domain in chain.domains
+        and has_domain_in_scope(state, controller, chain.home_domain)
     ]
     if len(claimants) < 2:
         return []
@@ -227,12 +228,12 @@ def pending_collisions(state: FederationState, subject: str) -> list[Key]:
         return []
     owner_controllers = table.controllers_on_path(owner_domain)
     return [
-        collision_key(home, subject)
-        for home, chain in other_claimants
+        collision_key(home_domain, subject)
+        for home_domain, chain in other_claimants
         if next(
             (
                 ancestor
-                for ancestor in table.controllers_on_path(home)
+                for ancestor in table.controllers_on_path(home_domain)
                 if ancestor in owner_controllers
             ),
             "",
@@ -259,8 +260,8 @@ def placement_chain_id(domain: str, placement: Write) -> str:
 
 
 def record_collisions(proposal: Proposal, subject: str) -> None:
-    """Writes a record for each of the node's `pending_collisions`."""
+    """Writes a record for each of the node's `find_pending_collisions`."""
     collision = facts_pb2.NameCollision()
     collision.time.FromMilliseconds(proposal.wall_ms)
-    for key in pending_collisions(proposal.state, subject):
+    for key in find_pending_collisions(proposal.state, subject):
         proposal.write(*key, collision, principal=f"controller:{proposal.identity.controller}")

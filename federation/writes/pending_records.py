@@ -58,14 +58,14 @@ def conflicts_to_record(state: FederationState, controller: str) -> list[Unrecor
     ]
 
 
-def pending_drop_records(
+def iter_pending_drop_records(
     state: FederationState, own_domain: str
 ) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
     """Yields the dropped-event records that are missing or out of date.
 
     A record is stored in the events' domain, or in `own_domain` if this controller may not write there.
     """
-    if state.authority.path_of(own_domain) is None:
+    if state.authority.get_path(own_domain) is None:
         return
     for domain in state.dropped.missing:
         record_domain = domain if state.authority.is_within(domain, own_domain) else own_domain
@@ -80,7 +80,7 @@ def pending_drop_records(
             yield key, record
 
 
-def pending_timestamp_caps(
+def find_pending_timestamp_caps(
     state: FederationState, own_domain: str, latest_ms: int | None = None
 ) -> list[tuple[Key, facts_pb2.Admission]]:
     """Returns the timestamp caps that the controller of `own_domain` still has to write.
@@ -94,7 +94,7 @@ def pending_timestamp_caps(
     def is_due(stream: StreamId, record: facts_pb2.Admission) -> bool:
         writer = stream.origin.controller
         if writer != state.controller:
-            return can_cap_stream(table, own_domain, keys.domain_of(writer), stream)
+            return can_cap_stream(table, own_domain, keys.find_domain(writer), stream)
         written_ms = original_time_ms(state.streams[stream], record)
         return latest_ms is not None and written_ms > latest_ms + MAX_AHEAD_MS
 

@@ -49,7 +49,7 @@ def common_ancestor(table: AuthorityTable, first_domain: str, second_domain: str
     """Returns the nearest domain that contains both domains. Raises `NotFound` if either path is unknown."""
     paths = []
     for domain in (first_domain, second_domain):
-        path = table.path_of(domain)
+        path = table.get_path(domain)
         if path is None:
             raise NotFound(
                 f"this controller does not know the ancestors of domain {domain}; send the request to "

@@ -26,7 +26,7 @@ from federation.events.codec import (
     as_write,
     encode_event,
     stream_from_message,
-    with_audit_stamp,
+    with_audit_timestamp,
     with_context,
 )
 from federation.events.identifiers import (
@@ -42,7 +42,7 @@ from federation.events.identifiers import (
 )
 from federation.events.merge import Siblings, conflicting_writes, context_after, merge, pick_winner
 from federation.rules.key_proofs import sign_endorsement
-from federation.rules.streams import ReceivedRun, own_stream
+from federation.rules.streams import ReceivedRun, get_own_stream
 from federation.state.deletions import deletion_context
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
@@ -67,7 +67,7 @@ EVENT_OVERHEAD_BYTES = 8
 RUN_OVERHEAD_BYTES = 384
 
 #: Size of `Event.audit_stamp`, which is added when the commit is built.
-AUDIT_STAMP_BYTES = 9
+AUDIT_TIMESTAMP_BYTES = 9
 
 
 def is_preempted(state: FederationState, key: Key, origin: Origin) -> bool:
@@ -75,7 +75,7 @@ def is_preempted(state: FederationState, key: Key, origin: Origin) -> bool:
 
     A forged context can claim to supersede writes that do not exist yet. A reconciler would retry such a write forever.
     """
-    sequence = state.received(own_stream(key.domain, origin, key.aspect)) + 1
+    sequence = state.received(get_own_stream(key.domain, origin, key.aspect)) + 1
     return any(has_seen(sibling.context, origin, sequence) for sibling in state.siblings(key))
 
 
@@ -262,14 +262,14 @@ class Proposal:
         ):
             raise WrongState("the controller's signing key is being rotated; retry the request")
         key = as_key((domain, subject, aspect))
-        stream = own_stream(domain, self._origin, aspect)
+        stream = get_own_stream(domain, self._origin, aspect)
         siblings: Siblings = self.siblings(key) if aspect != AUDIT else ()
         causal_context = (
             context_after(() if aspect.grow_only else siblings) if context is None else context
         )
         resolves = self._resolved_dots(key, siblings, causal_context) if len(siblings) > 1 else ()
         sequence = self._next_sequences.get(stream) or self.state.received(stream) + 1
-        term = self._terms.get(domain) or self.state.authority.term_of(domain)
+        term = self._terms.get(domain) or self.state.authority.get_term(domain)
         if stamp is None:
             stamp = self._clock.tick(self._clock_ms)
         if last_write_wins is None:
@@ -349,7 +349,7 @@ class Proposal:
             self._requests[(write.principal, write.request_id)] = write.request_digest
         self.size += len(write.raw) + EVENT_OVERHEAD_BYTES
         if draft.request is not None:
-            self.size += AUDIT_STAMP_BYTES
+            self.size += AUDIT_TIMESTAMP_BYTES
         if stream not in self._next_sequences:
             self.size += RUN_OVERHEAD_BYTES
         self._next_sequences[stream] = write.sequence + 1
@@ -359,7 +359,7 @@ class Proposal:
         """Closes the proposal if the aspect requires it, and tracks any authority term that the write starts."""
         self._closed = self._closed or aspect in CLOSING_ASPECTS
         if aspect == AUTHORITY:
-            self._terms[domain] = (*self.state.authority.term_of(body.parent), body.term)
+            self._terms[domain] = (*self.state.authority.get_term(body.parent), body.term)
         elif aspect == GENESIS:
             self._terms[domain] = (body.authority.term,)
 
@@ -400,7 +400,7 @@ class Proposal:
     ) -> Write:
         """Stages a key rotation event. `remaining` is the number of rotations that follow it in this commit."""
         origin, domain = self._origin, self.identity.domain
-        control_stream = own_stream(domain, origin, KEY_SUCCESSION)
+        control_stream = get_own_stream(domain, origin, KEY_SUCCESSION)
         succession = facts_pb2.KeySuccession(
             controller=origin.controller,
             domain=domain,
@@ -473,7 +473,7 @@ class Proposal:
         if self.signing_blocked:
             raise signing_blocked_error(self.signing_blocked)
         key = as_key((stream.domain, dropped_write.subject, dropped_write.aspect))
-        new_stream = own_stream(stream.domain, self._origin, dropped_write.aspect)
+        new_stream = get_own_stream(stream.domain, self._origin, dropped_write.aspect)
         siblings = self.siblings(key) if dropped_write.aspect != AUDIT else ()
         seen_sequences = {dot.origin: dot.sequence for dot in dropped_write.context}
         if seen_sequences.get(dropped_write.origin, 0) > common_sequence:
@@ -576,7 +576,7 @@ class Proposal:
         self._received_runs.append(_StagedRun(stream, run, previous_head))
         self._prepared_runs[(stream, run.first_sequence)] = ReceivedRun(run.seal, writes, verified)
         self.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
-        self._observe_stamps(stream, run, writes)
+        self._observe_timestamps(stream, run, writes)
         return receipt
 
     def _store_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
@@ -585,15 +585,15 @@ class Proposal:
             self._rejected_runs.append(evidence)
             self.size += evidence.ByteSize() + EVENT_OVERHEAD_BYTES
 
-    def _observe_stamps(
+    def _observe_timestamps(
         self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]
     ) -> None:
         """Advances the clock to a run's timestamps, or caps them if a downstream writer dated them in the future."""
-        max_stamp = max([write.stamp for write in writes if write is not None], default=0)
-        if not self._clock.is_from_future(max_stamp, self._clock_ms):
-            self._clock.observe(max_stamp, self._clock_ms)
+        max_timestamp = max([write.stamp for write in writes if write is not None], default=0)
+        if not self._clock.is_from_future(max_timestamp, self._clock_ms):
+            self._clock.observe(max_timestamp, self._clock_ms)
             return
-        writer_domain = self.state.keys.domain_of(stream.origin.controller)
+        writer_domain = self.state.keys.find_domain(stream.origin.controller)
         can_cap = can_cap_stream(self.state.authority, self.identity.domain, writer_domain, stream)
         if not can_cap or self.signing_blocked or self._is_rotating_key:
             return
@@ -614,7 +614,7 @@ class Proposal:
 
     # Building the commit.
 
-    def _with_audit_stamps(self) -> Iterator[tuple[StreamId, Write]]:
+    def _iter_audited_writes(self) -> Iterator[tuple[StreamId, Write]]:
         """Yields the staged writes, each linked to the audit entry of its request.
 
         If a request has several audit entries, the entry in the write's own domain is preferred.
@@ -625,14 +625,16 @@ class Proposal:
                 entries.setdefault(draft.request, {})[draft.stream.domain] = draft.write.stamp
         for draft in self._drafts:
             stream, write = draft.stream, draft.write
-            if stream.lane is not Lane.AUDIT and (stamps := entries.get(draft.request)):
-                write = with_audit_stamp(write, stamps.get(stream.domain) or max(stamps.values()))
+            if stream.lane is not Lane.AUDIT and (timestamps := entries.get(draft.request)):
+                write = with_audit_timestamp(
+                    write, timestamps.get(stream.domain) or max(timestamps.values())
+                )
             yield stream, write
 
     def build(self, commit_id: bytes, replica: str, fencing_token: int) -> BuiltCommit:
         """Signs the staged writes and builds the commit for `state.next_offset`."""
         by_stream: dict[StreamId, list[Write]] = {}
-        for stream, write in self._with_audit_stamps():
+        for stream, write in self._iter_audited_writes():
             by_stream.setdefault(stream, []).append(write)
         prepared_runs = dict(self._prepared_runs)
         own_runs = []

@@ -120,7 +120,7 @@ def check_received_run(
         verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
     if not verification.is_intact and not _may_send_pruned(peer, stream, state):
         # Until the domain is in the tree, it is impossible to tell whether the peer is responsible for it.
-        is_domain_known = state.authority.path_of(stream.domain) is not None
+        is_domain_known = state.authority.get_path(stream.domain) is not None
         return RunDecision(
             Receipt.QUARANTINED if is_domain_known else Receipt.GAP, run, EVENTS_REMOVED
         )
@@ -189,7 +189,10 @@ def _classify_mismatched_run(
     if keys.has_key(writer, run.seal.key_id):
         is_genuine = keys.is_seal_valid(stream, run.seal)
     else:
-        own_domains, peer_domains = keys.domains_of(state.controller), keys.domains_of(peer)
+        own_domains, peer_domains = (
+            keys.list_granted_domains(state.controller),
+            keys.list_granted_domains(peer),
+        )
         is_upstream = any(
             state.authority.is_within(domain, peer_domain)
             for domain in own_domains - peer_domains
@@ -211,7 +214,10 @@ def _may_send_pruned(peer: str, stream: StreamId, state: FederationState) -> boo
     The peer must be upstream of this controller, or have the stream's domain in its subtree. A controller with an empty
     log trusts any peer, because it does not yet know which controllers serve which domains.
     """
-    own_domains, peer_domains = state.keys.domains_of(state.controller), state.keys.domains_of(peer)
+    own_domains, peer_domains = (
+        state.keys.list_granted_domains(state.controller),
+        state.keys.list_granted_domains(peer),
+    )
     return not own_domains or any(
         state.authority.is_within(domain, peer_domain)
         for domain in (stream.domain, *(own_domains - peer_domains))
@@ -228,8 +234,11 @@ def _is_outside_peer_subtree(
     events, which arrive over another link.
     """
     keys, is_within = state.keys, state.authority.is_within
-    own_domains, peer_domains = keys.domains_of(local_origin.controller), keys.domains_of(peer)
-    origin_domains = keys.domains_of(controller)
+    own_domains, peer_domains = (
+        keys.list_granted_domains(local_origin.controller),
+        keys.list_granted_domains(peer),
+    )
+    origin_domains = keys.list_granted_domains(controller)
     is_downstream = any(
         is_within(domain, own_domain)
         for domain in peer_domains - own_domains
@@ -256,7 +265,7 @@ def _permanent_rejection_reason(
     controller = stream.origin.controller
     if not keys.has_restrictions(controller) or not keys.has_key(controller, key_id):
         return ""
-    if table.path_of(stream.domain) is None:
+    if table.get_path(stream.domain) is None:
         return ""
     reason = keys.check_entitlement(
         stream, stream.domain, first_sequence, last_sequence, key_id, table

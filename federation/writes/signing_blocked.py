@@ -54,7 +54,7 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
     if state.validity.restrictions.revoked_incarnation(origin.controller) >= origin.incarnation:
         return STREAM_SEALED
     keys = state.keys
-    if not keys.domains_of(origin.controller):
+    if not keys.list_granted_domains(origin.controller):
         return KEY_SUPERSEDED if keys.is_retired(origin.controller, key_id) else ""
     if not keys.has_key(origin.controller, key_id):
         return KEY_UNKNOWN

@@ -32,7 +32,7 @@ def require_downstream_domain(state: FederationState, own_domain: str, controlle
         WrongState: If the controller serves `own_domain`.
         DomainOutOfScope: If the controller is outside the subtree of `own_domain`.
     """
-    domain = state.authority.domain_served_by(controller) or state.keys.domain_of(controller)
+    domain = state.authority.find_domain_served_by(controller) or state.keys.find_domain(controller)
     if domain is None:
         raise NotFound(
             f"controller {controller!r} not found: it serves no known domain and has not been granted a key",

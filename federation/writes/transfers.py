@@ -92,14 +92,14 @@ def plan_transfer(
             "reason is required for a forced transfer, and is recorded in the audit log",
             field="reason",
         )
-    target_domain = state.keys.domain_of(to_controller)
+    target_domain = state.keys.find_domain(to_controller)
     if target_domain is None:
         raise unknown_target_error(to_controller)
     if not state.authority.is_within(domain, target_domain):
         raise InvalidWrite(
             f"{to_controller} serves {target_domain}, which is neither {domain} nor one of its ancestors; "
             "choose the controller of one of these domains: "
-            f"{', '.join(reversed(state.authority.path_of(domain) or ()))}",
+            f"{', '.join(reversed(state.authority.get_path(domain) or ()))}",
             field="to_controller",
         )
     if (
@@ -120,13 +120,15 @@ def plan_transfer(
         current_record,
         to_controller,
         reason=reason,
-        parent_term=state.authority.term_of(current_record.parent),
+        parent_term=state.authority.get_term(current_record.parent),
         force=force,
         is_released=current_record.master_of_record == controller,
     )
 
 
-def pending_releases(state: FederationState, controller: str) -> list[facts_pb2.AuthorityRelease]:
+def find_pending_releases(
+    state: FederationState, controller: str
+) -> list[facts_pb2.AuthorityRelease]:
     """Returns the records that `controller` must write to release the domains that are being transferred from it."""
     return [
         facts_pb2.AuthorityRelease(domain=record.domain, term=record.term, controller=controller)
@@ -138,7 +140,7 @@ def pending_releases(state: FederationState, controller: str) -> list[facts_pb2.
     ]
 
 
-def pending_completions(
+def find_pending_completions(
     state: FederationState, controller: str
 ) -> list[authority_pb2.AuthorityRecord]:
     """Returns the authority records that `controller` must write to complete pending transfers of child domains.
@@ -150,7 +152,7 @@ def pending_completions(
             record,
             record.next_master,
             reason=record.reason,
-            parent_term=state.authority.term_of(record.parent),
+            parent_term=state.authority.get_term(record.parent),
             is_released=True,
         )
         for record in state.authority.records.values()

@@ -161,7 +161,7 @@ def fetch_reported_components(session: Session, **selection: Any) -> set[str]:
     return {group.value for group in reply.groups if group.value}
 
 
-def node_component_names(node: node_pb2.Node) -> set[str]:
+def get_node_component_names(node: node_pb2.Node) -> set[str]:
     """Returns the names of the components in a node's desired or actual state."""
     return {
         *node.desired_state.components,

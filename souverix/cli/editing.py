@@ -80,7 +80,7 @@ def _apply_file(
     paths = [
         f"{section}.{field}"
         for section in kind.writable
-        for field in _changed_fields(
+        for field in _find_changed_fields(
             getattr(original_resource, section), getattr(edited_resource, section)
         )
     ]
@@ -94,7 +94,7 @@ def _apply_file(
     )
 
 
-def _changed_fields(before: Any, after: Any) -> list[str]:
+def _find_changed_fields(before: Any, after: Any) -> list[str]:
     old_fields, new_fields = (
         {field.name: value for field, value in message.ListFields()} for message in (before, after)
     )

@@ -38,7 +38,7 @@ KEY_POLL_S = 0.2
 _NO_TLS = "not verified because TLS is disabled"
 
 
-def domain_encryptor(session: Session, domain: str, key_holder: str | None) -> Encrypt:
+def build_domain_encryptor(session: Session, domain: str, key_holder: str | None) -> Encrypt:
     """Returns a function that encrypts values for a domain. The key is fetched on first use.
 
     If the domain has no controller of its own, `key_holder` is the ancestor domain whose controller holds the key.
@@ -100,7 +100,7 @@ def _verify_domain_key(
     )
 
 
-def node_encryptor(session: Session, name: str) -> Encrypt:
+def build_node_encryptor(session: Session, name: str) -> Encrypt:
     """Returns a function that encrypts values for a node. The node's key is fetched on first use."""
 
     @cache

@@ -19,7 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 from souverix.cli.global_options import LIST_FORMATS, Format, format_option
 from souverix.cli.options import selector_option, short_name
 from souverix.cli.output.output import Cell
-from souverix.cli.output.table import Key, key_columns
+from souverix.cli.output.table import Key, get_key_columns
 from souverix.cli.requests import apply_options
 from souverix.cli.results import Columns, format_row, present_rows
 from souverix.cli.selectors import Selector
@@ -218,7 +218,7 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
         for reply in replies:
             output.stream_message(reply)
         return
-    key_indexes = key_columns(tuple(columns))
+    key_indexes = get_key_columns(tuple(columns))
     headings = [Key(name) if index in key_indexes else name for index, name in enumerate(columns)]
     write_rows = output.open_table([Key("EVENT"), *headings])
     event = "existing"

@@ -20,7 +20,7 @@ import click
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM, program
-from souverix.cli.suggestions import hint_for
+from souverix.cli.suggestions import suggest_hint
 
 if TYPE_CHECKING:
     from souverix.cli.output.output import Output
@@ -41,7 +41,7 @@ def run(arguments: Sequence[str]) -> int:
         return ExitCode.USAGE
     except click.ClickException as error:
         error.show()
-        if hint := hint_for(error):
+        if hint := suggest_hint(error):
             click.echo(hint, err=True)
         return ExitCode.USAGE
     except (click.Abort, KeyboardInterrupt):

@@ -163,7 +163,7 @@ limit_option = option(
     type=click.IntRange(min=0),
     default=1000,
 )
-#: Passed to `encryption.domain_encryptor`.
+#: Passed to `encryption.build_domain_encryptor`.
 key_holder_option = option(
     "--key-holder DOMAIN",
     "Ancestor domain whose controller holds the decryption key and can read the secrets. Use when "

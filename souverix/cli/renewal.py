@@ -119,7 +119,7 @@ def _sync_trust_bundle(context: Context, credentials: Credentials) -> None:
 def _check_certificate(context: Context, directory: Path, warn: Callable[[str], None]) -> None:
     """Applies CA rotations, renews the user certificate if renewal is due, and schedules the next check."""
     # Imported lazily: these modules take longer to load than many commands take to run.
-    from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, renewal_time
+    from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, compute_renewal_time
     from souverix.trust.errors import TrustError
     from souverix.trust.files import TrustFiles
     from souverix.trust.identity import Kind
@@ -143,7 +143,7 @@ def _check_certificate(context: Context, directory: Path, warn: Callable[[str], 
             credentials = files.read()  # Another process may have just renewed it.
             leaf = credentials.leaf
             due_in_s = (
-                renewal_time(credentials.leaf, EARLIEST_RENEWAL_FRACTION) - now
+                compute_renewal_time(credentials.leaf, EARLIEST_RENEWAL_FRACTION) - now
             ).total_seconds()
             retry_in_s = (credentials.leaf.not_valid_after_utc - now).total_seconds() / 8
             schedule_file.truncate(0)
@@ -159,7 +159,7 @@ def _check_certificate(context: Context, directory: Path, warn: Callable[[str], 
     except BlockingIOError:
         return  # Another process is renewing. The current certificate remains valid.
     except (ClientError, TrustError, OSError) as error:
-        if now >= renewal_time(credentials.leaf):
+        if now >= compute_renewal_time(credentials.leaf):
             warn(f"your certificate expires at {expiry}, and renewal failed: {error}")
 
 

@@ -558,7 +558,7 @@ def _select_encryptor(session: Session, name: str, option_values: Mapping[str, A
     if not name or "key_holder" not in option_values:
         return reject_secret
     from souverix.cli.encryption import (
-        domain_encryptor,  # Imported lazily: most commands need no cryptography.
+        build_domain_encryptor,  # Imported lazily: most commands need no cryptography.
     )
 
-    return domain_encryptor(session, name.split("/")[1], option_values["key_holder"])
+    return build_domain_encryptor(session, name.split("/")[1], option_values["key_holder"])

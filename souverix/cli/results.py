@@ -43,10 +43,10 @@ _STYLE_BY_STATUS = {word: style for style, words in _STYLES.items() for word in 
 
 def enum_cell(message: Message, field: str) -> Text:
     """Returns a cell with an enum field's value, coloured by status."""
-    return status_cell(enum_field_name(message, field))
+    return build_status_cell(enum_field_name(message, field))
 
 
-def status_cell(text: str) -> Text:
+def build_status_cell(text: str) -> Text:
     """Returns a cell with a status in its standard colour."""
     return styled(text, _STYLE_BY_STATUS.get(text, ""))
 
@@ -76,7 +76,7 @@ def format_due_time(message: Message, field: str) -> str:
     return text if text.startswith("in ") else "now" if message.HasField(field) else ""
 
 
-def field_columns(*fields: str) -> Columns:
+def build_field_columns(*fields: str) -> Columns:
     """Returns columns whose headings are derived from the field names."""
     return {field.rpartition(".")[2].replace("_", " ").upper(): field for field in fields}
 

@@ -66,7 +66,7 @@ _OPTION_HINTS = {
 }
 
 
-def hint_for(error: click.ClickException) -> str:
+def suggest_hint(error: click.ClickException) -> str:
     """Returns a hint for an unknown option or extra argument, or an empty string if there is none."""
     if isinstance(error, click.NoSuchOption):
         if error.option_name == "--target-version":  # The field's name in files and in the API.
@@ -114,11 +114,11 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
     # Keep the options, because dropping --dry-run or --domain would change the command's effect.
     trailing_arguments = arguments[len(words[:2]) :]
     kind, _, name = second_word.partition("/")
-    if name and first_word in _verbs_for(context, kind):
+    if name and first_word in _list_kind_verbs(context, kind):
         return _format_suggestion(first_word, KINDS[kind][0], name, *trailing_arguments)
     # Handles the forms "list nodes", "rollout list" and "nodes", in that order.
     for verb, kind in ((first_word, second_word), (second_word or "get", first_word)):
-        if (equivalent := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
+        if (equivalent := _SYNONYMS.get(verb, verb)) in _list_kind_verbs(context, kind):
             kind = KINDS[kind][-1] if equivalent == "get" and not words[2:] else kind
             return _format_suggestion(
                 equivalent, kind, *trailing_arguments, *(["-w"] if verb == "watch" else [])
@@ -129,7 +129,7 @@ def suggest(context: click.Context, rest: Sequence[str]) -> str:
         if _find_command(context, singular, verb):  # For example, "pause rollout".
             return _format_suggestion(singular, verb, *trailing_arguments)
     for kind in (first_word, second_word):
-        if commands := _commands_for(context, kind):
+        if commands := _list_kind_commands(context, kind):
             return f"Commands for this kind: {', '.join(commands)}."
     return ""
 
@@ -138,17 +138,17 @@ def _format_suggestion(*words: str) -> str:
     return f"Use: souverixctl {shlex.join(words)}"
 
 
-def _commands_for(context: click.Context, kind: str) -> list[str]:
+def _list_kind_commands(context: click.Context, kind: str) -> list[str]:
     """Returns the commands that apply to a kind."""
     singular = KINDS.get(kind, [kind])[0]
-    commands = [f"{verb} {kind}" for verb in _verbs_for(context, kind)]
+    commands = [f"{verb} {kind}" for verb in _list_kind_verbs(context, kind)]
     commands += [action for (_, action_kind), action in ACTIONS.items() if action_kind == singular]
     if commands and (group := _load_group(context, singular)):
         commands += [f"{singular} {name}" for name in group.list_commands(context)]
     return list(dict.fromkeys(commands))
 
 
-def _verbs_for(context: click.Context, kind: str) -> list[str]:
+def _list_kind_verbs(context: click.Context, kind: str) -> list[str]:
     """Returns the verbs that support a kind."""
     return [verb for verb in _VERBS if kind in KINDS and _find_command(context, verb, kind)]
 

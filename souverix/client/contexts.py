@@ -230,7 +230,7 @@ class ContextsFile(NamedTuple):
         return self.contexts[name]
 
 
-def active_context_name(name: str = "") -> str:
+def get_active_context_name(name: str = "") -> str:
     """Returns `name` if set, otherwise the context selected by the environment or the contexts file.
 
     Returns an empty string if no context is selected, or if SOUVERIX_SERVER overrides the default context. Raises
@@ -252,7 +252,9 @@ def resolve_context(name: str, overrides: Mapping[str, Any]) -> dict[str, Any]:
     """
     values = {"traceparent": os.environ.get("TRACEPARENT", "")}
     if name or _read_env_variable("context"):
-        return values | ContextsFile.read().get_fields(active_context_name(name)) | dict(overrides)
+        return (
+            values | ContextsFile.read().get_fields(get_active_context_name(name)) | dict(overrides)
+        )
     values |= _read_environment() | dict(overrides)
     if values.get("server"):
         return values

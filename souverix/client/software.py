@@ -79,7 +79,7 @@ def format_versions(versions: Mapping[str, str]) -> str:
     )
 
 
-def component_field(component: str, field: str) -> str:
+def get_component_field(component: str, field: str) -> str:
     """Returns a component field path as used in drift and waivers, such as "components.sip.target_version"."""
     name = f'"{component}"' if "." in component else component
     return f"components.{name}.{field}"

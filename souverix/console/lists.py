@@ -53,7 +53,7 @@ class Listing:
         return "?" + urlencode({name: value for name, value in query.items() if value})
 
 
-def _first_repeated_field(reply: Any) -> Sequence[Any]:
+def _get_first_repeated_field(reply: Any) -> Sequence[Any]:
     return list(
         getattr(reply, next(field.name for field in reply.DESCRIPTOR.fields if field.is_repeated))
     )
@@ -65,7 +65,7 @@ async def fetch_page(
     query: Mapping[str, str],
     columns: Columns,
     *,
-    rows: Callable[[Any], Sequence[Any]] = _first_repeated_field,
+    rows: Callable[[Any], Sequence[Any]] = _get_first_repeated_field,
     total: Callable[[Any], int] = lambda reply: getattr(reply, "total_size", 0),
     key: str = "page",
     size: int | None = None,

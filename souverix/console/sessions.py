@@ -80,7 +80,7 @@ class SessionStore:
         )
         key = secrets.token_urlsafe()
         self._sessions[key] = _BrowserSession(
-            console, tokens, now_s + self._session_s, _renewal_time_s(tokens)
+            console, tokens, now_s + self._session_s, _compute_renewal_time_s(tokens)
         )
         self._use_newest_token(console)
         return key
@@ -114,7 +114,7 @@ class SessionStore:
     async def _renew(self, provider: OidcClient, session: _BrowserSession) -> None:
         try:
             session.tokens = await provider.renew(session.tokens)
-            session.renew_s = _renewal_time_s(session.tokens)
+            session.renew_s = _compute_renewal_time_s(session.tokens)
         except SignInFailed as error:
             _log.warning("failed to renew the token of %s: %s", session.console.user_name, error)
             session.renew_s = time.time() + RENEW_RETRY_S
@@ -133,7 +133,7 @@ class SessionStore:
         return bool(user_tokens)
 
 
-def _renewal_time_s(tokens: UserTokens) -> float:
+def _compute_renewal_time_s(tokens: UserTokens) -> float:
     """Returns the Unix time at which to renew a token: after two thirds of its remaining lifetime."""
     now_s = time.time()
     return now_s + (tokens.expires_s - now_s) * 2 / 3

@@ -9,7 +9,7 @@ from dataclasses import replace
 from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.diagnosis.steps import Answer, Destination, RouteProbe
 from souverix.dial.attempts import resolve
-from souverix.dial.proxies import ProxyInvalid, proxy_for, split_host_port
+from souverix.dial.proxies import ProxyInvalid, find_proxy, split_host_port
 from souverix.dial.routes import MAX_TARGETS, Route, is_usable_hint, routes_to
 
 #: Timeout for each check. Enough for a TLS handshake at 2.4 kbit/s.
@@ -72,7 +72,7 @@ class AddressProbe:
 
     def _proxy_routes(self, address: str, environment: Mapping[str, str]) -> list[Route]:
         try:
-            proxy = proxy_for(address, environment) if self._destination.tls else None
+            proxy = find_proxy(address, environment) if self._destination.tls else None
         except ProxyInvalid as error:
             fix = "correct the proxy variable; percent-encode characters such as / and # in the password"
             self._unusable_proxy = [Finding(CheckStep.PROXY, CheckOutcome.WARNING, str(error), fix)]

@@ -29,7 +29,7 @@ from souverix.dial.attempts import (
     resolve,
 )
 from souverix.dial.limits import CONNECT_TIMEOUT_S
-from souverix.dial.proxies import ProxyInvalid, proxy_for
+from souverix.dial.proxies import ProxyInvalid, find_proxy
 from souverix.dial.routes import ConnectionRace, Route, RouteHistory, is_usable_hint, routes_to
 
 T = TypeVar("T")
@@ -339,7 +339,7 @@ class Dialer:
             except OSError as error:
                 causes[name] = f"DNS lookup failed: {error.strerror}"
             try:
-                if uses_tls and (proxy := proxy_for(name, self._environment)):
+                if uses_tls and (proxy := find_proxy(name, self._environment)):
                     routes.append(Route(address, name, proxy, is_hinted))
             except ProxyInvalid as error:
                 causes["proxy"] = str(error)

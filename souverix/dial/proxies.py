@@ -51,7 +51,7 @@ def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
         return None
 
 
-def proxy_for(address: str, environment: Mapping[str, str]) -> Proxy | None:
+def find_proxy(address: str, environment: Mapping[str, str]) -> Proxy | None:
     """Returns the proxy for HOST:PORT, or None if there is none or the host is exempt. Raises `ProxyInvalid`."""
     variable = next((name for name in PROXY_VARIABLES if environment.get(name)), None)
     if variable is None:
@@ -95,7 +95,7 @@ def httpx_options(url: str, environment: Mapping[str, str]) -> dict[str, Any]:
     parts = urlsplit(url)
     port = parts.port or (443 if parts.scheme == "https" else 80)
     try:
-        proxy = proxy_for(join_host_port(parts.hostname or "", port), without_socks)
+        proxy = find_proxy(join_host_port(parts.hostname or "", port), without_socks)
     except ProxyInvalid:
         proxy = None
     proxy_url = next(filter(None, map(without_socks.get, PROXY_VARIABLES)), "").strip()

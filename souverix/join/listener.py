@@ -37,7 +37,7 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
-from souverix.trust.identity import Kind, domain_dns_name
+from souverix.trust.identity import Kind, get_domain_dns_name
 from souverix.trust.keys import TlsKey
 from souverix.trust.moves import apply_move_notices
 from souverix.trust.succession import MAX_SUCCESSIONS, Succession, find_reachable_roots
@@ -235,7 +235,7 @@ async def _verify_controller(
             f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(path)}; no "
             "credentials were sent"
         )
-    name = domain_dns_name(chain.path, peer.trust_domain)
+    name = get_domain_dns_name(chain.path, peer.trust_domain)
     bundle = TrustBundle(
         roots=reply.roots if reply.successions else (),
         successions=reply.successions,

@@ -59,7 +59,7 @@ from souverix.node.work.scripts import Scripts
 from souverix.payloads.download import download
 from souverix.tasks import first_done
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
-from souverix.trust.agent_proofs import SIGNED_KINDS, signed_frame_message
+from souverix.trust.agent_proofs import SIGNED_KINDS, build_signed_frame_message
 from souverix.trust.files import Credentials
 from souverix.v1 import node_pb2, replica_pb2
 
@@ -442,7 +442,7 @@ class Agent:
         frame_bytes = frame.SerializeToString(deterministic=True)
         frame_number = self._frames_signed = self._frames_signed + 1
         signature = self._identity.sign(
-            signed_frame_message(self._welcome.session_token, frame_number, frame_bytes)
+            build_signed_frame_message(self._welcome.session_token, frame_number, frame_bytes)
         )
         signed_frame = nodelink_pb2.SignedFrame(
             frame=frame_bytes, signature=signature, number=frame_number

@@ -139,11 +139,11 @@ def _read_node_status(database: Database, row: Row) -> NodeStatus:
         },
         "ledger": command_counts,
         "config": config,
-        "newest_commands": _newest_commands(database, node),
+        "newest_commands": _get_newest_commands(database, node),
     }
 
 
-def _newest_commands(database: Database, node: str) -> list[str]:
+def _get_newest_commands(database: Database, node: str) -> list[str]:
     rows = database.rows(
         "SELECT command_id, state, result FROM command WHERE node = ? ORDER BY entry DESC LIMIT ?",
         node,

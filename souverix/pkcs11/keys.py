@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
-from souverix.pkcs11.process import AskPin, process_for
+from souverix.pkcs11.process import AskPin, get_token_process
 from souverix.pkcs11.uri import KeyUri, is_uri
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import KeyUnavailable, KeyUnreadable
@@ -74,7 +74,7 @@ class Pkcs11Key(NamedKey):
         self.sign(_TEST_LABEL + os.urandom(16), *self._test_scheme)
 
     def _signature(self, data: bytes, *scheme: Any) -> bytes:
-        return process_for(self.uri).call(self.uri, "sign", data, self._ask_pin)
+        return get_token_process(self.uri).call(self.uri, "sign", data, self._ask_pin)
 
 
 @ec.EllipticCurvePrivateKey.register
@@ -117,7 +117,7 @@ def open_key(reference: bytes, ask_pin: AskPin | None = None) -> Pkcs11Key:
     """Opens a key reference. For a bare URI, reads the public key from the token. Also raises `KeyUnreadable`."""
     uri = _parse_reference_uri(reference)
     public_key = _parse_public_key(reference) or _parse_public_key(
-        process_for(uri).call(uri, "read", b"", ask_pin)
+        get_token_process(uri).call(uri, "read", b"", ask_pin)
     )
     return key_from_uri(uri, public_key, ask_pin)
 
@@ -145,13 +145,13 @@ def read_ca_key(
 
 def ensure_ca_key(uri: KeyUri, ask_pin: AskPin | None = None) -> TlsKey:
     """Returns the P-256 key at a URI, generating it if it does not exist. Also raises `KeyUnreadable`."""
-    pem = process_for(uri).call(uri, "generate", b"secp256r1", ask_pin)
+    pem = get_token_process(uri).call(uri, "generate", b"secp256r1", ask_pin)
     return _make_ca_key(uri, _parse_public_key(pem), ask_pin)
 
 
 def ensure_signing_key(uri: KeyUri, ask_pin: AskPin | None = None) -> SigningKey:
     """Returns the Ed25519 key at a URI, generating it if it does not exist. Also raises `KeyUnreadable`."""
-    pem = process_for(uri).call(uri, "generate", b"ed25519", ask_pin)
+    pem = get_token_process(uri).call(uri, "generate", b"ed25519", ask_pin)
     return as_signing_key(key_from_uri(uri, _parse_public_key(pem), ask_pin))
 
 
@@ -166,7 +166,7 @@ def as_signing_key(key: Pkcs11Key) -> SigningKey:
 
 def import_key(key: Any, uri: KeyUri, ask_pin: AskPin | None = None) -> Pkcs11Key:
     """Imports a private key into a token and tests it. An existing key at the URI is never overwritten."""
-    process_for(uri).call(uri, "import", to_pem(key), ask_pin)
+    get_token_process(uri).call(uri, "import", to_pem(key), ask_pin)
     imported_key = key_from_uri(uri, key.public_key(), ask_pin)
     imported_key.check()
     return imported_key

@@ -175,7 +175,7 @@ class ModuleProcess:
 _processes: dict[object, ModuleProcess] = {}
 
 
-def process_for(uri: KeyUri) -> ModuleProcess:
+def get_token_process(uri: KeyUri) -> ModuleProcess:
     """Returns the worker shared by all keys in a PKCS#11 token. The worker runs as the current effective user."""
     return _processes.setdefault(
         (os.geteuid(), uri.module, uri.token, uri.pin_file), ModuleProcess()

@@ -41,9 +41,9 @@ class KeyUri:
     def parse(cls, text: str) -> KeyUri:
         """Parses a URI. Raises `KeyUnreadable` if it is invalid or has unsupported attributes."""
         if not is_uri(text):
-            raise _invalid_uri_error(f"must start with {SCHEME}")
+            raise _build_invalid_uri_error(f"must start with {SCHEME}")
         if "pin-value" in text.lower():
-            raise _invalid_uri_error(
+            raise _build_invalid_uri_error(
                 "must not contain pin-value, which other users could read; use pin-source instead"
             )
         path, _, query = text[len(SCHEME) :].strip().partition("?")
@@ -55,22 +55,22 @@ class KeyUri:
             name: value.decode(errors="replace") for name, value in raw_attributes.items()
         }
         if not all(value.isprintable() for value in attributes.values()):
-            raise _invalid_uri_error("contains a control character")
+            raise _build_invalid_uri_error("contains a control character")
         pin_file = re.sub("^file:(//)?", "", attributes.get("pin-source", ""))
         if not attributes.get("module-path", "").startswith("/"):
-            raise _invalid_uri_error("requires an absolute path in module-path")
+            raise _build_invalid_uri_error("requires an absolute path in module-path")
         if "pin-source" in attributes and not pin_file.startswith("/"):
-            raise _invalid_uri_error("requires an absolute path in pin-source")
+            raise _build_invalid_uri_error("requires an absolute path in pin-source")
         if (
             not (attributes.get("object") or key_id)
             or attributes.get("type", "private") != "private"
         ):
-            raise _invalid_uri_error(
+            raise _build_invalid_uri_error(
                 "must identify a private key by its `object` or `id` attribute"
             )
         token = tuple((name, attributes[name]) for name in _TOKEN_ATTRIBUTES if name in attributes)
         if not token:  # Otherwise the PIN would be tried on whichever token is plugged in.
-            raise _invalid_uri_error("must identify a token")
+            raise _build_invalid_uri_error("must identify a token")
         return cls(attributes["module-path"], token, pin_file, attributes.get("object", ""), key_id)
 
     @classmethod
@@ -78,7 +78,7 @@ class KeyUri:
         """Like `parse`, but requires pin-source because a service cannot prompt. Raises `KeyUnreadable`."""
         uri = cls.parse(text)
         if not uri.pin_file:
-            raise _invalid_uri_error(
+            raise _build_invalid_uri_error(
                 "requires pin-source, because a controller cannot prompt for the PIN"
             )
         return uri
@@ -108,14 +108,14 @@ def _parse_attributes(parts: list[str], supported_names: tuple[str, ...]) -> dic
     for part in filter(None, parts):
         name, equals, value = part.partition("=")
         if not equals or name not in supported_names or name in attributes:
-            raise _invalid_uri_error(
+            raise _build_invalid_uri_error(
                 f"has a duplicate or unsupported attribute (supported: {', '.join(supported_names)})"
             )
         attributes[name] = unquote_to_bytes(value.encode(errors="replace"))
     return attributes
 
 
-def _invalid_uri_error(problem: str) -> KeyUnreadable:
+def _build_invalid_uri_error(problem: str) -> KeyUnreadable:
     return KeyUnreadable(
         f"the PKCS#11 URI {problem}; expected format (quote it in the shell): {EXAMPLE}"
     )

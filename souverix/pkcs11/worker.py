@@ -67,7 +67,9 @@ def _log_in(uri: KeyUri, pin: str) -> Any:
             f"failed to load the PKCS#11 module ({cause}); check module-path and the module's configuration"
         ) from error
     tokens = [
-        token for token in module.get_tokens() if set(uri.token) <= _token_attributes(token).items()
+        token
+        for token in module.get_tokens()
+        if set(uri.token) <= _get_token_attributes(token).items()
     ]
     if not tokens:
         raise KeyUnavailable("the PKCS#11 token is not present or is not accessible to this user")
@@ -77,7 +79,7 @@ def _log_in(uri: KeyUri, pin: str) -> Any:
     return tokens[0].open(rw=not tokens[0].flags & TokenFlag.WRITE_PROTECTED, user_pin=pin)
 
 
-def _token_attributes(token: Any) -> dict[str, str]:
+def _get_token_attributes(token: Any) -> dict[str, str]:
     return {
         "token": token.label,
         "manufacturer": token.manufacturer_id,

@@ -236,12 +236,12 @@ def _parse_events(log: bytes) -> Iterator[_Event]:
             for _ in range(digest_count if digest_count <= len(digest_sizes) else 0):
                 (bank,) = _U16.unpack_from(log, offset)
                 if bank not in digest_sizes:
-                    raise _malformed_event_error(event_number)
+                    raise _build_malformed_event_error(event_number)
                 offset += _U16.size + digest_sizes[bank]
                 if bank == _SHA256:
                     digest = log[offset - _SHA256_BYTES : offset]
             if digest is None:
-                raise _malformed_event_error(event_number)
+                raise _build_malformed_event_error(event_number)
             (size,) = _U32.unpack_from(log, offset)
             offset += _U32.size + size
             yield pcr, event_type, digest, log[offset - size : offset]
@@ -265,6 +265,6 @@ def _parse_header(log: bytes) -> tuple[dict[int, int], int]:
     raise _UnusableLog(BOOT_LOG_STATE_UNREADABLE, "not a TCG boot log with SHA-256 digests")
 
 
-def _malformed_event_error(event_number: int) -> _UnusableLog:
+def _build_malformed_event_error(event_number: int) -> _UnusableLog:
     text = f"event {event_number} does not contain the digests declared in the log header"
     return _UnusableLog(BOOT_LOG_STATE_UNREADABLE, text)

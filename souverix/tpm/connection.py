@@ -180,11 +180,11 @@ class Connection:
             if not response_code:
                 return Reader(response[_HEADER.size :])
             if response_code not in _TRY_AGAIN:
-                raise self._command_error(command, response_code)
+                raise self._build_command_error(command, response_code)
             time.sleep(min(pause_s, self._remaining_s()))
             pause_s = min(2 * pause_s, _MAX_PAUSE_S)
 
-    def _command_error(self, command: IntEnum, code: int) -> TpmCommandError:
+    def _build_command_error(self, command: IntEnum, code: int) -> TpmCommandError:
         # If bit 7 is set, the code also identifies the offending argument. Mask that part out.
         base_code = code & 0xBF if code & 0x80 else code
         cause = _CAUSES.get(base_code, f"run `tpm2_rc_decode {code:#x}` for details")

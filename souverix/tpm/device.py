@@ -232,7 +232,7 @@ class Tpm:
             response = connection.call(Command.QUOTE, [handle], parameters, [PASSWORD])
             return SignedAttest(response.read_tpm2b(), response.read_remaining())
 
-    def active_banks(self) -> list[str]:
+    def get_active_banks(self) -> list[str]:
         """Returns the names of the active PCR banks, such as "sha256"."""
         with self._connect() as connection:
             banks = connection.get_capability(Capability.PCRS, 0, 1).read_pcr_selection()
@@ -338,7 +338,7 @@ class Tpm:
 
 
 @lru_cache(maxsize=16)
-def tpm_at(path: Path) -> Tpm:
+def get_shared_tpm(path: Path) -> Tpm:
     """Returns the process-wide `Tpm` for a path, so that all of its keys share one worker thread."""
     return Tpm(path)
 

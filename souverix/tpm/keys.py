@@ -10,7 +10,7 @@ from typing import NoReturn, Self
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from souverix.tpm.device import Tpm, WrappedKey, tpm_at
+from souverix.tpm.device import Tpm, WrappedKey, get_shared_tpm
 from souverix.tpm.structures import KeyKind, Public, Reader, StructureError, pack_tpm2b
 
 PEM_BEGIN = b"-----BEGIN SOUVERIX TPM KEYS-----\n"
@@ -131,7 +131,7 @@ class NodeKeys:
         )
         tls_key, secrets_key, attestation_key = (
             TpmKey(
-                tpm or tpm_at(path),
+                tpm or get_shared_tpm(path),
                 WrappedKey(
                     Public.parse(reader.read_tpm2b()).require_kind(kind),
                     reader.read_tpm2b(),

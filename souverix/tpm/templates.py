@@ -48,19 +48,19 @@ def _pack_header(
     return pack_uint16(algorithm, HASH_IDS[hash_name]) + attributes.to_bytes(4) + pack_tpm2b(policy)
 
 
-def _policy_digest(hash_name: str, command: int, argument: bytes) -> bytes:
+def _compute_policy_digest(hash_name: str, command: int, argument: bytes) -> bytes:
     initial_digest = bytes(hashlib.new(hash_name).digest_size)
     return hashlib.new(hash_name, initial_digest + command.to_bytes(4) + argument).digest()
 
 
-def _policy_a(hash_name: str) -> bytes:
+def _compute_policy_a(hash_name: str) -> bytes:
     """Computes the EK profile's Policy A, which requires the endorsement hierarchy's password."""
-    digest = _policy_digest(hash_name, _POLICY_SECRET, ENDORSEMENT_HIERARCHY.to_bytes(4))
+    digest = _compute_policy_digest(hash_name, _POLICY_SECRET, ENDORSEMENT_HIERARCHY.to_bytes(4))
     return hashlib.new(hash_name, digest).digest()
 
 
 def _build_p384_profile() -> EndorsementProfile:
-    sha384, policy_a = pack_uint16(HASH_IDS["sha384"]), _policy_a("sha384")
+    sha384, policy_a = pack_uint16(HASH_IDS["sha384"]), _compute_policy_a("sha384")
     # NV index I-2, to which Policy C delegates. The fields are handle, hash, attributes, policy and size.
     index = (
         (0x01C07F02).to_bytes(4)
@@ -69,10 +69,10 @@ def _build_p384_profile() -> EndorsementProfile:
         + pack_tpm2b(policy_a)
         + pack_uint16(50)
     )
-    policy_c = _policy_digest(
+    policy_c = _compute_policy_digest(
         "sha384", _POLICY_AUTHORIZE_NV, sha384 + hashlib.sha384(index).digest()
     )
-    policy_b = _policy_digest("sha384", _POLICY_OR, policy_a + policy_c)
+    policy_b = _compute_policy_digest("sha384", _POLICY_OR, policy_a + policy_c)
     head = _pack_header(ECC, _ENDORSEMENT | Attribute.USER_WITH_AUTH, policy_b, "sha384")
     template = head + pack_uint16(AES, 256, CFB, NULL, P384, NULL, 0, 0)
     return EndorsementProfile(0x81010016, 0x01C00016, template, (policy_a, policy_c))
@@ -82,14 +82,14 @@ ENDORSEMENT_PROFILES = {
     "rsa2048": EndorsementProfile(
         0x81010001,
         0x01C00002,
-        _pack_header(RSA, _ENDORSEMENT, _policy_a("sha256"))
+        _pack_header(RSA, _ENDORSEMENT, _compute_policy_a("sha256"))
         + pack_uint16(AES, 128, CFB, NULL, 2048, 0, 0)
         + pack_tpm2b(bytes(256)),
     ),
     "p256": EndorsementProfile(
         0x81010002,
         0x01C0000A,
-        _pack_header(ECC, _ENDORSEMENT, _policy_a("sha256"))
+        _pack_header(ECC, _ENDORSEMENT, _compute_policy_a("sha256"))
         + pack_uint16(AES, 128, CFB, NULL, P256, NULL)
         + pack_tpm2b(bytes(32)) * 2,
     ),

@@ -82,7 +82,7 @@ def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
     )
 
 
-def key_binding_message(
+def build_key_binding_message(
     controller: str, node: str, source: str, run: str, public_key: bytes, nonce: bytes
 ) -> bytes:
     """Builds the message that binds the agent's `public_key` to the node certificate, whose key signs it.
@@ -130,7 +130,7 @@ def custody_message(last_sequence: int, chain_hash: bytes) -> bytes:
     return CUSTODY_TAG + _encode_parts(str(last_sequence)) + chain_hash
 
 
-def signed_frame_message(token: bytes, number: int, frame: bytes) -> bytes:
+def build_signed_frame_message(token: bytes, number: int, frame: bytes) -> bytes:
     """Builds the message that an agent signs for a frame that is sent through a relay.
 
     `token` is the session token, and `number` counts the signed frames within the session.

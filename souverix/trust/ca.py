@@ -38,9 +38,9 @@ from souverix.trust.identity import (
     Identity,
     Kind,
     check_trust_domain,
-    domain_ca_identity,
-    domain_dns_name,
-    node_server_name,
+    get_domain_ca_identity,
+    get_domain_dns_name,
+    get_node_server_name,
     validate_dns_name,
 )
 from souverix.trust.keys import NamedKey, TlsKey, is_tls_key
@@ -150,7 +150,7 @@ class IssuingCa:
         name: str,
         at: datetime,
         *,
-        life: timedelta | None = None,
+        lifetime: timedelta | None = None,
         servers: ServerNames | None = None,
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
@@ -164,7 +164,7 @@ class IssuingCa:
             kind: The subject's kind.
             name: The subject's name.
             at: The issue time.
-            life: The lifetime, capped at the CA's expiry. The default depends on `kind`.
+            lifetime: The lifetime, capped at the CA's expiry. The default depends on `kind`.
             servers: Additional server names, for controllers and relays only.
             renewed_from: The certificate whose key signed the renewal request. The new certificate is backdated to the
                 start of that certificate's lifetime (see `souverix.trust.lineage`).
@@ -173,11 +173,11 @@ class IssuingCa:
             raise NameInvalid("cannot issue a CA certificate as a leaf certificate")
         issuer = self.identity
         identity = Identity(issuer.trust_domain, issuer.domain, kind, name)
-        life = life or LEAF_LIFETIMES[kind]
-        if not timedelta(0) < life <= MAX_LEAF_LIFETIME:
+        lifetime = lifetime or LEAF_LIFETIMES[kind]
+        if not timedelta(0) < lifetime <= MAX_LEAF_LIFETIME:
             raise CertificateRejected(
                 Reason.OUT_OF_SCOPE,
-                f"invalid certificate lifetime {life}: must be positive and at most "
+                f"invalid certificate lifetime {lifetime}: must be positive and at most "
                 f"{MAX_LEAF_LIFETIME.days} days",
             )
         is_server = kind in (Kind.CONTROLLER, Kind.RELAY)
@@ -191,7 +191,7 @@ class IssuingCa:
         if renewed_from is not None:
             not_before = renewed_not_before(renewed_from, lifetime_start)
             names.append(lineage_name(renewed_from, lifetime_start))
-        validity = (not_before, self._compute_expiry(at, life))
+        validity = (not_before, self._compute_expiry(at, lifetime))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
@@ -202,7 +202,7 @@ class IssuingCa:
         domain: str,
         now: datetime,
         *,
-        life: timedelta = CA_LIFETIME,
+        lifetime: timedelta = CA_LIFETIME,
         permit_dns: Sequence[str] = (),
         may_delegate: bool = True,
         renewed_from: x509.Certificate | None = None,
@@ -213,13 +213,13 @@ class IssuingCa:
             public_key: The new CA's P-256 public key.
             domain: A subdomain of this CA's domain. A root CA may also specify its own domain.
             now: The issue time.
-            life: The lifetime, capped at this CA's expiry.
+            lifetime: The lifetime, capped at this CA's expiry.
             permit_dns: DNS subtrees that the new CA may issue server names in, besides its domain's DNS name.
             may_delegate: Whether the new CA may issue further CA certificates.
             renewed_from: An earlier certificate for the same key.
         """
         issuer = self.identity
-        identity = domain_ca_identity(issuer.trust_domain, domain)
+        identity = get_domain_ca_identity(issuer.trust_domain, domain)
         if domain in self.path and not (issuer.is_root and domain == issuer.domain):
             raise NameInvalid(
                 f"cannot issue a CA certificate for {domain}: the domain is already in the issuer's path "
@@ -232,7 +232,7 @@ class IssuingCa:
             )
         path = self.path if domain == issuer.domain else (*self.path, domain)
         permitted_names = [
-            domain_dns_name(path, issuer.trust_domain),
+            get_domain_dns_name(path, issuer.trust_domain),
             *map(validate_dns_name, permit_dns),
         ]
         self._check_permitted(permitted_names)
@@ -241,7 +241,7 @@ class IssuingCa:
             x509.NameConstraints([x509.DNSName(name) for name in permitted_names], None),
         ]
         names = [] if renewed_from is None else [lineage_name(renewed_from, now - BACKDATE_MARGIN)]
-        validity = (now - BACKDATE_MARGIN, self._compute_expiry(now, life))
+        validity = (now - BACKDATE_MARGIN, self._compute_expiry(now, lifetime))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
@@ -272,9 +272,9 @@ class IssuingCa:
 
     def _server_names(self, kind: Kind, servers: ServerNames) -> list[x509.GeneralName]:
         issuer = self.identity
-        name = domain_dns_name(self.path, issuer.trust_domain)
+        name = get_domain_dns_name(self.path, issuer.trust_domain)
         dns_names = [name] if kind is Kind.CONTROLLER else []
-        dns_names.append(node_server_name(name))
+        dns_names.append(get_node_server_name(name))
         dns_names += [validate_dns_name(name) for name in servers.dns]
         if max(len(servers.dns), len(servers.ip)) > MAX_SERVER_NAMES:
             raise NameInvalid(
@@ -363,7 +363,9 @@ def issue_time(certificate: x509.Certificate) -> datetime:
     return get_lineage(certificate).lifetime_start + BACKDATE_MARGIN
 
 
-def renewal_time(certificate: x509.Certificate, fraction: float = RENEWAL_FRACTION) -> datetime:
+def compute_renewal_time(
+    certificate: x509.Certificate, fraction: float = RENEWAL_FRACTION
+) -> datetime:
     """Returns the time at which `fraction` of a certificate's lifetime has passed. Raises `CertificateRejected`."""
     start, end = issue_time(certificate), certificate.not_valid_after_utc
     return start + (end - start) * fraction

@@ -79,6 +79,6 @@ def verify_certificate_token(
         name_claim="sub",
         groups_claim="",
         clock_skew=CLOCK_SKEW,
-        max_life=MAX_TOKEN_LIFETIME,
+        max_lifetime=MAX_TOKEN_LIFETIME,
     )
     return verify_token(token, TokenKeys({(_ISSUER, _ALGORITHM): key}), rules, now).not_after

@@ -32,7 +32,7 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import CertificateRejected, FilesUnusable, KeyUnreadable
-from souverix.trust.identity import Identity, domain_dns_name
+from souverix.trust.identity import Identity, get_domain_dns_name
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, is_encrypted, read_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.trust.lineage import get_lineage
@@ -100,7 +100,9 @@ class Credentials:
         Raises `CertificateRejected`, `NameInvalid`.
         """
         path = self.path
-        return domain_dns_name(path[: max(1, len(path) - levels_up)], self.identity.trust_domain)
+        return get_domain_dns_name(
+            path[: max(1, len(path) - levels_up)], self.identity.trust_domain
+        )
 
     def verify(self, at: datetime) -> Chain:
         """Verifies the chain at time `at` and returns it. Raises `CertificateRejected`."""
@@ -186,7 +188,7 @@ class Reloaded(Generic[T]):
     def __init__(self, read: Callable[[], T], *paths: Path) -> None:
         self._read = read
         self._paths = paths
-        self._stamps = [file_stamp(path) for path in paths]
+        self._file_versions = [read_file_version(path) for path in paths]
         self.current = read()
         #: Called after `current` has changed.
         self.on_change: list[Callable[[], None]] = []
@@ -196,11 +198,11 @@ class Reloaded(Generic[T]):
 
         Raises `FilesUnusable` if they are invalid, in which case `current` is kept and the next call retries.
         """
-        stamps = [file_stamp(path) for path in self._paths]
-        if stamps == self._stamps:
+        file_versions = [read_file_version(path) for path in self._paths]
+        if file_versions == self._file_versions:
             return False
         value = self._read()
-        self._stamps = stamps
+        self._file_versions = file_versions
         if value == self.current:
             return False
         self.current = value
@@ -224,20 +226,20 @@ class ReloadedCa:
         self._read_key = read_key
         self.directory = directory
         self._passphrase_file = passphrase_file
-        self._stamp: object = None
+        self._file_version: object = None
         self._ca: IssuingCa | None = None
 
     def current(self, at: datetime) -> IssuingCa:
         """Returns the CA, reloading it first if its files have changed. Raises `FilesUnusable`, `KeyUnreadable`."""
-        stamp = tuple(
-            file_stamp(self.directory / name) for name in (CA_FILE, CA_KEY_FILE, ROOTS_FILE)
+        file_version = tuple(
+            read_file_version(self.directory / name) for name in (CA_FILE, CA_KEY_FILE, ROOTS_FILE)
         )
-        if self._ca is None or stamp != self._stamp:
+        if self._ca is None or file_version != self._file_version:
             passphrase = None
             if self._passphrase_file is not None:
                 passphrase = read_bounded(self._passphrase_file, MAX_KEY_BYTES).split(b"\n")[0]
             self._ca = read_ca(self.directory, passphrase, at, self._read_key)
-            self._stamp = stamp
+            self._file_version = file_version
         return self._ca
 
 
@@ -345,7 +347,7 @@ def _check_private(path: Path) -> None:
         )
 
 
-def file_stamp(path: Path) -> object:
+def read_file_version(path: Path) -> object:
     """Returns a value that changes whenever a file is modified or replaced, or None if the file does not exist."""
     try:
         file_stat = path.stat()

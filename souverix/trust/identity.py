@@ -96,7 +96,7 @@ class Identity:
         return cls(trust_domain, domain, Kind(kind), name)
 
 
-def domain_ca_identity(trust_domain: str, domain: str) -> Identity:
+def get_domain_ca_identity(trust_domain: str, domain: str) -> Identity:
     """Returns the identity of a domain's CA. Raises `NameInvalid`."""
     return Identity(trust_domain, domain, Kind.CA, domain)
 
@@ -119,7 +119,7 @@ def check_trust_domain(text: str) -> None:
         )
 
 
-def node_server_name(controller_name: str) -> str:
+def get_node_server_name(controller_name: str) -> str:
     """Returns the DNS name that a domain's controller and relays present to nodes. Raises `NameInvalid`.
 
     The name cannot collide with a domain's name, because its first label is not a valid domain ID.
@@ -139,7 +139,7 @@ def validate_dns_name(text: str) -> str:
     return text
 
 
-def domain_dns_name(path: Sequence[str], trust_domain: str) -> str:
+def get_domain_dns_name(path: Sequence[str], trust_domain: str) -> str:
     """Returns a domain controller's DNS name, given the domain path from the root. Raises `NameInvalid`.
 
     A name constraint (RFC 5280 §4.2.1.10) restricts each domain's CA to this name and its subdomains. A certificate

@@ -105,18 +105,18 @@ def _parse_lineage(certificate: x509.Certificate) -> Lineage:
         return Lineage(not_before, not_before)
     match = _FORMAT.fullmatch(values[0])
     if match is None or len(values) > 1:
-        raise _malformed_lineage_error()
+        raise _build_malformed_lineage_error()
     lineage_start_s, lifetime_start_s = int(match[1]), int(match[2])
     try:
         fingerprints = base64.b64decode(match[3], validate=True)
     except ValueError as error:
-        raise _malformed_lineage_error() from error
+        raise _build_malformed_lineage_error() from error
     count, leftover_bytes = divmod(len(fingerprints), _HASH_BYTES)
     in_order = (
         lineage_start_s <= _unix_seconds(not_before) <= lifetime_start_s <= _unix_seconds(not_after)
     )
     if leftover_bytes or not 0 < count <= MAX_RENEWED_FROM or not in_order:
-        raise _malformed_lineage_error()
+        raise _build_malformed_lineage_error()
     return Lineage(
         _EPOCH + timedelta(seconds=lineage_start_s),
         _EPOCH + timedelta(seconds=lifetime_start_s),
@@ -131,7 +131,7 @@ def _unix_seconds(time: datetime) -> int:
     return int((time - _EPOCH).total_seconds())
 
 
-def _malformed_lineage_error() -> CertificateRejected:
+def _build_malformed_lineage_error() -> CertificateRejected:
     return CertificateRejected(
         Reason.MALFORMED,
         "the certificate's renewal lineage is malformed",

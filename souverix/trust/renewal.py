@@ -31,7 +31,7 @@ _TPM_CLAIM_LABEL = b"souverix tpm enrollment 1\0"
 
 def sign(key: TlsKey, nonce: bytes, request: bytes) -> bytes:
     """Signs a renewal proof with the old certificate's key."""
-    return sign_with_tls_key(key, _renewal_message(nonce, request))
+    return sign_with_tls_key(key, _build_renewal_message(nonce, request))
 
 
 def is_valid_proof(
@@ -46,11 +46,11 @@ def is_valid_proof(
         signature: The proof to verify.
     """
     return is_signed_by_tls_key(
-        certificate.public_key(), _renewal_message(nonce, request), signature
+        certificate.public_key(), _build_renewal_message(nonce, request), signature
     )
 
 
-def pinned_key_message(nonce: bytes, request: bytes) -> bytes:
+def build_pinned_key_message(nonce: bytes, request: bytes) -> bytes:
     """Builds the message that an agent signs with its pinned key to recover a certificate from a withdrawn CA."""
     return _PINNED_KEY_LABEL + bytes([len(nonce)]) + nonce + request
 
@@ -65,5 +65,5 @@ def tpm_claim_digest(nonce: bytes, claim: bytes) -> bytes:
     return hashlib.sha256(tpm_claim_message(nonce, claim)).digest()
 
 
-def _renewal_message(nonce: bytes, request: bytes) -> bytes:
+def _build_renewal_message(nonce: bytes, request: bytes) -> bytes:
     return _LABEL + bytes([len(nonce)]) + nonce + request

@@ -83,7 +83,7 @@ def verify_key_endorsement(
     return chain
 
 
-def domain_key_message(key: SecretKey) -> bytes:
+def build_domain_key_message(key: SecretKey) -> bytes:
     """Builds the message that a controller signs to certify both the domain's and the controller's encryption keys."""
     parts = (key.name, key.key.public_key.hex(), key.controller_key.hex())
     return "\0".join(("souverix.domain-key.v1", *parts)).encode()
@@ -101,7 +101,7 @@ def check_domain_key(
             create a domain with the same ID.
         roots: The trusted root certificates.
     """
-    chain = verify_key_endorsement(key.key, domain_key_message(key), roots)
+    chain = verify_key_endorsement(key.key, build_domain_key_message(key), roots)
     owner = chain.identity
     if (owner.kind, owner.domain) != (Kind.CONTROLLER, holder) or set(chain.path) - set(path):
         raise CertificateRejected(

@@ -26,7 +26,7 @@ from souverix.trust.certificates import (
     MAX_CHAIN_LENGTH,
     MAX_ROOTS,
     certificate_identity,
-    certificate_key_hash,
+    compute_certificate_key_hash,
     find_issuer,
     parse_der,
     path_to_root,
@@ -144,9 +144,11 @@ def check_not_withdrawn(
 
     This exemption lets an operator recover a node after an attacker has told it to distrust the legitimate CA.
     """
-    rejected_keys = set(withdrawn_keys) - set(map(certificate_key_hash, credentials.ca_chain))
+    rejected_keys = set(withdrawn_keys) - set(
+        map(compute_certificate_key_hash, credentials.ca_chain)
+    )
     for ca in cas:
-        if certificate_key_hash(ca) in rejected_keys:
+        if compute_certificate_key_hash(ca) in rejected_keys:
             raise CertificateRejected(
                 Reason.WITHDRAWN,
                 f"this CA for domain {certificate_identity(ca).domain} has been withdrawn",
@@ -172,7 +174,7 @@ def write_credentials(
         write_file(files.roots, new_credentials.roots_pem, private=False)
 
 
-def certificate_id(certificate: x509.Certificate) -> bytes:
+def get_certificate_id(certificate: x509.Certificate) -> bytes:
     """Returns the short ID that identifies a certificate in `InstalledTrust`."""
     return certificate.fingerprint(hashes.SHA256())[:ID_BYTES]
 
@@ -183,9 +185,9 @@ def summarize_installed_trust(
     """Summarizes a holder's roots, CAs and withdrawn keys for reporting to its controller."""
     intermediates = (ca for ca in credentials.certificates[1:] if ca not in credentials.roots)
     return trust_pb2.InstalledTrust(
-        roots=map(certificate_id, credentials.roots),
-        authorities=map(certificate_id, intermediates),
-        withdrawn_keys=_key_list_id(withdrawn_keys),
+        roots=map(get_certificate_id, credentials.roots),
+        authorities=map(get_certificate_id, intermediates),
+        withdrawn_keys=_get_key_list_id(withdrawn_keys),
     )
 
 
@@ -200,7 +202,7 @@ def is_bundle_installed(
     return (
         installed_trust.authorities == ca_ids
         and (not root_ids or installed_trust.roots == root_ids)
-        and installed_trust.withdrawn_keys == _key_list_id(bundle.withdrawn_keys)
+        and installed_trust.withdrawn_keys == _get_key_list_id(bundle.withdrawn_keys)
     )
 
 
@@ -213,7 +215,7 @@ def truncate_installed_trust(installed_trust: trust_pb2.InstalledTrust) -> trust
     )
 
 
-def _key_list_id(keys: Sequence[bytes]) -> bytes:
+def _get_key_list_id(keys: Sequence[bytes]) -> bytes:
     return hashlib.sha256(b"".join(keys)).digest()[:ID_BYTES] if keys else b""
 
 

@@ -77,7 +77,7 @@ class TokenRules:
     #: The tolerated skew between the provider's clock and the local clock.
     clock_skew: timedelta
     #: The maximum time between `iat` and `exp`. Limited because tokens cannot be revoked.
-    max_life: timedelta
+    max_lifetime: timedelta
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,10 +356,10 @@ def _check_validity_period(
             TokenReason.NOT_YET_VALID,
             f"the token for {principal} is not valid until {not_before:%Y-%m-%dT%H:%M:%SZ}; check for clock skew",
         )
-    if not timedelta() < expiry - issued_at <= rules.max_life:
+    if not timedelta() < expiry - issued_at <= rules.max_lifetime:
         raise TokenRejected(
             TokenReason.LIFETIME_TOO_LONG,
-            f"the token for {principal} has a lifetime of {expiry - issued_at}; the maximum is {rules.max_life}",
+            f"the token for {principal} has a lifetime of {expiry - issued_at}; the maximum is {rules.max_lifetime}",
         )
     if now > expiry + rules.clock_skew:
         raise TokenRejected(

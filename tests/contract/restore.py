@@ -101,7 +101,7 @@ class RunningReplica:
         def matches() -> bool:
             if self.task.done():
                 self.task.result()
-            return set(self.replica.state.subjects_of("zone", "policies")) == expected
+            return set(self.replica.state.iter_subjects("zone", "policies")) == expected
 
         await until(matches, f"the policies {policies}")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import (
     drift_pb2,
 )
@@ -91,7 +91,7 @@ def test_a_node_secret_is_readable_only_on_that_node(fleet: Fleet, zone: Control
         fleet.advance(seconds=5)
         assert config_of(node)["db"]["password"] == secret
         twin = root.node("edge-1")
-        assert app_state(twin.actual_state).config_hash == configuration_hash(
+        assert app_state(twin.actual_state).config_hash == compute_configuration_hash(
             app_of(twin.desired_state).configuration
         )
         assert twin.drift.state == drift_pb2.DRIFT_STATE_IN_SPEC

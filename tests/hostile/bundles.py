@@ -19,7 +19,7 @@ from grpc_status import rpc_status
 
 from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import sign_succession
-from souverix.formats.bundle.layout import HEADER_BYTES, header, signed_form
+from souverix.formats.bundle.layout import HEADER_BYTES, encode_for_signing, header
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import controller_pb2, node_pb2
 from tests.hostile.zone import TIMEOUT_S, exported, key_of
@@ -177,7 +177,9 @@ def _signed(
 ) -> bytes:
     said = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=key_id or signer.key_id, signature=signer.sign(signed_form(said))
+        manifest=said,
+        key_id=key_id or signer.key_id,
+        signature=signer.sign(encode_for_signing(said)),
     ).SerializeToString()
     return header(len(signed)) + signed + segments
 

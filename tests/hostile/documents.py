@@ -221,10 +221,10 @@ class _Issued(InProcess):
         self._key = new_tls_key()
 
     def _leaf(
-        self, authority: IssuingCa, at: datetime = NOW, life: timedelta | None = None
+        self, authority: IssuingCa, at: datetime = NOW, lifetime: timedelta | None = None
     ) -> x509.Certificate:
         name = f"{authority.identity.domain}-control"
-        return authority.issue(self._key.public_key(), Kind.CONTROLLER, name, at, life=life)
+        return authority.issue(self._key.public_key(), Kind.CONTROLLER, name, at, lifetime=lifetime)
 
     def _chain(self, authority: IssuingCa) -> bytes:
         return to_pem([self._leaf(authority), *authority.intermediates])

@@ -225,7 +225,7 @@ class _Newcomers(InProcess):
         return [
             (subject, kind.etag(facts, DOMAIN, subject))
             for kind in (JoinTokenMethods.kind, EnrollmentMethods.kind)
-            for subject in sorted(facts.subjects_of(DOMAIN, kind.collection))
+            for subject in sorted(facts.iter_subjects(DOMAIN, kind.collection))
         ]
 
 

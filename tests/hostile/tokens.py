@@ -30,7 +30,7 @@ _RULES = TokenRules(
     name_claim="sub",
     groups_claim="groups",
     clock_skew=timedelta(minutes=1),
-    max_life=timedelta(hours=1),
+    max_lifetime=timedelta(hours=1),
 )
 
 

@@ -127,7 +127,7 @@ class OidcProvider:
                 return None
         token = self.keys.token(
             grant["user"],
-            life=timedelta(seconds=self.life_s),
+            lifetime=timedelta(seconds=self.life_s),
             iss=self.issuer,
             aud=CLIENT,
             nonce=self.nonce or grant["nonce"],

@@ -21,7 +21,7 @@ from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles, read_ca, write_identity, write_roots
-from souverix.trust.identity import Kind, domain_dns_name, node_server_name
+from souverix.trust.identity import Kind, get_domain_dns_name, get_node_server_name
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1 import (
     attention_pb2,
@@ -160,8 +160,8 @@ def test_cli_authenticates_with_its_certificate(secured: Secured) -> None:
     alice = federation.certificates.leaf(REGION, Kind.USER, "alice")
     command = [sys.executable, "-m", "souverix.cli.main", "--server", federation.address(REGION)]
     command += ["--tls", str(alice), "federation", "status"]
-    right = ["--server-name", domain_dns_name((ROOT, REGION), TRUST_DOMAIN)]
-    wrong = ["--server-name", domain_dns_name((ROOT,), TRUST_DOMAIN)]
+    right = ["--server-name", get_domain_dns_name((ROOT, REGION), TRUST_DOMAIN)]
+    wrong = ["--server-name", get_domain_dns_name((ROOT,), TRUST_DOMAIN)]
     for more, code in (([], 0), (right, 0), (wrong, 6)):
         ran = forked_programs.run([*command, *more])
         assert ran.returncode == code, ran.stderr
@@ -182,7 +182,7 @@ def test_client_without_a_valid_certificate_is_rejected(secured: Secured, tmp_pa
     assert secured.refused(shown).code() is grpc.StatusCode.UNAVAILABLE
     now, minute = datetime.now(UTC), timedelta(minutes=1)
     for name, begins in (("past", now - 2 * minute), ("future", now + 60 * minute)):
-        certificates.issue(ZONE, Kind.USER, name, at=begins, life=minute)
+        certificates.issue(ZONE, Kind.USER, name, at=begins, lifetime=minute)
         refusal = secured.refused(certificates.client_tls(ZONE, name))
         assert refusal.code() is grpc.StatusCode.UNAVAILABLE, name
 
@@ -221,7 +221,9 @@ def test_zone_ca_cannot_issue_identities_for_a_sibling(secured: Secured, tmp_pat
 async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.ConnectResponse:
     """The answer to an agent that calls itself a node, with the certificate of a directory."""
     credentials = TrustFiles.in_directory(directory).read()
-    tls = ClientTls.from_credentials(credentials, node_server_name(credentials.controller_name()))
+    tls = ClientTls.from_credentials(
+        credentials, get_node_server_name(credentials.controller_name())
+    )
     hello = nodelink_pb2.AgentHello(
         node=node, source="made-up", run="made-up", public_key=bytes(32), agent_version="1"
     )

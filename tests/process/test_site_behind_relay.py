@@ -46,7 +46,7 @@ class Site:
 
     def expired(self, kind: Kind, name: str) -> Path:
         begun = datetime.now(UTC) - 3 * DAY
-        return self.federation.certificates.issue(ZONE, kind, name, at=begun, life=DAY)
+        return self.federation.certificates.issue(ZONE, kind, name, at=begun, lifetime=DAY)
 
     def start_relay(self, *options: str) -> None:
         listeners = ",".join(each.endpoint for each in self.listeners)

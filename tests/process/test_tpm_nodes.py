@@ -111,11 +111,11 @@ class Machine:
             )
         return copy
 
-    def backdate(self, age: timedelta, life: timedelta) -> Credentials:
+    def backdate(self, age: timedelta, lifetime: timedelta) -> Credentials:
         """Replaces the certificate by an older one for the same key."""
         own, issuer = self.credentials(), self.federation.certificates.issuer(ZONE)
         leaf = issuer.issue(
-            own.key.public_key(), Kind.NODE, self.name, datetime.now(UTC) - age, life=life
+            own.key.public_key(), Kind.NODE, self.name, datetime.now(UTC) - age, lifetime=lifetime
         )
         write_identity(self.tls, own.key_pem, (leaf, *own.certificates[1:]))
         return self.credentials()

@@ -130,7 +130,7 @@ def test_invalid_tokens_are_rejected_with_a_reason_and_audited(peopled: Peopled)
         "TOKEN_SIGNATURE_INVALID": Provider().token(),
         "TOKEN_EXPIRED": provider.token(at=now - timedelta(minutes=11)),
         "TOKEN_NOT_YET_VALID": provider.token(at=now + timedelta(minutes=2)),
-        "TOKEN_LIFETIME_TOO_LONG": provider.token(life=timedelta(days=1)),
+        "TOKEN_LIFETIME_TOO_LONG": provider.token(lifetime=timedelta(days=1)),
         "TOKEN_CLAIM_MISSING": provider.token(without="exp"),
         "TOKEN_IDENTITY_MISSING": provider.token("two words"),
         "TOKEN_MALFORMED": "garbage",
@@ -223,7 +223,7 @@ def test_forwarded_write_preserves_user_and_groups_within_the_zone(
 
 
 def test_watch_is_closed_when_its_token_expires(peopled: Peopled) -> None:
-    token = as_person(peopled.provider.token(life=timedelta(seconds=3)))
+    token = as_person(peopled.provider.token(lifetime=timedelta(seconds=3)))
     request = policy_pb2.WatchPoliciesRequest(domain=ROOT)
     watch = peopled.root.stub.WatchPolicies(request, timeout=DEADLINE_S, metadata=token)
     refusal = refused(lambda: list(watch))

@@ -17,7 +17,7 @@ from federation.events.clock import HybridClock
 from federation.events.codec import aspect_by_name, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import AutonomyPermission, WriteRoute
-from federation.rules.streams import own_stream
+from federation.rules.streams import get_own_stream
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
 from federation.sync.bundles import (
@@ -26,7 +26,7 @@ from federation.sync.bundles import (
     clamp_peer_positions,
     stream_positions,
 )
-from federation.sync.fork_search import chain_hash_at
+from federation.sync.fork_search import get_chain_hash
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.placement import common_ancestor, move_node
@@ -249,7 +249,7 @@ class Commands:
         controller = self._controllers[at]
         for key, siblings in controller.state.table.items():
             if key[:2] == self._named(at, subject):
-                stream = own_stream(key.domain, siblings[0].origin, key.aspect)
+                stream = get_own_stream(key.domain, siblings[0].origin, key.aspect)
                 above = controller.durable_above.items()
                 levels = [
                     at,
@@ -297,7 +297,7 @@ class Commands:
         since_ms = above.now_ms - int(seconds.removesuffix("s")) * 1_000
         for stream in streams_in_subtree(above.state, name, name):
             end = above.state.streams[stream].index.last_before(since_ms)
-            ends[stream] = end, read_on(chain_hash_at(above.state, stream, end), above.read)
+            ends[stream] = end, read_on(get_chain_hash(above.state, stream, end), above.read)
         above.expel(name, ends)
 
     def forge(self, at: str, name: str) -> None:

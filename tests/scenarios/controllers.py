@@ -101,7 +101,7 @@ class Controller(MemoryController):
         elif self.last_applied is not None:
             self._pending_audit.record_commit(self.last_applied)
         self.tell_facts()
-        if self.state.own_incarnation() > self.identity.incarnation:
+        if self.state.get_own_incarnation() > self.identity.incarnation:
             self.go_on_after(self.identity.incarnation)
         return value
 
@@ -115,7 +115,7 @@ class Controller(MemoryController):
     def set_back(self, end: int) -> None:
         """Restores an earlier copy of the log, with the commits before `end`."""
         super().set_back(end)
-        self.identity = Identity(self.name, self.identity.domain, self.state.own_incarnation())
+        self.identity = Identity(self.name, self.identity.domain, self.state.get_own_incarnation())
         self._pending_audit = PendingAudit(self.state)
         self.tell("starts with an earlier copy of its log")
         self.tell_facts()
@@ -141,7 +141,7 @@ class Controller(MemoryController):
             self.submit(write)
 
     def _carry_late_writes(self, proposal: Proposal) -> None:
-        for node in sorted({node for _, node in self.state.subjects_in_all_domains("nodes")}):
+        for node in sorted({node for _, node in self.state.iter_subjects_in_all_domains("nodes")}):
             copy_late_writes(proposal, node)
 
     def _audit_observed(self, proposal: Proposal) -> None:

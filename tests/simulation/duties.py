@@ -11,23 +11,23 @@ from federation.events.aspects import CONFLICT
 from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_record
-from federation.sync.name_claims import pending_withdrawals, write_withdrawals
+from federation.sync.name_claims import find_pending_withdrawals, write_withdrawals
 from federation.writes.domains import DomainDeclaration, declare_domain
-from federation.writes.lost_changes import pending_lost_changes, write_deletion_conflicts
-from federation.writes.node_chains import pending_collisions, record_collisions
+from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
+from federation.writes.node_chains import find_pending_collisions, record_collisions
 from federation.writes.pending_records import (
     conflicts_to_record,
+    find_pending_timestamp_caps,
+    iter_pending_drop_records,
     pending_confirmations,
-    pending_drop_records,
-    pending_timestamp_caps,
     write_confirmations,
 )
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
 from federation.writes.transfers import (
     authority_key,
-    pending_completions,
-    pending_releases,
+    find_pending_completions,
+    find_pending_releases,
     release_key,
 )
 from souverix.v1 import authority_pb2, domain_pb2
@@ -48,30 +48,30 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
         or any(key.aspect == "authority_release" for key in applied.keys)
     ):
         me = replica.controller.name
-        if pending_releases(state, me) or pending_completions(state, me):
+        if find_pending_releases(state, me) or find_pending_completions(state, me):
             replica.submit(write_transfers, _ignore)
-    if pending_timestamp_caps(state, replica.controller.domain):
+    if find_pending_timestamp_caps(state, replica.controller.domain):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
     if state.reappend_queue.masked_writes:
         replica.submit(reappend_masked, _ignore)
-    if any(pending_drop_records(state, replica.controller.domain)):
+    if any(iter_pending_drop_records(state, replica.controller.domain)):
         replica.submit(write_drops, _ignore)
     if state.conflicts.unrecorded and conflicts_to_record(state, replica.controller.name):
         replica.submit(write_conflicts, _ignore)
-    if pending_lost_changes(state, replica.controller.name):
+    if find_pending_lost_changes(state, replica.controller.name):
         replica.submit(write_deletion_conflicts, _ignore)
     if any(pending_confirmations(state, replica.controller.name)):
         replica.submit(write_confirmations, _ignore)
-    if pending_withdrawals(state, replica.controller.domain):
+    if find_pending_withdrawals(state, replica.controller.domain):
         replica.submit(write_withdrawals, _ignore)
-    if pending_collisions(state, "nodes/twin"):
+    if find_pending_collisions(state, "nodes/twin"):
         replica.submit(partial(record_collisions, subject="nodes/twin"), _ignore)
     replica.controller.fleet.reconcile(replica, applied)
 
 
 def look_at_clocks(replica: Replica) -> None:
     """Limits timestamps from the future, as far as they can be detected now."""
-    if replica.is_leader and pending_timestamp_caps(
+    if replica.is_leader and find_pending_timestamp_caps(
         replica.state, replica.controller.domain, _latest_ms(replica)
     ):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
@@ -95,10 +95,10 @@ def _is_master_of_record(replica: Replica, domain: str) -> bool:
 
 
 def _declare(replica: Replica) -> None:
-    record_of = replica.state.authority.record_of
+    get_record = replica.state.authority.get_record
     for child in replica.controller.fleet.controllers:
         parent = child.parent_domain if child.joins_at_start else ""
-        if parent and record_of(child.domain) is None and _is_master_of_record(replica, parent):
+        if parent and get_record(child.domain) is None and _is_master_of_record(replica, parent):
             replica.later(
                 replica.world.between(0, 300),
                 replica.submit,
@@ -108,7 +108,7 @@ def _declare(replica: Replica) -> None:
 
 
 def _declare_child(replica: Replica, child: Controller, proposal: Proposal) -> None:
-    is_known = replica.state.authority.record_of(child.domain) is not None
+    is_known = replica.state.authority.get_record(child.domain) is not None
     if not is_known and _is_master_of_record(replica, child.parent_domain):
         write_declaration(proposal, child)
 
@@ -133,7 +133,7 @@ def write_declaration(proposal: Proposal, child: Controller) -> None:
             public_key=child.signers[0].public_key,
             autonomy=child.autonomy,
         ),
-        table.term_of(child.parent_domain),
+        table.get_term(child.parent_domain),
         proposal.wall_ms,
     )
 
@@ -141,23 +141,23 @@ def write_declaration(proposal: Proposal, child: Controller) -> None:
 def write_transfers(proposal: Proposal) -> None:
     """Releases and claims authority."""
     state, me = proposal.state, proposal.identity.controller
-    for release in pending_releases(state, me):
+    for release in find_pending_releases(state, me):
         proposal.write(*release_key(release.domain), release, principal=f"controller:{me}")
-    for record in pending_completions(state, me):
+    for record in find_pending_completions(state, me):
         proposal.write(*authority_key(record.domain), record, principal=f"controller:{me}")
 
 
 def write_caps(proposal: Proposal, latest_ms: int | None) -> None:
-    """Caps timestamps of clocks that were ahead; `latest_ms` as in `pending_timestamp_caps`."""
+    """Caps timestamps of clocks that were ahead; `latest_ms` as in `find_pending_timestamp_caps`."""
     me = proposal.identity
-    for key, record in pending_timestamp_caps(proposal.state, me.domain, latest_ms):
+    for key, record in find_pending_timestamp_caps(proposal.state, me.domain, latest_ms):
         proposal.write(*key, record, principal=f"controller:{me.controller}")
 
 
 def write_drops(proposal: Proposal) -> None:
     """Records which dropped events have not come back."""
     me = proposal.identity
-    for key, record in pending_drop_records(proposal.state, me.domain):
+    for key, record in iter_pending_drop_records(proposal.state, me.domain):
         proposal.write(*key, record, principal=f"controller:{me.controller}")
 
 

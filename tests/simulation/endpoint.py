@@ -103,7 +103,7 @@ class Endpoint:
                 get_batch_size=lambda peer: batch_events,
                 replay_limit=Crowd(replica),
                 get_budget=replica.controller.get_budget if role is PeerRole.CHILD else None,
-                path_of=lambda _: path,
+                get_peer_path=lambda _: path,
             ),
         )
         self._connection = connection

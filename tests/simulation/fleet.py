@@ -149,7 +149,7 @@ class Controller:
 
     def origin(self, state: FederationState) -> Origin:
         """Returns the origin under which it writes. After a revoked or lost incarnation, it uses a later one."""
-        return Origin(self.name, max(self.incarnation, state.own_incarnation()))
+        return Origin(self.name, max(self.incarnation, state.get_own_incarnation()))
 
     def next_signer(self) -> KeyedHashSigner:
         """Returns a prepared next key."""

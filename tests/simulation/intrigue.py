@@ -85,7 +85,7 @@ class Intrigue:
         child = world.chance.choice(fleet.controllers[1:])
         assert child.parent is not None
         replica = fleet.controllers[child.parent].leader
-        if replica is None or not replica.state.keys.domains_of(child.name):
+        if replica is None or not replica.state.keys.list_granted_domains(child.name):
             return
         forged = self._forged(replica.state, child)
         if forged is None:

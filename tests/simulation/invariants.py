@@ -189,7 +189,7 @@ def _check_authority(fleet: Fleet, states: dict[str, FederationState]) -> None:
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         for domain in sorted(shared_domains(fleet, child)):
-            one, other = below.authority.record_of(domain), above.authority.record_of(domain)
+            one, other = below.authority.get_record(domain), above.authority.get_record(domain)
             # A restore can lose the join of a zone that must not be admitted again.
             if one != other or (one is None and not fleet.is_retired(domain)):
                 _fail("I5", f"{child.name} and its parent differ on who holds {domain}")
@@ -364,7 +364,7 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
     for key, siblings in root.table.items():
         if len(siblings) < 2 or not key.aspect.contested or key.aspect == "authority":
             continue
-        if forked.intersection(root.authority.path_of(key.domain) or ()):
+        if forked.intersection(root.authority.get_path(key.domain) or ()):
             continue
         winner = root.winner(key)
         assert winner is not None
@@ -410,7 +410,7 @@ def _check_strategy(
     stands = tuple(root.authority.records[key.domain].since)
     if stands == lost.since and (lost.held or lost.last_write_wins):
         # No transfer above counts against such a value. But the winner's writer may have known a record that lost.
-        terms_are_level = winner.term <= root.authority.term_of(key.domain)
+        terms_are_level = winner.term <= root.authority.get_term(key.domain)
     else:
         # The terms that each writer knew apply, unless a rival record has replaced the one that they knew.
         terms_are_level = winner.term == loser.term and (

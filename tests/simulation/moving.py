@@ -11,22 +11,22 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from controller.fleet.assignment.membership import assignment_after_reparenting
+from controller.fleet.assignment.membership import get_assignment_after_reparenting
 from controller.fleet.state_view import find_node_placement
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT, POLICY
 from federation.events.causality import covers
 from federation.events.codec import Write
-from federation.events.identifiers import Key, controller_id_for_domain
+from federation.events.identifiers import Key, get_controller_id_for_domain
 from federation.state.moves import (
     COPIED_PHASES,
     find_outgoing_move,
-    known_moves,
+    get_known_moves,
     pause_reason,
     read_reply,
 )
 from federation.state.state import FederationState
 from federation.writes import moves
-from federation.writes.move_copies import move_nodes, nodes_to_move
+from federation.writes.move_copies import find_nodes_to_move, move_nodes
 from federation.writes.moves import MovePhase, MoveTrigger
 from federation.writes.placement import copy_late_writes, find_late_writes
 from federation.writes.proposal import Proposal
@@ -88,7 +88,7 @@ class Moving:
 
     def _order(self) -> None:
         def draft(proposal: Proposal) -> None:
-            if not known_moves(proposal.state):
+            if not get_known_moves(proposal.state):
                 source, parent = self._source.domain, self._parent.domain
                 move = DomainMove(
                     source=source, parent=parent, successor=self._domain, principal=PRINCIPAL
@@ -182,7 +182,7 @@ class Moving:
     def perform(self, replica: Replica) -> None:
         """Does what is due about the move after a commit, or after an election."""
         state, me = replica.state, replica.controller
-        for move in known_moves(state):
+        for move in get_known_moves(state):
             if me is self._coordinator:
                 self._lead(replica, move)
             if moves.must_report_cutoff(state, move, me.domain):
@@ -202,19 +202,21 @@ class Moving:
         left = find_outgoing_move(state, me.domain)
         if left is not None and left.phase in COPIED_PHASES and self._successor is None:
             self._successor = self._fleet.switch(
-                me, controller_id_for_domain(self._domain), self._parent
+                me, get_controller_id_for_domain(self._domain), self._parent
             )
             self._world.trace(f"{me.name} becomes {self._successor.name}")
 
     def _lead(self, replica: Replica, move: DomainMove) -> None:
         state = replica.state
-        subjects = list(state.subjects_of(move.source, "nodes"))
+        subjects = list(state.iter_subjects(move.source, "nodes"))
         if MovePhase(move.phase) in moves.COPYING_PHASES and (
-            left := nodes_to_move(state, move, subjects)
+            left := find_nodes_to_move(state, move, subjects)
         ):
             # One node in a commit, so that crashes come between them.
             replica.submit(
-                lambda proposal: move_nodes(proposal, move, left[:1], assignment_after_reparenting),
+                lambda proposal: move_nodes(
+                    proposal, move, left[:1], get_assignment_after_reparenting
+                ),
                 _ignore,
             )
         elif moves.has_pending_work(state, move):
@@ -244,9 +246,9 @@ class Moving:
     def check(self) -> None:
         """Raises `InvariantViolated`."""
         state = _state(self._coordinator)
-        if not (self._is_ordered or known_moves(state)):
+        if not (self._is_ordered or get_known_moves(state)):
             return  # The order was lost with its replica, and never answered.
-        [move] = known_moves(state)
+        [move] = get_known_moves(state)
         if MovePhase(move.phase) == MovePhase.CANCELLED:
             if pause_reason(_state(self._source), move.source) or self._successor is not None:
                 _fail(f"the move is cancelled, and {self._source.name} does not write again")

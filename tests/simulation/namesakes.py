@@ -15,7 +15,7 @@ from controller.fleet.state_view import exists, find_node_placement
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
-from federation.state.name_collisions import domains_with_collision, is_blocked_by_collision
+from federation.state.name_collisions import find_domains_with_collision, is_blocked_by_collision
 from federation.state.state import FederationState
 from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration, declare_domain
@@ -77,12 +77,14 @@ class Namesakes:
             not parents
             or is_used
             or domain in table.records
-            or domains_with_collision(state, f"domains/{domain}")
+            or find_domains_with_collision(state, f"domains/{domain}")
         ):
             return
         parent = world.chance.choice(parents)
         served_by = "shared-control" if world.happens(SERVED) else ""
-        if (path := table.path_of(parent)) is None or serves_other_domain(state, served_by, domain):
+        if (path := table.get_path(parent)) is None or serves_other_domain(
+            state, served_by, domain
+        ):
             return
         declaration = DomainDeclaration(
             domain=domain,
@@ -93,13 +95,13 @@ class Namesakes:
             public_key=signer_of(f"below {parent}").public_key if served_by else b"",
         )
         write = partial(proposal.write, principal=PRINCIPAL)
-        declare_domain(write, declaration, table.term_of(parent), proposal.wall_ms)
+        declare_domain(write, declaration, table.get_term(parent), proposal.wall_ms)
         self._declared.append(Declared(controller, (*path, domain)))
         world.trace(f"{controller.name} declares {domain} below {parent} {served_by}")
 
     def _own_domains(self, controller: Controller, state: FederationState) -> Iterator[str]:
         for by, path in self._declared:
-            if by is controller and state.authority.path_of(path[-1]) == path:
+            if by is controller and state.authority.get_path(path[-1]) == path:
                 yield path[-1]
 
     def _use(self, controller: Controller, proposal: Proposal) -> None:
@@ -121,7 +123,7 @@ class Namesakes:
     def _create_node(self, controller: Controller, proposal: Proposal) -> None:
         state, domain = proposal.state, controller.domain
         is_new = NODE not in state.domains_of_subject and controller.name not in self._creators
-        if is_new and state.authority.path_of(domain) is not None:
+        if is_new and state.authority.get_path(domain) is not None:
             self._creators.add(controller.name)
             write = partial(proposal.write, domain, NODE, principal=PRINCIPAL)
             write(EXISTENCE, facts_pb2.Existence(exists=True))
@@ -146,7 +148,7 @@ class Namesakes:
         states = {c.name: c.leader.state for c in self._fleet.controllers if c.leader is not None}
         figures = self._fleet.history.figures
         root = states[self._fleet.root.name]
-        figures.clashes += sum(1 for _ in root.subjects_in_all_domains("names"))
+        figures.clashes += sum(1 for _ in root.iter_subjects_in_all_domains("names"))
         if figures.restores:
             return
         for state in states.values():
@@ -159,17 +161,19 @@ class Namesakes:
     def _check_reach(self, declared: Declared, states: Mapping[str, FederationState]) -> None:
         at, path = declared
         domain = path[-1]
-        if states[at.name].authority.path_of(domain) != path:
+        if states[at.name].authority.get_path(domain) != path:
             return  # Its commit failed.
         while at.parent is not None:
             above = self._fleet.controllers[at.parent]
             ends = (states[at.name], states[above.name])
             if any(
-                all(at.domain in domains_with_collision(end, f"domains/{each}") for end in ends)
+                all(
+                    at.domain in find_domains_with_collision(end, f"domains/{each}") for end in ends
+                )
                 for each in path
             ):
                 return
-            if ends[1].authority.path_of(domain) != path:
+            if ends[1].authority.get_path(domain) != path:
                 _fail(f"{'/'.join(path)} does not reach {above.name}, and no clash is recorded")
             at = above
 
@@ -183,7 +187,7 @@ class Namesakes:
 
 
 def _name_of(state: FederationState, domain: str) -> str:
-    return "/".join(state.authority.path_of(domain) or ())
+    return "/".join(state.authority.get_path(domain) or ())
 
 
 def _check_meanings(state: FederationState) -> None:
@@ -207,7 +211,7 @@ def _check_node_owner(root: FederationState) -> None:
         places.setdefault(spec.display_name, set()).add(domain)
         if PLACEMENT.require(root, domain, NODE).domain == domain:
             visible.add(spec.display_name)
-    lost = set(domains_with_collision(root, NODE))
+    lost = set(find_domains_with_collision(root, NODE))
     owners = {creator for creator in visible if not places[creator] & lost}
     if len(owners) > 1:
         _fail(f"the nodes of {sorted(owners)} have one id, and no clash is recorded")

@@ -119,13 +119,13 @@ class ObservedState(FederationState):
             raise InvariantViolated(
                 "I4", f"{self.controller} applies {stream} {write.sequence} before its writer's key"
             )
-        term = self.authority.term_of(stream.domain)
+        term = self.authority.get_term(stream.domain)
         if not term and write.aspect not in ("authority", "genesis"):
             raise InvariantViolated(
                 "I4", f"{self.controller} applies {stream} {write.sequence} before its domain"
             )
         # Its writer may have known a record that lost against a concurrent one.
-        latest = tuple(self._terms[at] for at in self.authority.path_of(stream.domain) or ())
+        latest = tuple(self._terms[at] for at in self.authority.get_path(stream.domain) or ())
         if write.term > max(term, latest):
             raise InvariantViolated(
                 "I4",

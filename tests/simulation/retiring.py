@@ -56,7 +56,7 @@ class Retiring:
             for above in self._above(child):
                 state = _state(above)
                 is_retired = any(each.domain in state.retired_at for each in below)
-                if is_retired == (child.domain in state.authority.subtree_of(above.domain)):
+                if is_retired == (child.domain in state.authority.list_subtree(above.domain)):
                     _fail(f"{above.name} is wrong about {child.domain}; retired: {is_retired}")
                 below.append(above)
 

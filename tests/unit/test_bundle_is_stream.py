@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.state_view import compute_resource_etag, siblings_by_key
+from controller.fleet.state_view import compute_resource_etag, get_siblings_by_key
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, StreamId
@@ -176,7 +176,9 @@ def left_behind(state: FederationState) -> dict[str, Any]:
         "subjects": {
             (domain, subject): compute_resource_etag(
                 state,
-                siblings_by_key(state, domain, subject, sorted(state.table.peek(domain, subject))),
+                get_siblings_by_key(
+                    state, domain, subject, sorted(state.table.peek(domain, subject))
+                ),
             )
             for (domain, _), subjects in state.table.subjects.items()
             for subject in subjects

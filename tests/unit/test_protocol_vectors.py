@@ -98,7 +98,7 @@ def begin_federation(root: Controller) -> facts_pb2.Genesis:
         "edge-zone-a1-control",
         ZONE_KEY.public_key,
     )
-    declare_domain(write, declaration, root.state.authority.term_of(GLOBAL), BEGIN_MS + 1)
+    declare_domain(write, declaration, root.state.authority.get_term(GLOBAL), BEGIN_MS + 1)
     root.commit(proposal)
     return genesis
 

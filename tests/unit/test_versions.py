@@ -5,7 +5,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.v1 import drift_pb2
-from souverix.versions import explain_irreversible, is_downgrade, read_version, version_difference
+from souverix.versions import (
+    explain_irreversible,
+    get_version_difference,
+    is_downgrade,
+    read_version,
+)
 
 LOW = drift_pb2.DRIFT_SEVERITY_LOW
 MEDIUM = drift_pb2.DRIFT_SEVERITY_MEDIUM
@@ -42,7 +47,7 @@ versions = st.builds(
     ],
 )
 def test_equivalent_version_spellings_are_not_drift(desired: str, actual: str) -> None:
-    assert version_difference(desired, actual) is None
+    assert get_version_difference(desired, actual) is None
 
 
 @pytest.mark.parametrize(
@@ -67,19 +72,19 @@ def test_equivalent_version_spellings_are_not_drift(desired: str, actual: str) -
 def test_severity_and_impact_depend_on_the_version_difference(
     desired: str, actual: str, severity: int, impact: str
 ) -> None:
-    assert version_difference(desired, actual) == (severity, impact)
+    assert get_version_difference(desired, actual) == (severity, impact)
 
 
 @given(versions)
 def test_a_version_never_differs_from_itself(version: str) -> None:
     assert read_version(version) is not None
-    assert version_difference(version, version) is None
+    assert get_version_difference(version, version) is None
 
 
 @given(st.text(max_size=30), st.text(max_size=30))
 def test_arbitrary_strings_can_be_compared(one: str, other: str) -> None:
-    assert version_difference(one, one) is None
-    assert (version_difference(one, other) is None) or one != other
+    assert get_version_difference(one, one) is None
+    assert (get_version_difference(one, other) is None) or one != other
 
 
 @given(numbers, numbers, numbers, numbers, numbers, numbers)
@@ -87,8 +92,8 @@ def test_version_comparison_is_antisymmetric(
     a: int, b: int, c: int, d: int, e: int, f: int
 ) -> None:
     one, other = (
-        version_difference(f"{a}.{b}.{c}", f"{d}.{e}.{f}"),
-        version_difference(f"{d}.{e}.{f}", f"{a}.{b}.{c}"),
+        get_version_difference(f"{a}.{b}.{c}", f"{d}.{e}.{f}"),
+        get_version_difference(f"{d}.{e}.{f}", f"{a}.{b}.{c}"),
     )
     if (a, b, c) == (d, e, f):
         assert one is None

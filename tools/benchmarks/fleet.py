@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, policy_pb2
 
@@ -130,7 +130,7 @@ def _reported(declared: node_pb2.DesiredState, kind: str) -> node_pb2.ActualStat
         component.configuration["limit"] = 400.5
     elif kind == "another codec too":
         component.configuration["codecs"] = ["opus", "amr-wb", "pcmu"]
-    component.config_hash = configuration_hash(component.configuration)
+    component.config_hash = compute_configuration_hash(component.configuration)
     return body
 
 

@@ -85,7 +85,7 @@ class FleetLogWriter:
         declare_domain(
             lambda d, s, a, body: proposal.write(d, s, a, body, principal=_OPERATOR),
             declaration,
-            self._state.authority.term_of(parent),
+            self._state.authority.get_term(parent),
             proposal.wall_ms,
         )
         await self._append(proposal)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import BATCH_ITEMS, check_batches
 from tools.benchmarks.deployment import (
@@ -128,7 +128,7 @@ class _Tree:
             )
         }
         events = self._events() - events
-        digest = configuration_hash(configuration)
+        digest = compute_configuration_hash(configuration)
         if (reporting := self._count(f'config_hash.app = "{digest}"')) != self._nodes:
             raise RuntimeError(f"it is completed, but only {reporting} nodes report its target")
         return {

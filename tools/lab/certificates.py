@@ -22,7 +22,7 @@ from souverix.trust.files import (
     write_file,
     write_identity,
 )
-from souverix.trust.identity import Kind, domain_dns_name
+from souverix.trust.identity import Kind, get_domain_dns_name
 from souverix.trust.keys import new_tls_key, to_pem
 
 TRUST_DOMAIN = "souverix.local"
@@ -99,7 +99,7 @@ class LocalCertificates:
         name: str,
         *,
         at: datetime | None = None,
-        life: timedelta | None = None,
+        lifetime: timedelta | None = None,
     ) -> Path:
         """Like `leaf`, but always issues a new certificate."""
         directory = self.leaf_path(domain, kind, name)
@@ -107,7 +107,12 @@ class LocalCertificates:
         authority, key = self._authorities[domain], new_tls_key()
         servers = ON_LOOPBACK if kind in (Kind.CONTROLLER, Kind.RELAY) else None
         certificate = authority.issue(
-            key.public_key(), kind, name, at or datetime.now(UTC), life=life, servers=servers
+            key.public_key(),
+            kind,
+            name,
+            at or datetime.now(UTC),
+            lifetime=lifetime,
+            servers=servers,
         )
         add_roots(directory, read_roots(self.authority(domain) / ROOTS_FILE))
         write_identity(directory, to_pem(key), (certificate, *authority.intermediates))
@@ -125,7 +130,7 @@ class LocalCertificates:
 
     def server_name(self, domain: str) -> str:
         """The DNS name that the controller of a domain proves."""
-        return domain_dns_name(self._authorities[domain].path, TRUST_DOMAIN)
+        return get_domain_dns_name(self._authorities[domain].path, TRUST_DOMAIN)
 
 
 def _founded(

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.client import ApiError, AsyncClient
 from souverix.v1 import command_pb2, controller_pb2, node_pb2, policy_pb2, receipt_pb2, stream_pb2
 from tools.tour.command import run_command
@@ -73,7 +73,7 @@ async def cut_off(stage: Stage) -> None:
     applied = document_of(delivery.output)["components"][COMPONENT]["config_hash"]
     stage.display.happened(f"the disconnected zone ran apply-config on {REAL_NODE}", command_s)
     node = await _declare(zone)
-    declared = configuration_hash(node.desired_state.components[COMPONENT].configuration)
+    declared = compute_configuration_hash(node.desired_state.components[COMPONENT].configuration)
     expect(
         declared == applied,
         f"the node's configuration hash is {applied}, expected {declared}",

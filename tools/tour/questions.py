@@ -38,7 +38,7 @@ async def status_of(client: AsyncClient) -> controller_pb2.GetStatusResponse:
     return await client.call(controller_pb2.GetStatusRequest())
 
 
-async def domains_of(client: AsyncClient) -> list[domain_pb2.Domain]:
+async def fetch_domains(client: AsyncClient) -> list[domain_pb2.Domain]:
     """All domains, parents first, as a controller knows them."""
     request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     reply = await client.call(request)
@@ -118,7 +118,7 @@ async def deliveries_of(client: AsyncClient, name: str) -> list[command_pb2.Deli
     return list(reply.deliveries)
 
 
-async def conflicts_at(client: AsyncClient, domain: str) -> list[conflict_pb2.Conflict]:
+async def fetch_conflicts(client: AsyncClient, domain: str) -> list[conflict_pb2.Conflict]:
     """Open conflicts of a domain, newest first."""
     reply = await client.call(
         conflict_pb2.ListConflictsRequest(domain=domain, states=[conflict_pb2.CONFLICT_STATE_OPEN])

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from souverix.v1 import conflict_pb2, policy_pb2
 from tools.lab.display import duration
 from tools.tour.partition import COMPONENT, POLICY, channel_of
-from tools.tour.questions import conflicts_at, document_of, node_at, policy_at
+from tools.tour.questions import document_of, fetch_conflicts, node_at, policy_at
 from tools.tour.stage import (
     GLOBAL,
     REAL_NODE,
@@ -75,7 +75,7 @@ async def _agreed(stage: Stage) -> Seen[Sequence[policy_pb2.Policy]]:
 
 
 async def _open_conflict(stage: Stage) -> Seen[conflict_pb2.Conflict]:
-    found = await conflicts_at(stage.client(GLOBAL), ZONE_A1)
+    found = await fetch_conflicts(stage.client(GLOBAL), ZONE_A1)
     return Seen(f"{len(found)} open conflicts at {GLOBAL}", found[0] if found else None)
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 from souverix.v1 import authority_pb2, controller_pb2
 from tools.tour.browsing import open_console
-from tools.tour.questions import domains_of, peers_of, status_of
+from tools.tour.questions import fetch_domains, peers_of, status_of
 from tools.tour.roles import appoint
 from tools.tour.stage import (
     GLOBAL,
@@ -77,7 +77,7 @@ async def _leaders(stage: Stage) -> Seen[bool]:
 
 
 async def _level(stage: Stage) -> Seen[bool]:
-    known = {domain.id for domain in await domains_of(stage.client(GLOBAL))}
+    known = {domain.id for domain in await fetch_domains(stage.client(GLOBAL))}
     waiting = []
     for plan in LINKED:
         peer = (await peers_of(stage.client(plan.parent, of=GLOBAL))).get(plan.controller)
@@ -91,7 +91,7 @@ async def _level(stage: Stage) -> Seen[bool]:
 
 
 async def _visible(stage: Stage) -> Seen[bool]:
-    counts = {d.id: d.summary.node_count for d in await domains_of(stage.client(GLOBAL))}
+    counts = {d.id: d.summary.node_count for d in await fetch_domains(stage.client(GLOBAL))}
     total = sum(counts.values())
     parts = ", ".join(f"{zone} {counts.get(zone, 0)}" for zone in SIMULATED)
     seen = f"nodes visible at global {total}/{NODES} ({parts})"
@@ -101,7 +101,7 @@ async def _visible(stage: Stage) -> Seen[bool]:
 async def _show_tree(stage: Stage) -> None:
     rows = []
     depth: dict[str, int] = {}
-    for domain in await domains_of(stage.client(GLOBAL)):
+    for domain in await fetch_domains(stage.client(GLOBAL)):
         record = domain.authority.record
         depth[domain.id] = depth.get(domain.parent, -1) + 1
         level = authority_pb2.AuthorityLevel.Name(record.level)

@@ -358,7 +358,7 @@ class ArchivedLog:
 
     def _is_replaced(self, segment: Segment) -> bool:
         """Return whether a more recently pruned segment covers the whole offset range of `segment`."""
-        active_segment = self._segment_at(segment.first)
+        active_segment = self._find_segment(segment.first)
         return (
             active_segment is not None
             and active_segment.level > segment.level
@@ -369,7 +369,7 @@ class ArchivedLog:
 
     async def read_segment_file(self, offset: int) -> tuple[Segment, bytes] | None:
         """Return the segment that contains `offset` and its verified file, or None. Raises OSError, LogError."""
-        segment = self._segment_at(offset)
+        segment = self._find_segment(offset)
         if segment is None:
             return None
         try:
@@ -377,7 +377,7 @@ class ArchivedLog:
         except (OSError, LogCorrupt):
             # A pruned segment may have just replaced the file.
             await self._refresh()
-            if self._segment_at(offset) == segment:
+            if self._find_segment(offset) == segment:
                 raise
             return await self.read_segment_file(offset)
 
@@ -417,21 +417,21 @@ class ArchivedLog:
             return await self._read_content(offset)
         except (LogUnavailable, LogCorrupt):
             # Another replica that shares the directory may have just replaced the file.
-            previous_segment = self._segment_at(offset)
+            previous_segment = self._find_segment(offset)
             await self._refresh()
-            if self._segment_at(offset) == previous_segment:
+            if self._find_segment(offset) == previous_segment:
                 raise
             return await self._read_content(offset)
 
     async def _read_content(self, offset: int) -> SegmentContent:
         """Read the segment that contains `offset`, fetching it from another replica if necessary."""
-        segment = self._segment_at(offset)
+        segment = self._find_segment(offset)
         if segment is None and time.monotonic() - self._refreshed_s > REFRESH_INTERVAL_S:
             await self._refresh()
-            segment = self._segment_at(offset)
+            segment = self._find_segment(offset)
         if segment is None:
             await self.fetch_back_to(offset)
-            segment = self._segment_at(offset)
+            segment = self._find_segment(offset)
         if segment is None:
             raise LogCorrupt(
                 f"commit {offset} is missing from the archive in {self.directory.path} (the store "
@@ -450,7 +450,7 @@ class ArchivedLog:
         self._content_cache.move_to_end(segment.first)
         return content
 
-    def _segment_at(self, offset: int) -> Segment | None:
+    def _find_segment(self, offset: int) -> Segment | None:
         index = self._segment_index(offset)
         if index < len(self._segments) and self._segments[index].first <= offset:
             return self._segments[index]

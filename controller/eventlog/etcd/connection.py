@@ -335,10 +335,10 @@ class EtcdConnection:
         index.
         """
         # Authentication is slow by design, so an unauthenticated request detects a dead member sooner.
-        status = await _status_if_permitted(member, None)
+        status = await _get_status_if_permitted(member, None)
         token = await self._authenticate(member)
         if status is None and token is not None:
-            status = await _status_if_permitted(member, token)
+            status = await _get_status_if_permitted(member, token)
         if status is None:
             cluster_id = await _read_cluster_id(member, token)
         else:
@@ -413,7 +413,7 @@ async def _await_response(call: Awaitable[T]) -> T:
         raise translate_error(error) from error
 
 
-async def _status_if_permitted(
+async def _get_status_if_permitted(
     member: MemberChannel, token: str | None
 ) -> pb.StatusResponse | None:
     """Return the member's status, or None if access is denied.

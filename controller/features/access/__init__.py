@@ -13,7 +13,7 @@ from controller.fleet.attention.signals import CaKeySignal, CertificateSignal
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.certificate_inventory import CertificateInventory
 from controller.pki.renewal import ControllerCertificateRenewer
-from controller.replica.children import child_controllers
+from controller.replica.children import get_child_controllers
 from controller.rpc.host import Host
 from souverix.v1 import access_pb2, revocation_pb2
 
@@ -40,7 +40,7 @@ def install(host: Host) -> None:
             host.issuer, authenticator.credentials, replica.keys.store
         )
         host.run_always(renewal)
-    children = partial(child_controllers, config, host.replica.state)
+    children = partial(get_child_controllers, config, host.replica.state)
     certificates = CertificateInventory(config, authenticator, renewal, children).current
     host.signals.provide(CertificateSignal, certificates)
     host.add_gauges(CertificateExpiry(certificates).gauges)

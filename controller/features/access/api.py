@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from controller.auth.bindings import ROLE_BINDING, Principal
 from controller.auth.caller import Caller
-from controller.auth.client_identity import current_identity
+from controller.auth.client_identity import get_current_identity
 from controller.auth.identities import ClientIdentity, TokenIdentity
 from controller.auth.methods import METHODS
 from controller.auth.roles import BINDABLE_ROLES, Role
@@ -98,7 +98,7 @@ class AccessChecks(ServicePart):
         self, request: access_pb2.WhoAmIRequest, caller: Caller
     ) -> access_pb2.WhoAmIResponse:
         """Returns the caller's identity, credential expiry and roles."""
-        credential = current_identity()
+        credential = get_current_identity()
         grants = self._authorizer.grants().for_principal(self._authorizer.resolve_principal(caller))
         standby = link = None
         if not self._replica.is_leader:

@@ -11,7 +11,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.readmodel.changes import Changes
 from controller.scheduling.steady_clock import utc_now
 from souverix.dial.dialer import Dialer, Unreachable
-from souverix.trust.ca import RENEWAL_OVERDUE_FRACTION, renewal_time
+from souverix.trust.ca import RENEWAL_OVERDUE_FRACTION, compute_renewal_time
 from souverix.trust.certificates import fingerprint, parse_der
 from souverix.trust.errors import TrustError
 
@@ -88,7 +88,7 @@ class CertificateReloader:
         leaf = self._credentials.current.leaf
         now_s = time.monotonic()
         if (
-            utc_now() < renewal_time(leaf, 1 - RENEWAL_OVERDUE_FRACTION)
+            utc_now() < compute_renewal_time(leaf, 1 - RENEWAL_OVERDUE_FRACTION)
             or now_s < self._next_warning_s
         ):
             return

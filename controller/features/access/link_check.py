@@ -8,7 +8,7 @@ from __future__ import annotations
 from controller.fleet.state_view import find_node_placement
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import ConnectionRejected, locate_served_node
-from controller.replica.children import child_controllers
+from controller.replica.children import get_child_controllers
 from controller.replica.replica import Replica
 from souverix.trust.identity import Identity, Kind
 from souverix.v1 import access_pb2
@@ -17,15 +17,15 @@ from souverix.v1 import access_pb2
 def check_link(replica: Replica, caller: Identity) -> access_pb2.LinkCheck | None:
     """Checks whether a connection from `caller` would be accepted. Returns None if the caller is a user."""
     if caller.kind is Kind.CONTROLLER:
-        return access_pb2.LinkCheck(rejection=_child_rejection_reason(replica, caller))
+        return access_pb2.LinkCheck(rejection=_get_child_rejection_reason(replica, caller))
     if caller.kind in (Kind.NODE, Kind.RELAY):
         return _check_node(replica, caller)
     return None
 
 
-def _child_rejection_reason(replica: Replica, caller: Identity) -> str:
+def _get_child_rejection_reason(replica: Replica, caller: Identity) -> str:
     config, state = replica.config, replica.state
-    if child_controllers(config, state).get(caller.name) != caller.domain:
+    if get_child_controllers(config, state).get(caller.name) != caller.domain:
         return (
             f"{caller.principal} in domain {caller.domain} is not a child of {config.controller.id}"
         )

@@ -48,7 +48,7 @@ class _RevocationKind(ResourceKind[revocation_pb2.Revocation]):
             or not is_valid_id(domain)
             or not is_revocation_subject(subject)
         ):
-            raise self.invalid_name_error(name, "domains/{domain}/revocations/{id}")
+            raise self.build_invalid_name_error(name, "domains/{domain}/revocations/{id}")
         return domain, subject
 
 

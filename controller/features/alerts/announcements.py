@@ -121,7 +121,7 @@ class Announcements:
         """
         size = self.to_record().ByteSize()
         for event_type, item, message_id in messages:
-            if event_type is WebhookEventType.STARTED and size > _size_limit_for(item):
+            if event_type is WebhookEventType.STARTED and size > _get_size_limit(item):
                 continue
             if event_type is WebhookEventType.ENDED:
                 del self.open_items[item.id]
@@ -169,7 +169,7 @@ class Announcements:
         self.pending_messages.sort(key=lambda pending: pending.item.id == message.item.id)
 
 
-def _size_limit_for(item: attention_pb2.AttentionItem) -> float:
+def _get_size_limit(item: attention_pb2.AttentionItem) -> float:
     """Returns the record size, in bytes, above which the item's STARTED message is not queued."""
     return MAX_RECORD_BYTES * (1 - RESERVED_FRACTION * (Severity.CRITICAL - item.severity))
 

@@ -33,7 +33,7 @@ from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.rules import KIND_NAMES
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.sync.backoff import Backoff
@@ -119,7 +119,7 @@ class Webhook:
         self._feed = feed
         self._settings = settings
         self._reader = ItemReader(
-            feed.queue, feed.weights, replica.state, lambda: current_freshness(replica)
+            feed.queue, feed.weights, replica.state, lambda: get_current_freshness(replica)
         )
         self._kinds = frozenset(settings.kinds or KIND_NAMES.values())
         self._announcements = Announcements(receivers_pb2.WebhookRecord(), settings.delay_s)
@@ -174,7 +174,7 @@ class Webhook:
         queue, announcements, now_ms = self._feed.queue, self._announcements, wall_clock_ms()
         messages = []
         for event_type, item_id in announcements.due_notifications(
-            self._matching_items(now_ms),
+            self._iter_matching_items(now_ms),
             queue,
             time.monotonic(),
             complete=self._feed.has_caught_up,
@@ -192,10 +192,10 @@ class Webhook:
         announcements.enqueue(messages, now_ms)
         return bool(messages)
 
-    def _matching_items(self, now_ms: int) -> Iterator[QueueItem]:
+    def _iter_matching_items(self, now_ms: int) -> Iterator[QueueItem]:
         """Yields the items that match the webhook's filters and are neither acknowledged nor snoozed."""
         min_severity = SEVERITIES[self._settings.min_severity]
-        freshness = current_freshness(self._replica)
+        freshness = get_current_freshness(self._replica)
         for item in self._feed.queue.items():
             if (
                 item.severity >= min_severity

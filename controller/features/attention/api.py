@@ -25,15 +25,15 @@ from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.rules import Severity
 from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.fields import check_id, check_text, parse_resource_id
-from controller.replica.node_rules import check_etag, current_freshness
+from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.history import parse_as_of_time_ms
 from controller.rpc.paging import (
     Page,
     PageBudget,
+    build_invalid_token_error,
     encode_token,
-    invalid_token_error,
     parse_page,
     query_digest,
 )
@@ -93,7 +93,7 @@ class AttentionService(ServicePart):
             total_size=len(selected_items),
             complete=is_historical or self._feed.is_complete,
             unknown_kinds=UNKNOWN_KINDS if is_historical else (),
-            as_of_time=timestamp(min(now_ms, current_freshness(self._replica).known_ms)),
+            as_of_time=timestamp(min(now_ms, get_current_freshness(self._replica).known_ms)),
         )
         if len(remaining_items) > len(reply.items):
             score, last_id = remaining_items[len(reply.items) - 1].sort_key
@@ -153,7 +153,9 @@ class AttentionService(ServicePart):
         id_ = parse_resource_id(name, "attention")
         await self._feed.process_pending()
         item = self._feed.queue.get(id_)
-        if item is None or not self._replica.authorizer.visibility_for(caller)(item.domain):
+        if item is None or not self._replica.authorizer.build_visibility_predicate(caller)(
+            item.domain
+        ):
             raise NotFound(
                 f"{name} not found; it may be resolved, unknown to this controller, or in a domain "
                 "that you do not have permission to read",
@@ -169,7 +171,9 @@ class AttentionService(ServicePart):
 
 
 def _create_live_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
-    return ItemReader(feed.queue, feed.weights, replica.state, lambda: current_freshness(replica))
+    return ItemReader(
+        feed.queue, feed.weights, replica.state, lambda: get_current_freshness(replica)
+    )
 
 
 def _parse_forwarded_item(request: attention_pb2.MarkAttentionItemRequest) -> QueueItem:
@@ -211,7 +215,7 @@ def _parse_cursor(page: Page) -> tuple[int, tuple[float, str] | None]:
         now_ms, score, id_ = int(parts[0]), float(parts[1]), parts[-1]
         if len(parts) == 3 and 0 <= now_ms <= wall_clock_ms():
             return now_ms, (score, id_)
-    raise invalid_token_error()
+    raise build_invalid_token_error()
 
 
 class ItemWatch:

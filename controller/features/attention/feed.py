@@ -24,7 +24,7 @@ from controller.features.attention.node_check import NodeCheck
 from controller.features.attention.probe import Probe, ProbeContext
 from controller.features.attention.probes.vulnerabilities import (
     VULNERABILITY,
-    vulnerability_condition,
+    build_vulnerability_condition,
 )
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import kind_weight
@@ -146,8 +146,8 @@ class AttentionFeed:
         slices = TimeSlicer()
         with self._replica.changes.listen(self._on_commit), self._nodes.listen(self._on_rows):
             self._sources.add_all(self._named_sources)
-            self._sources.scan(self._evaluator.resource_sources)
-            self._sources.scan(self._evaluator.domain_sources)
+            self._sources.scan(self._evaluator.iter_resource_sources)
+            self._sources.scan(self._evaluator.iter_domain_sources)
             while True:
                 start_s = time.monotonic()
                 self._evaluate(self._sources.pop_due(), DESCRIPTIONS_PER_SLICE)
@@ -196,8 +196,8 @@ class AttentionFeed:
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._sources.add_all(self._evaluator.affected_sources(applied))
         if applied.authority_changed:
-            self._sources.scan(self._evaluator.domain_sources)
-        if applied.keys_for(RETIREMENT):
+            self._sources.scan(self._evaluator.iter_domain_sources)
+        if applied.select_keys(RETIREMENT):
             self._sources.add_all(self.queue.sources())
         for domain, subject, aspect in applied.non_node_keys():
             if aspect == ATTESTATION_POLICY:
@@ -240,7 +240,9 @@ class AttentionFeed:
                     items = self._vulnerabilities.get(source, ())
                     self._store_result(
                         source,
-                        CheckResult(tuple(vulnerability_condition(item, now_ms) for item in items)),
+                        CheckResult(
+                            tuple(build_vulnerability_condition(item, now_ms) for item in items)
+                        ),
                     )
                 else:
                     self._store_result(*self._evaluate_source(source))
@@ -254,9 +256,9 @@ class AttentionFeed:
         while self._dirty_subtrees:
             check, roots = self._dirty_subtrees.popitem()
             domains = {
-                domain for root in roots for domain in self._state.authority.subtree_of(root)
+                domain for root in roots for domain in self._state.authority.list_subtree(root)
             }
-            self._screening.mark_for(
+            self._screening.schedule_checks(
                 np.flatnonzero(self._nodes.columns.in_domains(domains)), [check]
             )
         self._screening.mark_due(now_ms)

@@ -15,9 +15,9 @@ from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.state_view import (
     StateView,
     compute_resource_etag,
-    effective_time,
+    get_effective_time,
+    get_siblings_by_key,
     optional_timestamp,
-    siblings_by_key,
     timestamp,
 )
 from controller.fleet.state_view import committed_state as committed
@@ -133,7 +133,7 @@ class ItemReader:
         path: Sequence[str] = ()
         # Skip the path lookup in the common case that no domain weights are configured.
         if self._weights.domains:
-            path = committed(state_view).authority.path_of(item.domain) or (item.domain,)
+            path = committed(state_view).authority.get_path(item.domain) or (item.domain,)
         score = compute_score(
             self._weights,
             item.kind,
@@ -196,7 +196,7 @@ def _item_to_message(
         message.mark.CopyFrom(scored_item.mark.body())
         message.mark_principal = scored_item.mark.principal
         message.mark_time.CopyFrom(
-            effective_time(committed(state_view), mark_key(item), scored_item.mark)
+            get_effective_time(committed(state_view), mark_key(item), scored_item.mark)
         )
     return message
 
@@ -214,5 +214,6 @@ def item_name(id_: str) -> str:
 def item_etag(state_view: StateView, item: QueueItem) -> str:
     """Returns an attention item's etag, which changes whenever the item is acknowledged, snoozed or reopened."""
     return compute_resource_etag(
-        state_view, siblings_by_key(state_view, item.domain, item_name(item.id), [ATTENTION_MARK])
+        state_view,
+        get_siblings_by_key(state_view, item.domain, item_name(item.id), [ATTENTION_MARK]),
     )

@@ -15,7 +15,7 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import Severity
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage, get_lifecycle_stage
-from controller.fleet.state_view import effective_ms, field_or_effective_ms
+from controller.fleet.state_view import get_effective_ms, get_field_or_effective_ms
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.measurements import NodeChange
@@ -64,7 +64,7 @@ class CheckedNode:
         self.analyzer = analyzer
         self.supply_policy = supply_policy
         self.located_node = located_node
-        self.domain, self.subject = located_node.home.domain, located_node.subject
+        self.domain, self.subject = located_node.placement.domain, located_node.subject
         self.id = located_node.subject.partition("/")[2]
         self.lifecycle, self.stage_since_ms = self.value_with_time(
             LIFECYCLE, "last_transition_time"
@@ -99,7 +99,7 @@ class CheckedNode:
     def written_ms(self, aspect: Aspect[Any]) -> int | None:
         """Returns when the value of one of the node's aspects took effect, or None if it was never written."""
         write = self.facts.winner(self.key(aspect))
-        return None if write is None else effective_ms(self.facts, self.key(aspect), write)
+        return None if write is None else get_effective_ms(self.facts, self.key(aspect), write)
 
     def value_with_time(self, aspect: Aspect[M], time_field: str) -> tuple[M, int]:
         """Returns an aspect's value and its start time, or an empty value and 0 if it was never written.
@@ -110,7 +110,7 @@ class CheckedNode:
         write = self.facts.winner(key)
         if write is None:
             return aspect.message(), 0
-        return write.body(), field_or_effective_ms(self.facts, key, write, time_field)
+        return write.body(), get_field_or_effective_ms(self.facts, key, write, time_field)
 
     def requeue_at(self, time_ms: int) -> None:
         """Schedules another check of the node at `time_ms` (Unix milliseconds). Times in the past are ignored."""

@@ -13,7 +13,7 @@ from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import kind_weight
 from controller.features.attention.sources import SourceEvaluator
 from controller.replica.replica import Replica
-from controller.rpc.history import all_records_at, freshness_at
+from controller.rpc.history import compute_past_freshness, read_all_past_records
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect
@@ -33,8 +33,8 @@ async def build_historical_reader(
     Raises `ServiceError` or `LogError` if the historical state cannot be loaded.
     """
     settings = replica.config.attention
-    state_view, weights = await all_records_at(replica, domains, time_ms), settings.weights()
-    freshness = freshness_at(replica, state_view, time_ms)
+    state_view, weights = await read_all_past_records(replica, domains, time_ms), settings.weights()
+    freshness = compute_past_freshness(replica, state_view, time_ms)
 
     def history(subject: str, aspect: Aspect) -> list[Write]:
         transitions = replica.histories.get_transitions(subject, aspect)
@@ -49,10 +49,10 @@ async def build_historical_reader(
     evaluator.start_slice(time_ms)
     queue = AttentionQueue(describe, settings.group_threshold)
     nodes = (
-        subject for domain in domains for subject in replica.state.subjects_of(domain, "nodes")
+        subject for domain in domains for subject in replica.state.iter_subjects(domain, "nodes")
     )
     all_sources = chain(
-        dict.fromkeys(nodes), evaluator.resource_sources(), evaluator.domain_sources()
+        dict.fromkeys(nodes), evaluator.iter_resource_sources(), evaluator.iter_domain_sources()
     )
     for count, source in enumerate(all_sources, 1):
         name, result = evaluator.evaluate(source)

@@ -265,7 +265,7 @@ class AttentionQueue:
         bucket = self._buckets.get((kind, domain))
         return bucket is not None and bool(bucket.members)
 
-    def affected_subjects(self, kind: AttentionKind, domain: str) -> list[str]:
+    def find_affected_subjects(self, kind: AttentionKind, domain: str) -> list[str]:
         """Returns the subjects with a condition of this kind in a domain."""
         bucket = self._buckets.get((kind, domain))
         return list(bucket.members) if bucket is not None else []

@@ -33,12 +33,12 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
 
     def enqueue_initial(self) -> None:
         """Queues all existing acknowledgements and snoozes."""
-        marks = self.state.subjects_in_all_domains("attention")
+        marks = self.state.iter_subjects_in_all_domains("attention")
         self.queue.scan(lambda: (Key(*mark, ATTENTION_MARK) for mark in marks))
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Schedules a check of each acknowledgement or snooze that a commit changed."""
-        for key in applied.keys_for(ATTENTION_MARK):
+        for key in applied.select_keys(ATTENTION_MARK):
             self.queue.add(key, RECHECK_S)
 
     async def reconcile(self, key: Key[attention_pb2.AttentionMark]) -> ReconcileResult:

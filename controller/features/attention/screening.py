@@ -66,9 +66,9 @@ class NodeScreener:
     def mark(self, rows: Rows, change: NodeChange = NodeChange.FACTS) -> None:
         """Schedules every check that depends on this type of change for the given rows."""
         checks = [check for check in NODE_CHECKS if change not in check.ignores]
-        self.mark_for(rows, checks)
+        self.schedule_checks(rows, checks)
 
-    def mark_for(self, rows: Rows, checks: Collection[NodeCheck]) -> None:
+    def schedule_checks(self, rows: Rows, checks: Collection[NodeCheck]) -> None:
         """Schedules specific checks for the given rows."""
         self._grow()
         self._pending_checks[rows] |= sum(map(_BITS_BY_CHECK.__getitem__, checks))

@@ -91,17 +91,17 @@ class SourceEvaluator:
             for source in tracker.affected_sources(applied):
                 yield f"{name}/{source}"
 
-    def resource_sources(self) -> Iterator[str]:
+    def iter_resource_sources(self) -> Iterator[str]:
         """Yields the sources of all trackers and subject checks."""
         for name, tracker in self._trackers.items():
             yield from (f"{name}/{source}" for source in tracker.all_sources())
         state = committed_state(self._context.state_view)
         for domain in self._domains():
             for name, check in _SUBJECT_CHECKS.items():
-                for subject in state.subjects_of(domain, check.collection):
+                for subject in state.iter_subjects(domain, check.collection):
                     yield f"{name}/{domain}/{subject}"
 
-    def domain_sources(self) -> Iterator[str]:
+    def iter_domain_sources(self) -> Iterator[str]:
         """Yields the sources of all domain checks, which must rerun when the domain tree or authority changes."""
         return (f"{name}/{domain}" for domain in self._domains() for name in _DOMAIN_CHECKS)
 

@@ -16,19 +16,23 @@ from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
 from controller.fleet.attestation.policy import (
     accept_measurements,
-    effective_policy_spec,
     find_forbidden_registers,
+    get_effective_policy_spec,
     resolve_attestation_policy,
 )
-from controller.fleet.attestation.record import installed_baseline, integrity_at, recorded_integrity
+from controller.fleet.attestation.record import (
+    evaluate_integrity,
+    get_installed_baseline,
+    get_recorded_integrity,
+)
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
-from controller.fleet.enrollment.hardware import current_tpm_evidence
+from controller.fleet.enrollment.hardware import get_current_tpm_evidence
 from controller.fleet.resource import SingletonKind
 from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.fields import check_size, check_text, parse_resource_id
 from controller.nodelink.attestation_results import baseline_message
 from controller.replica.node_rules import (
-    current_freshness,
+    get_current_freshness,
     require_node,
     require_node_in_domain,
     resolve_write_domain,
@@ -84,7 +88,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         self, resource: attestation_pb2.AttestationPolicy, state_view: StateView, subject: str
     ) -> None:
         """Sets the domain's effective policy, which includes inherited rules."""
-        resource.effective.CopyFrom(effective_policy_spec(state_view, resource.domain))
+        resource.effective.CopyFrom(get_effective_policy_spec(state_view, resource.domain))
 
     async def attest_node(
         self, request: attestation_pb2.AttestNodeRequest, caller: Caller
@@ -142,7 +146,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
                     subject=subject,
                     registers=",".join(violations),
                 )
-            old_baseline = installed_baseline(proposal, domain, subject, proposal.wall_ms)
+            old_baseline = get_installed_baseline(proposal, domain, subject, proposal.wall_ms)
             baseline = accept_measurements(registers, attestation.public_key, policy, old_baseline)
             baseline = replace(baseline, boot_digest=attestation.tpm.boot.digest)
             if regression_ms := attestation.tpm.counter_regression.time.ToMilliseconds():
@@ -154,7 +158,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         def fill_reply(
             state_view: StateView, reply: attestation_pb2.AcceptMeasurementsResponse
         ) -> None:
-            now_ms = current_freshness(self._replica).now_ms
+            now_ms = get_current_freshness(self._replica).now_ms
             reply.attestation.CopyFrom(_attestation_message(state_view, subject, domain, now_ms))
 
         return await write(self._replica, request, caller, domain, subject, decide, fill_reply)
@@ -164,8 +168,8 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
     ) -> attestation_pb2.GetAttestationResponse:
         """Returns the attestation state of a node."""
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
-        domain = require_node(self._state, subject).home.domain
-        now_ms = current_freshness(self._replica).now_ms
+        domain = require_node(self._state, subject).placement.domain
+        now_ms = get_current_freshness(self._replica).now_ms
         return attestation_pb2.GetAttestationResponse(
             attestation=_attestation_message(self._state, subject, domain, now_ms)
         )
@@ -208,7 +212,7 @@ def _attestation_message(
     state_view: StateView, subject: str, domain: str, now_ms: int
 ) -> attestation_pb2.Attestation:
     reply = attestation_pb2.Attestation(
-        name=subject, domain=domain, effective_policy=effective_policy_spec(state_view, domain)
+        name=subject, domain=domain, effective_policy=get_effective_policy_spec(state_view, domain)
     )
     stored_attestation = ATTESTATION.read(state_view, domain, subject)
     if stored_attestation is not None:
@@ -220,9 +224,9 @@ def _attestation_message(
             and hashlib.sha256(binding.attestation_key).digest() == stored_attestation.public_key
         ):
             reply.binding.CopyFrom(binding)
-            reply.binding.evidence = current_tpm_evidence(state_view, domain, node, binding)
-        state = integrity_at(stored_attestation, now_ms)
-        if state is not recorded_integrity(stored_attestation):
+            reply.binding.evidence = get_current_tpm_evidence(state_view, domain, node, binding)
+        state = evaluate_integrity(stored_attestation, now_ms)
+        if state is not get_recorded_integrity(stored_attestation):
             reply.attestation.previous_state = stored_attestation.state
             reply.attestation.state = int(state)  # type: ignore[assignment]
             reply.attestation.transition_time.CopyFrom(stored_attestation.expire_time)

@@ -13,7 +13,12 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import HashUnknown, LogCorrupt
 from controller.features.audit.query import AuditQuery
-from controller.features.audit.reading import AuditReader, cursor_at, parse_cursor, to_audit_entry
+from controller.features.audit.reading import (
+    AuditReader,
+    build_time_cursor,
+    parse_cursor,
+    to_audit_entry,
+)
 from controller.features.audit.verification import LogVerification
 from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
@@ -74,8 +79,10 @@ class AuditService(ServicePart):
         response = audit_pb2.ListAuditEntriesResponse()
         scanned_count, slice_end_s = 0, time.monotonic() + LIST_SLICE_S
         budget = PageBudget()
-        query = AuditQuery(self._state, request, self._replica.authorizer.visibility_for(caller))
-        last_cursor = cursor_at(int(query.end_ms)) if request.HasField("end_time") else None
+        query = AuditQuery(
+            self._state, request, self._replica.authorizer.build_visibility_predicate(caller)
+        )
+        last_cursor = build_time_cursor(int(query.end_ms)) if request.HasField("end_time") else None
         if page.after:
             query.is_name_known |= not page.after.startswith(_NAME_UNKNOWN)
             last_cursor = parse_cursor(page.after.removeprefix(_NAME_UNKNOWN))
@@ -112,7 +119,9 @@ class AuditService(ServicePart):
         """Streams new audit entries until the stream reaches its maximum age, honouring the resume token if set."""
         is_domain_in_scope = domain_filter(self._replica, request)
         replica = self._replica
-        query = AuditQuery(self._state, request, replica.authorizer.visibility_for(caller))
+        query = AuditQuery(
+            self._state, request, replica.authorizer.build_visibility_predicate(caller)
+        )
         query.require_known_name()
         tokens = ResumeTokens(replica.state, request, replica.log_nonce, (Lane.AUDIT,))
         with replica.changes.subscribe() as subscription:

@@ -16,7 +16,7 @@ from controller.fleet.audit.names import canonical_name
 from controller.fleet.audit.verbs import action_verb
 from controller.fleet.state_view import timestamp
 from controller.replica.replica import Replica
-from controller.rpc.paging import invalid_token_error
+from controller.rpc.paging import build_invalid_token_error
 from federation.events.clock import hlc_to_ms, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -47,7 +47,7 @@ class AuditCursor(NamedTuple):
         )
 
 
-def cursor_at(wall_ms: int) -> AuditCursor:
+def build_time_cursor(wall_ms: int) -> AuditCursor:
     """Returns a cursor that starts a list at the newest entry created before `wall_ms`."""
     return AuditCursor(ms_to_hlc(wall_ms) - 1, StreamId("", Origin("", 0), Lane.AUDIT), 0)
 
@@ -59,7 +59,7 @@ def parse_cursor(text: str) -> AuditCursor:
         hlc_timestamp, sequence, incarnation = (int(part) for part in parts[:3])
         controller, domain = parts[3:]
     except ValueError as error:
-        raise invalid_token_error() from error
+        raise build_invalid_token_error() from error
     return AuditCursor(
         hlc_timestamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence
     )

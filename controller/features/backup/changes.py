@@ -79,7 +79,7 @@ class UnsavedChanges:
         if self._backups_have_keys:
             yield self._replica.keys.store.shared.version
         for aspect, collection in MEMBERSHIP_ASPECTS.items():
-            for domain, subject in list(state.subjects_in_all_domains(collection)):
+            for domain, subject in list(state.iter_subjects_in_all_domains(collection)):
                 if state.authority.is_within(domain, self._domain):
                     for write in state.siblings(Key(domain, subject, aspect)):
                         stream = state.streams[StreamId(domain, write.origin, aspect.lane)]
@@ -90,7 +90,7 @@ class UnsavedChanges:
         return bool(self._replica.config.backup.encrypt_to)
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        for key in applied.keys_for(*MEMBERSHIP_ASPECTS):
+        for key in applied.select_keys(*MEMBERSHIP_ASPECTS):
             if self._replica.state.authority.is_within(key.domain, self._domain):
                 self._record_change(time.monotonic())
 

@@ -115,12 +115,13 @@ class BackupSchedule:
         with self._changes.track():
             all_series = (self._scheduled_series, self._on_change)
             times_s = [
-                await asyncio.to_thread(self._latest_backup_time_s, series) for series in all_series
+                await asyncio.to_thread(self._get_latest_backup_time_s, series)
+                for series in all_series
             ]
             await self._changes.load(max(time_s or 0.0 for time_s in times_s))
             while True:
                 newest_s = await asyncio.to_thread(
-                    self._latest_backup_time_s, self._scheduled_series
+                    self._get_latest_backup_time_s, self._scheduled_series
                 )
                 problem = self._scheduled_series.problem or self._on_change.problem
                 self.status = BackupSignal(newest_s, self._interval_s, problem)
@@ -261,7 +262,7 @@ class BackupSchedule:
             path for path in paths if path.name.endswith((PLAIN_SUFFIX, ENCRYPTED_SUFFIX))
         )
 
-    def _latest_backup_time_s(self, series: _BackupSeries) -> float | None:
+    def _get_latest_backup_time_s(self, series: _BackupSeries) -> float | None:
         """Returns the start time of the latest tested backup in Unix seconds, ignoring future-dated files."""
         now_s = utc_now().timestamp()
         for path in reversed(self._list_tested(series)):

@@ -18,13 +18,13 @@ from controller.fleet.commands.issuing import build_command_facts, derive_comman
 from controller.fleet.commands.messages import (
     FINISHED,
     build_command_view,
-    command_facts,
     command_from_fact,
-    command_subject,
-    delivery_key,
-    delivery_record,
+    get_command_subject,
     get_delivery,
+    get_delivery_key,
+    get_delivery_record,
     get_delivery_state,
+    iter_command_facts,
     list_command_ids,
     list_targets,
 )
@@ -32,7 +32,7 @@ from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.twin.fields import check_text, parse_resource_id
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import check_etag, current_freshness
+from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, require_same_request
 from controller.rpc.audited_calls import ReadAudit
@@ -53,7 +53,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 
 #: The highest possible HLC timestamp. Subtracting a timestamp from it gives a newest-first sort key.
-MAX_STAMP = 2**64 - 1
+MAX_TIMESTAMP = 2**64 - 1
 
 #: Sort rank of each delivery state for `failures_first`. Unlisted states are failures and have rank 0.
 _FAILURES_FIRST_RANKS = {
@@ -79,11 +79,11 @@ class CommandService(ServicePart):
         command_id = derive_command_id(
             caller.principal, request.request_id or secrets.token_hex(16)
         )
-        subject = command_subject(command_id)
-        is_visible = self._replica.authorizer.visibility_for(caller)
+        subject = get_command_subject(command_id)
+        is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         existing_targets = {
             domain: tuple(command_write.body().nodes)
-            for domain, command_write in command_facts(self._state, command_id)
+            for domain, command_write in iter_command_facts(self._state, command_id)
             if is_visible(domain)
         }
         nodes_by_domain = existing_targets or await self._resolve_targets(request.targets)
@@ -114,7 +114,7 @@ class CommandService(ServicePart):
             for domain, record in records.items():
                 if request.override_constraints:
                     authorizer = self._replica.authorizer
-                    record.override_domain = authorizer.highest_domain_with_role(
+                    record.override_domain = authorizer.find_highest_domain_with_role(
                         OVERRIDING_ROLE, caller, domain
                     )
                 context.write(domain, subject, COMMAND, record)
@@ -156,12 +156,12 @@ class CommandService(ServicePart):
         if not command.deliveries.pending:
             return
         forecaster = DeliveryForecaster(self._replica, command.issue_time.ToMilliseconds())
-        for domain, command_write in command_facts(self._state, command.id):
+        for domain, command_write in iter_command_facts(self._state, command.id):
             pending_nodes = [
                 node
                 for node in (command_write.body().nodes if is_visible(domain) else ())
                 if get_delivery_state(
-                    self._state, delivery_key(DeliveryTarget(domain, command.id, node))
+                    self._state, get_delivery_key(DeliveryTarget(domain, command.id, node))
                 )
                 == command_pb2.DELIVERY_STATE_PENDING
             ]
@@ -185,7 +185,7 @@ class CommandService(ServicePart):
 
     async def _take_snapshot(self, domains: list[str]) -> Snapshot:
         await self._replica.nodes.catch_up()
-        return take_node_snapshot(self._replica, current_freshness(self._replica), domains)
+        return take_node_snapshot(self._replica, get_current_freshness(self._replica), domains)
 
     async def cancel_command(
         self, request: command_pb2.CancelCommandRequest, caller: Caller
@@ -212,7 +212,7 @@ class CommandService(ServicePart):
         def fill_reply(state_view: StateView, reply: command_pb2.CancelCommandResponse) -> None:
             reply.command.CopyFrom(_require_command(state_view, command_id))
 
-        domain = next(domain for domain, _ in command_facts(self._state, command_id))
+        domain = next(domain for domain, _ in iter_command_facts(self._state, command_id))
         return await write(
             self._replica,
             request,
@@ -229,7 +229,7 @@ class CommandService(ServicePart):
     ) -> command_pb2.GetCommandResponse:
         """Returns one command."""
         command = _require_command(self._state, parse_resource_id(request.name, "commands"))
-        self._add_waits(command, self._replica.authorizer.visibility_for(caller))
+        self._add_waits(command, self._replica.authorizer.build_visibility_predicate(caller))
         return command_pb2.GetCommandResponse(command=command)
 
     async def list_commands(
@@ -238,10 +238,10 @@ class CommandService(ServicePart):
         """Returns a page of commands, newest first."""
         in_scope = domain_filter(self._replica, request)
         sort_keys = (
-            f"{MAX_STAMP - hlc_timestamp:020d}/{command_id}"
+            f"{MAX_TIMESTAMP - hlc_timestamp:020d}/{command_id}"
             for hlc_timestamp, command_id in list_command_ids(self._state, in_scope)
         )
-        is_visible = self._replica.authorizer.visibility_for(caller)
+        is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         reply: command_pb2.ListCommandsResponse = paginate(
             request,
             sort_keys,
@@ -313,7 +313,7 @@ class CommandService(ServicePart):
         Raises `JournalClosed` on a standby.
         """
         commands_with_output = {
-            (domain, command_subject(delivery.command_id))
+            (domain, get_command_subject(delivery.command_id))
             for delivery in deliveries
             if delivery.HasField("output")
             for domain in self._state.domains_of_subject.get(f"nodes/{delivery.node}", ())
@@ -379,7 +379,7 @@ class _DeliveryView:
     def __init__(self, state: FederationState, command_id: str) -> None:
         self._state = state
         self._command_id = command_id
-        self._subject = command_subject(command_id)
+        self._subject = get_command_subject(command_id)
         self._targets: dict[str, DeliveryTarget] = {}
         #: The last delivery write that was reported as a change, by node ID.
         self._last_writes: dict[str, Write | None] = {}
@@ -405,7 +405,7 @@ class _DeliveryView:
                 yield from (node for node in self.items() if node not in previous_nodes)
             elif key.subject.startswith(f"{self._subject}/"):
                 # A lagging watch may already have sent this write while processing an earlier commit.
-                node, write = key.subject.rpartition("/")[2], delivery_record(self._state, key)
+                node, write = key.subject.rpartition("/")[2], get_delivery_record(self._state, key)
                 if node not in self._last_writes or self._last_writes[node] != write:
                     self._last_writes[node] = write
                     yield node
@@ -413,7 +413,7 @@ class _DeliveryView:
     def keys(self, item: str) -> Iterable[Key]:
         """Returns the keys that a delivery is composed of."""
         target = self._targets[item]
-        return Key(target.domain, self._subject, COMMAND), delivery_key(target)
+        return Key(target.domain, self._subject, COMMAND), get_delivery_key(target)
 
     def show(self, item: str) -> command_pb2.Delivery:
         """Returns a node's delivery, and updates `finished` and `indeterminate`."""
@@ -445,5 +445,5 @@ def _not_found_error(command_id: str) -> NotFound:
     return NotFound(
         f"commands/{command_id} not found; if it was issued at another controller, it may not have "
         "been synced yet",
-        subject=command_subject(command_id),
+        subject=get_command_subject(command_id),
     )

@@ -14,9 +14,9 @@ from controller.fleet.desired.change_rules import (
     ConstraintLevel,
     check_levels,
     find_allowed_period,
-    inherited_constraints,
-    inherited_freezes,
-    required_battery_pct,
+    get_inherited_constraints,
+    get_inherited_freezes,
+    get_required_battery_pct,
     without_windows,
 )
 from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
@@ -37,7 +37,7 @@ def find_matching_nodes(
     predicate = compile_filter(node_filter, for_change=True)
     rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)) & predicate(snapshot, ALL_ROWS))
     check_target_count(len(rows))
-    return [snapshot.columns.ids.id_at(row) for row in rows.tolist()]
+    return [snapshot.columns.ids.get_id(row) for row in rows.tolist()]
 
 
 def forecast_targets(
@@ -50,9 +50,9 @@ def forecast_targets(
     is_connected = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~is_isolated
     is_ready = is_connected.copy()
     if command.obeys_constraints:
-        is_ready &= can_start_update(snapshot, rows, inherited_constraints(state_view, domain))
+        is_ready &= can_start_update(snapshot, rows, get_inherited_constraints(state_view, domain))
     elif command.needs_permission:
-        freezes = inherited_freezes(state_view, domain, command.override_domain)
+        freezes = get_inherited_freezes(state_view, domain, command.override_domain)
         is_ready &= not check_levels(freezes, snapshot.now_ms).reasons
     return command_pb2.TargetForecast(
         domain=domain,
@@ -92,7 +92,7 @@ def can_start_update(
         period = find_allowed_period(levels, snapshot.now_ms)
         if period is not None and period.start_ms <= snapshot.now_ms:
             remaining_s[index] = (period.end_ms - snapshot.now_ms) / 1000
-        min_battery_pct[index] = required_battery_pct(levels)
+        min_battery_pct[index] = get_required_battery_pct(levels)
         needs_live[index] = any(level.constraints.requires_online for level in levels)
     is_allowed: npt.NDArray[np.bool_] = (
         snapshot.column("usual_update_s", rows) <= remaining_s[code_index]

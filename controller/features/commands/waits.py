@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from controller.fleet.connectivity.schedule import Schedule, grace_s, node_schedule
+from controller.fleet.connectivity.schedule import Schedule, get_node_schedule, grace_s
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from federation.events.aspects import LINK_STATE
 from souverix.formatting import format_exact_duration
@@ -45,7 +45,7 @@ class DeliveryForecaster:
     def __init__(self, replica: Replica, issue_ms: int) -> None:
         self._state = replica.state
         self._issue_ms = issue_ms
-        self._freshness: Freshness = current_freshness(replica)
+        self._freshness: Freshness = get_current_freshness(replica)
         # The forecast needs the last known connectivity modes, so no domain is marked as unreachable.
         self._snapshot = Snapshot(replica.nodes.columns, self._freshness.now_ms, {})
 
@@ -110,8 +110,8 @@ class DeliveryForecaster:
         ids, unscheduled_count = self._snapshot.columns.ids, len(nodes)
         rows = ids.find_rows(nodes).astype(np.int64)
         for row in rows[self._snapshot.column("mode", rows) == Mode.EDGE_CACHED].tolist():
-            link = LINK_STATE.read(self._state, domain, f"nodes/{ids.id_at(row)}")
-            if link is not None and (connection_schedule := node_schedule(link)) is not None:
+            link = LINK_STATE.read(self._state, domain, f"nodes/{ids.get_id(row)}")
+            if link is not None and (connection_schedule := get_node_schedule(link)) is not None:
                 unscheduled_count -= 1
                 # The delivery is still pending, so the node did not receive it during its last connection.
                 connection_ms = connection_schedule.first_after(

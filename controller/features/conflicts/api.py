@@ -25,7 +25,7 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.history import conflicts_at, parse_as_of_time_ms
+from controller.rpc.history import parse_as_of_time_ms, read_past_conflicts
 from controller.rpc.paging import paginate
 from controller.rpc.rules.table import RULES, aspects_to_check
 from controller.rpc.scopes import domain_filter, retired_since
@@ -48,7 +48,7 @@ from federation.events.merge import (
     pick_winner,
 )
 from federation.state.applied import AppliedCommit
-from federation.state.conflicts import conflict_values, recorded_win_reason
+from federation.state.conflicts import build_conflict_values, get_recorded_win_reason
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import conflict_pb2
@@ -65,10 +65,10 @@ class ConflictService(ServicePart):
         self, request: conflict_pb2.ListConflictsRequest, caller: Caller
     ) -> conflict_pb2.ListConflictsResponse:
         """Returns a page of recorded conflicts, newest first. Supports point-in-time queries with `as_of_time`."""
-        is_domain_in_scope = _conflict_domain_filter(self._replica, request)
+        is_domain_in_scope = _build_conflict_domain_filter(self._replica, request)
         state_view: StateView = self._state
         if request.HasField("as_of_time"):
-            state_view = await conflicts_at(
+            state_view = await read_past_conflicts(
                 self._replica, is_domain_in_scope, parse_as_of_time_ms(request)
             )
         newest_first = sorted(
@@ -99,7 +99,7 @@ class ConflictService(ServicePart):
         self, request: conflict_pb2.WatchConflictsRequest, caller: Caller
     ) -> AsyncIterator[conflict_pb2.WatchConflictsResponse]:
         """Streams the open conflicts, followed by changes. A resumed watch starts with the changes since its token."""
-        is_domain_in_scope = _conflict_domain_filter(self._replica, request)
+        is_domain_in_scope = _build_conflict_domain_filter(self._replica, request)
         replica = self._replica
         view = _ConflictView(replica.state, is_domain_in_scope, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
@@ -240,7 +240,7 @@ def _write_resolution(context: WriteContext, key: Key, body: Any) -> None:
         context.write(*key, body)
 
 
-def _conflict_domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:
+def _build_conflict_domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:
     """Returns a predicate for the domains in a request's scope.
 
     Retired domains are excluded unless requested, because their conflicts cannot be resolved.
@@ -337,9 +337,11 @@ def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or an authority transfer may have changed the winner since the conflict was recorded.
         rank = committed_state(state_view).rank
-        values = conflict_values(key, conflicting_writes(key, state_view.siblings(key), rank), rank)
+        values = build_conflict_values(
+            key, conflicting_writes(key, state_view.siblings(key), rank), rank
+        )
     conflict.values.extend(_build_value_message(state_view, key, value) for value in values)
-    if reason := recorded_win_reason(values):
+    if reason := get_recorded_win_reason(values):
         conflict.win_reason, conflict.win_explanation = reason, WIN_EXPLANATIONS[reason]
     return conflict
 

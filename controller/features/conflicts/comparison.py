@@ -100,7 +100,7 @@ async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResu
     message, history = conflict_pb2.ConflictComparison(), _KeyHistory(replica, key)
     try:
         sides = await history.read_sides(dots)
-        base = await history.value_at(reduce(meet, (side.context for side in sides)))
+        base = await history.get_value(reduce(meet, (side.context for side in sides)))
         message.base_retained = True
         for side in sides:
             message.sides.add(
@@ -179,7 +179,7 @@ class _KeyHistory:
             )
         return sides
 
-    async def value_at(self, context: CausalContext) -> Any:
+    async def get_value(self, context: CausalContext) -> Any:
         """Returns the effective value after the writes in `context`. It is empty before the first write."""
         if not context:
             return self._key.aspect.message()
@@ -209,7 +209,7 @@ async def _merge_sides(history: _KeyHistory, sides: Sequence[Write]) -> tuple[Do
     for index, side in enumerate(sides[1:], 1):
         merged_context = join((earlier.context, earlier.dot) for earlier in sides[:index])
         base_document = await asyncio.to_thread(
-            _to_document, await history.value_at(meet(merged_context, side.context))
+            _to_document, await history.get_value(meet(merged_context, side.context))
         )
         side_document = await asyncio.to_thread(_to_document, side.body())
         document, paths = await asyncio.to_thread(

@@ -28,14 +28,14 @@ from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
 from controller.features.domains.summaries import DomainSummaryBuilder
 from controller.features.nodes.reads import fill_read_model_lag
-from controller.fleet.desired.effective import policies_on_path
+from controller.fleet.desired.effective import get_policies_on_path
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
-    authority_etag,
     check_domain,
     compose_domain,
-    domain_etag,
+    compute_authority_etag,
+    compute_domain_etag,
     is_known_domain,
     tree_sort_key,
 )
@@ -53,11 +53,11 @@ from controller.replica.node_rules import (
     OPERATE,
     check_autonomy,
     check_etag,
-    current_freshness,
+    get_current_freshness,
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.history import domains_at, freshness_at, parse_as_of_time_ms
+from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_domains
 from controller.rpc.paging import paginate
 from controller.rpc.scopes import is_historical_request, retired_since
 from controller.rpc.services import ServicePart
@@ -67,7 +67,7 @@ from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFoun
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from federation.state.name_collisions import domains_with_collision
+from federation.state.name_collisions import find_domains_with_collision
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.transfers import (
@@ -150,7 +150,7 @@ class DomainView:
 
     def items(self) -> list[str]:
         """Returns all domains in scope, including deleted ones, parents first."""
-        domains = domains_in_scope(self._state, self._request)
+        domains = find_domains_in_scope(self._state, self._request)
         self._last_sent = dict.fromkeys(domains, ())
         return domains
 
@@ -159,7 +159,7 @@ class DomainView:
         for key in applied.keys:
             if key.aspect in DOMAIN_ASPECTS and key.subject == f"domains/{key.domain}":
                 is_inherited = key.aspect in (AUTHORITY, DOMAIN_SPEC)
-                subtree = self._state.authority.subtree_of(key.domain) if is_inherited else []
+                subtree = self._state.authority.list_subtree(key.domain) if is_inherited else []
                 for domain in subtree or [key.domain]:
                     if is_in_scope(self._state, self._request, domain):
                         self._last_sent[domain] = ()
@@ -184,7 +184,7 @@ class DomainView:
         return self._reader.read(item)
 
 
-def domains_in_scope(state: FederationState, request: Any) -> list[str]:
+def find_domains_in_scope(state: FederationState, request: Any) -> list[str]:
     """Returns the domains in a request's scope, including deleted ones, parents first.
 
     Raises `InvalidWrite` or `NotFound` if the requested domain is invalid or unknown.
@@ -207,7 +207,7 @@ def is_in_scope(state: FederationState, request: Any, domain: str) -> bool:
     root = request.domain
     if not root or request.include_subtree:
         return not root or state.authority.is_within(domain, root)
-    record = state.authority.record_of(domain)
+    record = state.authority.get_record(domain)
     return root == domain or (record is not None and record.parent == root)
 
 
@@ -243,7 +243,7 @@ class DomainMethods(ServicePart):
                 domain=domain,
             )
         if reader.summaries is not None and not request.HasField("as_of_time"):
-            nodes, policies = self._replica.nodes, policies_on_path(self._state, domain)
+            nodes, policies = self._replica.nodes, get_policies_on_path(self._state, domain)
             scope = ScopeSums(nodes.columns, nodes.tree.subtree(domain), reader.freshness)
             resource.cluster_state.CopyFrom(cluster_state(scope, policies))
             resource.authority.claims.extend(
@@ -258,7 +258,7 @@ class DomainMethods(ServicePart):
         state = self._state
         known_domains = [
             domain
-            for domain in domains_in_scope(state, request)
+            for domain in find_domains_in_scope(state, request)
             if is_known_domain(state, domain) or domain in state.authority.retired
         ]
         reader = await self._create_reader(request, known_domains, caller)
@@ -280,7 +280,7 @@ class DomainMethods(ServicePart):
                 for fraction, key in zip(drift_fractions, sort_keys, strict=True)
             )
         member_domains = reader.summaries.cluster_domains.values() if reader.summaries else ()
-        as_of = reader.freshness.oldest_as_of(set(known_domains).union(*member_domains))
+        as_of = reader.freshness.find_oldest_as_of_time(set(known_domains).union(*member_domains))
         reply = paginate(request, sort_keys, get_if_matching, as_of_time=as_of)
         if reader.summaries is not None and not request.HasField("as_of_time"):
             fill_read_model_lag(reply.read_model, self._replica.nodes.freshness())
@@ -334,7 +334,7 @@ class DomainMethods(ServicePart):
             check_domain(context.proposal, parent)
             require_unused_domain_id(context.proposal, domain, parent)
             check_depth_limit(self._state, parent)
-            term = self._state.authority.term_of(parent)
+            term = self._state.authority.get_term(parent)
             declare_domain(context.write, declaration, term, context.proposal.wall_ms)
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
@@ -351,7 +351,9 @@ class DomainMethods(ServicePart):
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
             check_etag(
-                requested_domain.etag, domain_etag(context.proposal, domain), f"domains/{domain}"
+                requested_domain.etag,
+                compute_domain_etag(context.proposal, domain),
+                f"domains/{domain}",
             )
             old_spec = DOMAIN_SPEC.read(context.proposal, domain, f"domains/{domain}")
             old_spec = old_spec or domain_pb2.DomainSpec()
@@ -368,7 +370,7 @@ class DomainMethods(ServicePart):
             # An existing limit for a since-deleted child must not block other changes.
             limited_children = (limit.domain for limit in old_spec.child_limits)
             _check_child_limits(
-                spec, {*self._state.authority.children_of(domain), *limited_children}
+                spec, {*self._state.authority.list_children(domain), *limited_children}
             )
             record = self._state.authority.records.get(domain)
             _require_own_controller(spec, record.controller if record is not None else "")
@@ -391,7 +393,9 @@ class DomainMethods(ServicePart):
 
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
-            check_etag(request.etag, domain_etag(context.proposal, domain), f"domains/{domain}")
+            check_etag(
+                request.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}"
+            )
             now = timestamp(context.proposal.wall_ms)
             tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
@@ -412,13 +416,17 @@ class DomainMethods(ServicePart):
         target = check_id(request.to_controller, "to_controller")
         check_text(request.reason, "reason")
         parent = require_transferable(self._state, domain).parent
-        target_domain = self._state.keys.domain_of(target) or UNKNOWN_DOMAIN
+        target_domain = self._state.keys.find_domain(target) or UNKNOWN_DOMAIN
         is_upstream = self._state.authority.is_within(domain, target_domain)
-        if not is_upstream and not self._replica.authorizer.visibility_for(caller)(target_domain):
+        if not is_upstream and not self._replica.authorizer.build_visibility_predicate(caller)(
+            target_domain
+        ):
             raise unknown_target_error(target)
 
         def decide(context: WriteContext) -> None:
-            check_etag(request.etag, authority_etag(context.proposal, domain), f"domains/{domain}")
+            check_etag(
+                request.etag, compute_authority_etag(context.proposal, domain), f"domains/{domain}"
+            )
             check_autonomy(context, OPERATE, parent)
             own_controller = context.proposal.identity.controller
             record = plan_transfer(
@@ -437,14 +445,17 @@ class DomainMethods(ServicePart):
         self, request: Any, domains: Sequence[str], caller: Caller
     ) -> DomainReader:
         """Returns a reader for `domains` at the request's `as_of_time`, or at the current time if that is unset."""
-        replica, is_visible = self._replica, self._replica.authorizer.visibility_for(caller)
+        replica, is_visible = (
+            self._replica,
+            self._replica.authorizer.build_visibility_predicate(caller),
+        )
         is_basic_view = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
         if is_basic_view and getattr(request, "node_filter", ""):
             raise InvalidField("node_filter", "requires the SUMMARY view")
         if is_historical_request(request):
             time_ms = parse_as_of_time_ms(request)
-            state_view = await domains_at(replica, domains, time_ms)
-            freshness = freshness_at(replica, state_view, time_ms)
+            state_view = await read_past_domains(replica, domains, time_ms)
+            freshness = compute_past_freshness(replica, state_view, time_ms)
             historical_summaries = (
                 None
                 if is_basic_view
@@ -454,7 +465,7 @@ class DomainMethods(ServicePart):
             )
             return DomainReader(state_view, freshness, historical_summaries)
         if is_basic_view:
-            return DomainReader(self._state, current_freshness(replica), None)
+            return DomainReader(self._state, get_current_freshness(replica), None)
         summaries = await self._summary_builder.build_current(request, domains, is_visible)
         lags, baselines = self._lags.latest, self._counts.baselines
         return DomainReader(self._state, summaries.freshness, summaries, lags, baselines)
@@ -495,7 +506,7 @@ def require_unused_domain_id(state_view: StateView, domain: str, parent: str) ->
     """Raises `AlreadyExists` unless the ID `domain` is available for a new child of `parent`."""
     subject = f"domains/{domain}"
     state = committed_state(state_view)
-    is_taken = state.authority.record_of(domain) is not None or domains_with_collision(
+    is_taken = state.authority.get_record(domain) is not None or find_domains_with_collision(
         state, subject
     )
     if is_taken or state_view.siblings(authority_key(domain)):
@@ -510,7 +521,7 @@ def require_unused_domain_id(state_view: StateView, domain: str, parent: str) ->
 
 def check_depth_limit(state: FederationState, parent: str) -> None:
     """Raises `InvalidWrite` if `parent` is too deep for a child, and `NotFound` if its depth is unknown."""
-    path = state.authority.path_of(parent)
+    path = state.authority.get_path(parent)
     if path is None:
         raise NotFound(
             f"the ancestors of domain {parent} have not been synced to this controller yet",

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from controller.auth.authorizer import is_always_visible
 from controller.eventlog.errors import LogError
-from controller.fleet.state_view import effective_ms, timestamp
+from controller.fleet.state_view import get_effective_ms, timestamp
 from controller.readmodel.lineage import head_refs
 from controller.replica.replica import Replica
 from controller.rpc.history import HistoryReader, HistoryWalk, ReadLimitExceeded
@@ -36,16 +36,16 @@ async def find_authority_claims(
     masters-of-record are omitted if the event log cannot be read.
     """
     state, key = replica.state, authority_key(domain)
-    record, term = state.authority.records[domain], state.authority.term_of(domain)
+    record, term = state.authority.records[domain], state.authority.get_term(domain)
     winner = state.winner(key)
     if winner is None:
         return [_build_claim(record.master_of_record, "ACTIVE", term)]
-    time_ms = effective_ms(state, key, winner)
+    time_ms = get_effective_ms(state, key, winner)
     claims = [_build_claim(record.master_of_record, "ACTIVE", term, time_ms)]
     if record.next_master:
         claims.append(_build_claim(record.next_master, "NEXT", (), time_ms))
     for sibling in state.siblings(key):
-        concurrent_record, time_ms = sibling.body(), effective_ms(state, key, sibling)
+        concurrent_record, time_ms = sibling.body(), get_effective_ms(state, key, sibling)
         if concurrent_record.master_of_record != record.master_of_record:
             claims.append(
                 _build_claim(

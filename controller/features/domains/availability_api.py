@@ -19,16 +19,16 @@ from controller.errors.exceptions import ServiceError
 from controller.features.domains.availability import AvailabilityTally
 from controller.features.domains.outage_recorder import outage_key
 from controller.fleet.state_view import (
-    effective_ms,
     exists,
     find_node_placement,
+    get_effective_ms,
     optional_ms,
     set_duration,
     timestamp,
 )
-from controller.fleet.twin.hops import controller_chain
+from controller.fleet.twin.hops import get_controller_chain
 from controller.readmodel.lineage import EventRef, causal_predecessors
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.history import HistoryReader
 from controller.rpc.scopes import DomainScope
@@ -101,7 +101,7 @@ class _AvailabilityReport:
         end_ms: int,
     ) -> None:
         self._state = replica.state
-        self._freshness = current_freshness(replica)
+        self._freshness = get_current_freshness(replica)
         self._reader = HistoryReader(replica, limited=False)
         self._domains, self._nodes = domains, nodes
         self._start_ms, self._end_ms = start_ms, end_ms
@@ -120,14 +120,14 @@ class _AvailabilityReport:
         summary = availability_pb2.AvailabilitySummary(
             start_time=timestamp(self._start_ms),
             end_time=timestamp(self._end_ms),
-            as_of_time=self._freshness.oldest_as_of(self._domains),
+            as_of_time=self._freshness.find_oldest_as_of_time(self._domains),
         )
         for domain in self._domains:
             self._unobserved_periods[domain] = await self._read_outages(domain)
         subjects = [
             (domain_id, subject)
             for domain_id in self._domains
-            for subject in self._state.subjects_of(domain_id, "nodes")
+            for subject in self._state.iter_subjects(domain_id, "nodes")
         ]
         started_count, next_progress_s = 0, 0.0
         while started_count < len(subjects) or self._event_heap:
@@ -154,7 +154,7 @@ class _AvailabilityReport:
         """Returns the (start, end) intervals in which a domain's controller was down, back to the report's
         start time.
         """
-        controllers = controller_chain(self._state.authority, domain)
+        controllers = get_controller_chain(self._state.authority, domain)
         key = outage_key(*controllers[-1]) if controllers else None
         write = self._state.winner(key) if key is not None else None
         if key is None or write is None:
@@ -185,7 +185,7 @@ class _AvailabilityReport:
                 continue
             end_ms, existence = self._end_ms, Key(domain, subject, EXISTENCE)
             if not exists(scan, domain, subject) and (tombstone := scan.winner(existence)):
-                end_ms = min(end_ms, effective_ms(scan, existence, tombstone))
+                end_ms = min(end_ms, get_effective_ms(scan, existence, tombstone))
             if end_ms > self._start_ms:
                 tally = AvailabilityTally(self._start_ms, end_ms, self._unobserved_periods[domain])
                 tally.add_unknown(self._freshness.as_of_ms(domain) or 0)

@@ -10,15 +10,15 @@ from controller.auth.caller import Caller
 from controller.fleet.connectivity.schedule import MAX_INTERVAL_S
 from controller.fleet.state_view import StateView, summarize_names, timestamp
 from controller.fleet.twin.domain import (
-    authority_etag,
     compose_domain,
-    domain_etag,
+    compute_authority_etag,
+    compute_domain_etag,
     is_known_domain,
     nodes_in,
 )
 from controller.fleet.twin.fields import check_id, check_text, parse_resource_id
 from controller.fleet.twin.hops import hops_between
-from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, current_freshness
+from controller.replica.node_rules import OPERATE, check_autonomy, check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
@@ -60,7 +60,9 @@ class DomainGovernance(ServicePart):
             )
 
         def decide(context: WriteContext) -> None:
-            check_etag(request.etag, authority_etag(context.proposal, domain), f"domains/{domain}")
+            check_etag(
+                request.etag, compute_authority_etag(context.proposal, domain), f"domains/{domain}"
+            )
             check_autonomy(context, OPERATE)
             record = authority_pb2.AuthorityRecord()
             record.CopyFrom(require_authority_record(self._state, domain))
@@ -88,7 +90,7 @@ class DomainGovernance(ServicePart):
             raise InvalidField(
                 "reason", "is required; it is shown to the retired site if the site reconnects"
             )
-        record = table.record_of(domain)
+        record = table.get_record(domain)
         if record is None:
             raise NotFound(f"domain {domain} not found on this controller", domain=domain)
         if not record.parent:
@@ -97,11 +99,13 @@ class DomainGovernance(ServicePart):
         def decide(context: WriteContext) -> None:
             if domain in table.retired:
                 return
-            check_etag(request.etag, domain_etag(context.proposal, domain), f"domains/{domain}")
+            check_etag(
+                request.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}"
+            )
             check_autonomy(context, OPERATE)
             descendants = [
                 domain_id
-                for domain_id in table.subtree_of(domain)[1:]
+                for domain_id in table.list_subtree(domain)[1:]
                 if is_known_domain(self._state, domain_id)
             ]
             if descendants and not request.include_subtree:
@@ -119,7 +123,7 @@ class DomainGovernance(ServicePart):
         # The parent of a retired domain may be retired itself.
         parent = next(
             domain_id
-            for domain_id in reversed(table.path_of(record.parent) or (record.parent,))
+            for domain_id in reversed(table.get_path(record.parent) or (record.parent,))
             if domain_id not in table.retired
         )
         reply: domain_pb2.RetireDomainResponse
@@ -140,13 +144,13 @@ def write_retirement(context: WriteContext, domain: str, reason: str) -> None:
 
 def check_unused(replica: Replica, domain: str) -> None:
     """Raises `WrongState` if a domain or a descendant is known to be in use. A disconnected site counts as unused."""
-    state, freshness = replica.state, current_freshness(replica)
+    state, freshness = replica.state, get_current_freshness(replica)
     table, live_view = state.authority, replica.live_view(time.monotonic())
     domains_to_check = [domain]
     for candidate in domains_to_check:
         controller, problem = table.records[candidate].controller, ""
         if not controller:
-            domains_to_check.extend(table.children_of(candidate))
+            domains_to_check.extend(table.list_children(candidate))
             problem = f"{candidate} still has nodes" if any(nodes_in(state, candidate)) else ""
         elif freshness.schedules(candidate):
             problem = f"{controller} is still syncing on schedule"
@@ -185,7 +189,9 @@ async def write_domain(
 
     def fill_reply(state_view: StateView, reply: Any) -> None:
         if "domain" in reply.DESCRIPTOR.fields_by_name:
-            reply.domain.CopyFrom(compose_domain(state_view, domain, current_freshness(replica)))
+            reply.domain.CopyFrom(
+                compose_domain(state_view, domain, get_current_freshness(replica))
+            )
 
     write_function, governing_domain = (write_as_parent, parent) if parent else (write, domain)
     resource = f"domains/{domain}"

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 from controller.features.domains.lag_history import Lag, LagHistory
 from controller.replica.journal import Journal
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.sync.peer_view import PeerView
 from federation.events.identifiers import is_valid_id
@@ -68,7 +68,7 @@ class LagRecorder:
         if not self._replica.is_leader:
             return {}
         is_grace_over = time.monotonic() - self._leader_since_s >= CONNECT_GRACE_S
-        table, freshness = self._replica.state.authority, current_freshness(self._replica)
+        table, freshness = self._replica.state.authority, get_current_freshness(self._replica)
         debts = {peer.controller: peer.debt for peer in self._peers()}
         domain_by_controller = {
             record.controller: domain
@@ -78,7 +78,7 @@ class LagRecorder:
         }
         by_depth = sorted(
             domain_by_controller,
-            key=lambda controller: len(table.path_of(domain_by_controller[controller]) or ()),
+            key=lambda controller: len(table.get_path(domain_by_controller[controller]) or ()),
         )
         lags = {}
         for controller in by_depth[:MAX_CONTROLLERS]:

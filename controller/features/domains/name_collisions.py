@@ -12,8 +12,8 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import EXISTENCE, NAME_COLLISION, PLACEMENT
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import COLLECTION
-from federation.sync.name_claims import pending_withdrawals, write_withdrawals
-from federation.writes.node_chains import pending_collisions, record_collisions
+from federation.sync.name_claims import find_pending_withdrawals, write_withdrawals
+from federation.writes.node_chains import find_pending_collisions, record_collisions
 
 #: The queue key that stands for all rejected domains.
 DOMAINS = "domains"
@@ -29,12 +29,12 @@ class NameCollisionReconciler(Reconciler[str]):
 
     def _scan_nodes(self) -> Iterator[str | None]:
         """Yields each node whose ID occurs in several domains, and None for every other node."""
-        for _, subject in self.state.subjects_in_all_domains("nodes"):
+        for _, subject in self.state.iter_subjects_in_all_domains("nodes"):
             yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the node and domain IDs whose collision status a commit may have changed."""
-        for key in applied.keys_for(PLACEMENT, EXISTENCE, NAME_COLLISION):
+        for key in applied.select_keys(PLACEMENT, EXISTENCE, NAME_COLLISION):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             if subject.startswith(f"{DOMAINS}/"):
                 self.queue.add(DOMAINS)
@@ -45,7 +45,9 @@ class NameCollisionReconciler(Reconciler[str]):
         """Records a node ID collision, or withdraws the ID claims of rejected domains that have been deleted."""
         if key == DOMAINS:
             own_domain = self.replica.config.controller.domain
-            return write_withdrawals if pending_withdrawals(self.state, own_domain) else None
+            return write_withdrawals if find_pending_withdrawals(self.state, own_domain) else None
         return (
-            partial(record_collisions, subject=key) if pending_collisions(self.state, key) else None
+            partial(record_collisions, subject=key)
+            if find_pending_collisions(self.state, key)
+            else None
         )

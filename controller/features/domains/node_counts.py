@@ -79,7 +79,7 @@ class NodeCountRecorder:
     async def _measure(self, hour: int) -> dict[str, NodeCounts]:
         table, nodes = self._replica.state.authority, self._replica.nodes
         get_codes, totals = nodes.columns.values["domain"].existing_codes, nodes.columns.totals
-        by_depth = sorted(table.records, key=lambda domain: len(table.path_of(domain) or ()))
+        by_depth = sorted(table.records, key=lambda domain: len(table.get_path(domain) or ()))
         measurements = {}
         for domain in by_depth[:MAX_DOMAINS]:
             sums = totals.aggregate_numeric(get_codes(nodes.tree.subtree(domain)))

@@ -34,7 +34,7 @@ from souverix.formatting import enum_field_name
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.certificates import (
     certificate_identity,
-    certificate_key_hash,
+    compute_certificate_key_hash,
     has_tls_key,
     parse_der,
 )
@@ -109,7 +109,7 @@ class ChildRegistration(ServicePart):
             raise InvalidField("spec.parent", f"is {parent}, which has no controller to sync with")
         if child.master_of_record not in (child.controller, *table.controllers_on_path(parent)):
             raise InvalidField("master_of_record", "must be the child or an upstream controller")
-        declare_child(context.write, child, (), table.term_of(parent), context.proposal.wall_ms)
+        declare_child(context.write, child, (), table.get_term(parent), context.proposal.wall_ms)
 
     def _check_matches_registration(
         self, child: DomainDeclaration, request: domain_pb2.RegisterChildRequest
@@ -155,7 +155,7 @@ class ChildRegistration(ServicePart):
             return not any(trust.is_withdrawn(certificate) for trust in ancestor_trust)
 
         position = TreePosition(
-            path=(*(self._state.authority.path_of(parent) or ()), child.domain),
+            path=(*(self._state.authority.get_path(parent) or ()), child.domain),
             roots=tuple(filter(is_active, credentials.roots)),
             known=list(filter(is_active, [*published_certificates, *credentials.ca_chain])),
         )
@@ -206,7 +206,7 @@ def _parse_ca(der: bytes, domain: str) -> x509.Certificate:
 
 def _check_ca_is_known(ca: x509.Certificate, trust: DomainTrust) -> None:
     """Raises `AlreadyExists` if the domain has never had this CA."""
-    if trust.is_foreign_key(certificate_key_hash(ca)):
+    if trust.is_foreign_key(compute_certificate_key_hash(ca)):
         raise AlreadyExists(
             f"{trust.fact.domain} is already registered with a different CA",
             domain=trust.fact.domain,

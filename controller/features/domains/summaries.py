@@ -17,9 +17,9 @@ from controller.readmodel.domain_summaries import (
     SummaryCache,
 )
 from controller.readmodel.subset import build_subset
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.history import conflicts_at
+from controller.rpc.history import read_past_conflicts
 from controller.rpc.scopes import retired_since
 from controller.rpc.selection import NodeSelection, select_nodes
 
@@ -42,15 +42,15 @@ class DomainSummaryBuilder:
             nodes.columns,
             nodes.oldest_reports,
             nodes.tree,
-            current_freshness(replica),
+            get_current_freshness(replica),
             self._cache,
             Counter(key.domain for key in replica.state.conflicts.open_keys),
-            replica.connectivity.backlog_by_domain(),
+            replica.connectivity.get_backlog_by_domain(),
         )
         if not clusters and not getattr(request, "node_filter", ""):
             return summaries
         selection = await select_nodes(
-            replica, request, _domains_to_count(domains, nodes.tree, clusters)
+            replica, request, _find_domains_to_count(domains, nodes.tree, clusters)
         )
         return await _apply_selection(summaries, request, selection, clusters)
 
@@ -65,8 +65,10 @@ class DomainSummaryBuilder:
         replica = self._replica
         tree = DomainTree(replica.state, retired_since(replica.state, request))
         clusters = await self._find_cluster_members(domains, tree, is_visible)
-        selection = await select_nodes(replica, request, _domains_to_count(domains, tree, clusters))
-        state_view = await conflicts_at(replica, lambda _: True, freshness.now_ms)
+        selection = await select_nodes(
+            replica, request, _find_domains_to_count(domains, tree, clusters)
+        )
+        state_view = await read_past_conflicts(replica, lambda _: True, freshness.now_ms)
         conflicts = Counter(key.domain for key in state_view.conflicts.open_keys)
         columns = selection.columns
         if clusters:  # Freshness also depends on the controllers of the cluster members.
@@ -88,7 +90,7 @@ class DomainSummaryBuilder:
         return clusters
 
 
-def _domains_to_count(
+def _find_domains_to_count(
     domains: Sequence[str], tree: DomainTree, clusters: dict[str, ClusterMembers]
 ) -> list[str]:
     """Returns the domains whose nodes are counted: the subtrees of `domains` and the domains of cluster members."""
@@ -115,7 +117,7 @@ async def _apply_selection(
             summaries, columns=nodes, oldest=OldestReports(nodes), cache={}, backlogs={}
         )
     domains = {
-        cluster: _domains_to_count([cluster], summaries.tree, {cluster: clusters[cluster]})
+        cluster: _find_domains_to_count([cluster], summaries.tree, {cluster: clusters[cluster]})
         for cluster in clusters
     }
     return replace(summaries, clusters=by_cluster, cluster_domains=domains)

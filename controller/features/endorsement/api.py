@@ -75,7 +75,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
 
         def decide(context: WriteContext) -> None:
             for entry in request.entries if validate(context.proposal) else ():
-                subject = hardware.entry_subject(entry.fingerprint)
+                subject = hardware.get_entry_subject(entry.fingerprint)
                 if hardware.read_key_entry(context.proposal, domain, subject) != entry:
                     self._write_entry(context, domain, subject, entry)
                     result.changed_count += 1
@@ -115,10 +115,10 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         """Sets `enroll_time` if the TPM has enrolled."""
         located_node = find_node(state_view, f"nodes/{resource.spec.node}", resource.domain)
         if located_node and get_authority_table(state_view).is_within(
-            located_node.home.domain, resource.domain
+            located_node.placement.domain, resource.domain
         ):
             binding = read_active_binding(
-                state_view, located_node.home.domain, located_node.node_id
+                state_view, located_node.placement.domain, located_node.node_id
             )
             if binding and binding.endorsement_key == resource.spec.fingerprint:
                 resource.enroll_time.CopyFrom(binding.time)
@@ -147,7 +147,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
 
     async def _ensure_index(self) -> None:
         if self._unindexed_entries is None:
-            self._unindexed_entries = [*self._state.subjects_in_all_domains(hardware.ENTRIES)]
+            self._unindexed_entries = [*self._state.iter_subjects_in_all_domains(hardware.ENTRIES)]
             self._subscriptions.enter_context(self._replica.changes.listen(self._on_commit))
         while self._unindexed_entries:
             self._index.add(self._state, *self._unindexed_entries.pop())
@@ -155,7 +155,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
                 await asyncio.sleep(0)
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        for key in applied.keys_for(ENDORSEMENT_KEY):
+        for key in applied.select_keys(ENDORSEMENT_KEY):
             self._index.add(self._state, key.domain, key.subject)
 
 

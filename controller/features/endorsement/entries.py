@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.enrollment.hardware import (
+    build_entry_node_spec,
     enrolling_domain,
-    entry_node_spec,
-    entry_subject,
+    get_entry_subject,
     iter_listings,
     read_key_entry,
 )
@@ -62,7 +62,7 @@ class KeyImportValidator(NamedTuple):
         """Returns an error message for each invalid entry, keyed by its index."""
         problems, seen = {}, set[str]()
         for position, entry in enumerate(entries):
-            subject = entry_subject(entry.fingerprint)
+            subject = get_entry_subject(entry.fingerprint)
             try:
                 _validate_fields(entry)
                 if subject in seen or entry.node in seen:
@@ -134,6 +134,6 @@ def _validate_fields(entry: EndorsementKeySpec) -> None:
     if not re.fullmatch("[0-9a-f]{64}", entry.fingerprint):
         raise InvalidField("fingerprint", "must be 64 lower-case hexadecimal digits")
     check_id(entry.node, "node")
-    check_node_spec(entry_node_spec(entry), "entry")
+    check_node_spec(build_entry_node_spec(entry), "entry")
     if entry.ByteSize() > MAX_ENTRY_BYTES:
         raise InvalidField("labels", f"and tags make the entry larger than {MAX_ENTRY_BYTES} bytes")

@@ -28,10 +28,10 @@ from controller.features.enrollment.token_validity import (
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.fleet.enrollment.errors import CaUnavailable, QueueFull
-from controller.fleet.enrollment.stages import EnrollmentStep, stage_at
+from controller.fleet.enrollment.stages import EnrollmentStep, evaluate_stage
 from controller.fleet.log_rollback import restored_incarnation
 from controller.fleet.resource import ResourceKind
-from controller.fleet.state_view import StateView, subject_domains, timestamp
+from controller.fleet.state_view import StateView, get_subject_domains, timestamp
 from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import DOMAIN_KINDS, id_conflict_reason
@@ -47,10 +47,10 @@ from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.writes import generate_id
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.sync.pending_grants import PendingGrants, admit_command, lost_children
+from controller.sync.pending_grants import PendingGrants, admit_command, find_lost_children
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from souverix.agent.v1 import join_pb2
 from souverix.formatting import enum_field_name
 from souverix.join.token import Token
@@ -103,7 +103,7 @@ class _IssuerMethods(ResourceMethods[M]):
         )
 
     def _ca_unavailable_error(self, domain: str) -> CaUnavailable:
-        record = self._state.authority.record_of(domain)
+        record = self._state.authority.get_record(domain)
         if domain == self._own_domain:
             cause = f"the controller for domain {domain} has no CA, so it cannot enroll machines"
             next_step = "add [tls], [ca] and listen.enrollment_address to the controller's configuration file"
@@ -169,7 +169,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             nonlocal is_decided_here
             now_ms = context.proposal.wall_ms
             self._check_quota(domain, now_ms)
-            if spec.HasField("node_spec") and subject_domains(
+            if spec.HasField("node_spec") and get_subject_domains(
                 context.proposal, f"nodes/{spec.node}"
             ):
                 raise AlreadyExists(
@@ -267,7 +267,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         if decrypted_record := decrypt_record(record, self._replica.signer):
             resource.spec.CopyFrom(decrypted_record.spec)
             resource.used_by = decrypted_record.used_by
-        resource.state = tokens.state_at(record, wall_clock_ms())
+        resource.state = tokens.evaluate_state(record, wall_clock_ms())
         if resource.domain == self._own_domain and is_orphaned(
             self._replica.authorizer, record, resource.domain
         ):
@@ -299,11 +299,11 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
 
     def _check_child_id(self, spec: enrollment_pb2.JoinTokenSpec, parent: str) -> None:
         """Raises `AlreadyExists` if a new child's ID is in use, or `WrongState` if the child cannot be replaced."""
-        child, controller = spec.name, controller_id_for_domain(spec.name)
+        child, controller = spec.name, get_controller_id_for_domain(spec.name)
         subject, blocker = f"domains/{child}", find_replacement_blocker(self._state, child, parent)
         lost_controllers = {
             *self._grants.pending(),
-            *(record.controller for record in lost_children(self._replica)),
+            *(record.controller for record in find_lost_children(self._replica)),
         }
         if parent == self._own_domain and controller in lost_controllers:
             raise AlreadyExists(
@@ -376,7 +376,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         """Fills in the node ID, the current stage, and the key and certificate fingerprints."""
         record: enrollments.Record = ENROLLMENT.require(state_view, resource.domain, subject)
         resource.node = record.tpm.node or subject.partition("/")[2]
-        resource.stage = stage_at(record, wall_clock_ms())  # type: ignore[assignment]
+        resource.stage = evaluate_stage(record, wall_clock_ms())  # type: ignore[assignment]
         resource.key_fingerprint = record.key_hash.hex()
         if record.certificate:
             resource.certificate_fingerprint = hashlib.sha256(record.certificate).hexdigest()
@@ -405,7 +405,7 @@ def _check_machine_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
 
 def _check_child_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
     check_id(spec.name, "spec.name")
-    check_id(controller_id_for_domain(spec.name), "spec.name")
+    check_id(get_controller_id_for_domain(spec.name), "spec.name")
     if spec.level and spec.level not in DOMAIN_KINDS:
         raise InvalidField("spec.level", "must be regional, local or autonomous")
     if spec.replace and spec.level:

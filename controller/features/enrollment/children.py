@@ -19,13 +19,13 @@ from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import CaUnavailable, EnrollmentRejected
-from controller.fleet.state_view import StateView, resource_name
+from controller.fleet.state_view import StateView, get_resource_name
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import check_public_key
 from controller.replica.children import (
     build_child_declaration,
-    child_controllers,
+    get_child_controllers,
     id_conflict_reason,
 )
 from controller.replica.directory import ReplicaDirectory
@@ -33,7 +33,7 @@ from controller.replica.replica import Replica
 from controller.sync.links import Links
 from federation.events.aspects import JOIN_TOKEN, KEY_GRANT
 from federation.events.chain import compute_key_id
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from federation.writes.domains import declare_child
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key
@@ -108,7 +108,7 @@ class ChildAdmission:
             else:
                 self._use_token(proposal, token, record, key, request.signing_key, source)
             if replacement is not None:
-                subject = f"controllers/{controller_id_for_domain(spec.name)}"
+                subject = f"controllers/{get_controller_id_for_domain(spec.name)}"
                 key_grant = KEY_GRANT.require(proposal, spec.name, subject)
                 replacement.incarnation = key_grant.first_incarnation
             # Sign before committing, so that a signing failure does not consume the token.
@@ -126,7 +126,7 @@ class ChildAdmission:
         """
         self._replica.require_leader()  # Only the leader has sessions.
         record = self._read_token(self._replica.state, tokens.parse_token(token))
-        driver = self._links.active_sessions().get(controller_id_for_domain(record.used_by))
+        driver = self._links.get_active_sessions().get(get_controller_id_for_domain(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None
 
     def _read_token(self, state_view: StateView, token: tokens.PresentedToken) -> tokens.Record:
@@ -138,21 +138,21 @@ class ChildAdmission:
                 "JOIN_TOKEN_REVOKED",
                 "the token was created with a signing key that this controller no longer has; create "
                 "a new token",
-                subject=resource_name(token.domain, token.subject),
+                subject=get_resource_name(token.domain, token.subject),
             )
         return record
 
     def _require_active_child(self, record: tokens.Record, signing_key: bytes) -> None:
         """Raises `EnrollmentRejected` if the child that used a token has since been removed or had its key revoked."""
         state, domain = self._replica.state, record.used_by
-        if domain not in child_controllers(self._replica.config, state).values():
+        if domain not in get_child_controllers(self._replica.config, state).values():
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
                 f"the token was already used to create domain {domain}, which has since been retired "
                 "or deleted",
                 domain=domain,
             )
-        controller = controller_id_for_domain(domain)
+        controller = get_controller_id_for_domain(domain)
         if state.keys.is_revoked(controller, domain, compute_key_id(signing_key), state.authority):
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
@@ -174,7 +174,7 @@ class ChildAdmission:
         Raises `EnrollmentRejected` if the domain cannot be created or replaced.
         """
         spec, domain, issuer = record.spec, record.spec.name, self._issuer
-        controller, principal = controller_id_for_domain(domain), f"token:{token.id}"
+        controller, principal = get_controller_id_for_domain(domain), f"token:{token.id}"
         certificate = issuer.sign_in_decision(
             _issue_child_ca, issuer, issuer.current_ca(), key, domain
         )
@@ -215,7 +215,7 @@ class ChildAdmission:
         """Adds the new domain to the proposal. Raises `EnrollmentRejected` if its ID is already in use."""
         state, domain = proposal.state, record.spec.name
         reason = id_conflict_reason(
-            state, domain, controller_id_for_domain(domain), self._own_domain
+            state, domain, get_controller_id_for_domain(domain), self._own_domain
         )
         if reason or proposal.siblings(authority_key(domain)):
             raise EnrollmentRejected(
@@ -232,7 +232,7 @@ class ChildAdmission:
             record.spec.reason or "joined with a token",
         )
         write = partial(proposal.write, principal=principal)
-        term = state.authority.term_of(self._own_domain)
+        term = state.authority.get_term(self._own_domain)
         declare_child(write, declaration, [record.certificate], term, proposal.wall_ms)
 
 
@@ -258,7 +258,7 @@ def check_can_delegate(issuer: Issuer, domain: str) -> None:
         ),
     )
     try:
-        child_ca.issue(key.public_key(), Kind.CONTROLLER, controller_id_for_domain(domain), now)
+        child_ca.issue(key.public_key(), Kind.CONTROLLER, get_controller_id_for_domain(domain), now)
         check_constraints(child_ca.certificates, now)
     except TrustError as error:
         raise _delegation_error(issuer, domain, error) from error

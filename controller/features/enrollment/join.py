@@ -43,7 +43,12 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.stages import EnrollmentStage
-from controller.fleet.state_view import exists, find_node_placement, resource_name, subject_domains
+from controller.fleet.state_view import (
+    exists,
+    find_node_placement,
+    get_resource_name,
+    get_subject_domains,
+)
 from controller.fleet.trust import WithdrawnCa
 from controller.fleet.twin.fields import check_id
 from controller.nodelink.agent_keys import (
@@ -67,7 +72,7 @@ from souverix.trust.certificates import check_time, parse_der, to_der
 from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import Ed25519Verifier, public_key_hash
-from souverix.trust.renewal import NONCE_BYTES, pinned_key_message
+from souverix.trust.renewal import NONCE_BYTES, build_pinned_key_message
 from souverix.v1 import audit_pb2
 
 #: Burst size and rate of failed attempts allowed per host. The 256-bit secrets cannot be guessed, so the limit only
@@ -220,7 +225,7 @@ class JoinService(ServicePart):
         with self._limit_failures(caller):
             self._nonces.check(request.nonce, wall_clock_ms())
             self._nonces.mark_used(request.nonce, wall_clock_ms())
-            withdrawn_ca = self._authenticator.withdrawn_issuer(request.certificate)
+            withdrawn_ca = self._authenticator.find_withdrawn_issuer(request.certificate)
             try:
                 client = self._authenticator.authenticate_der(
                     request.certificate,
@@ -324,7 +329,7 @@ class JoinService(ServicePart):
         name, wait until an operator declares that node, and then receive its secrets.
         """
         domain, subject = self._own_domain, f"nodes/{applicant.node}"
-        if subject_domains(proposal, subject):
+        if get_subject_domains(proposal, subject):
             return
         check_can_create_nodes(self._replica)
         principal, proposal_position = f"token:{applicant.token.id}", proposal.mark()
@@ -335,7 +340,7 @@ class JoinService(ServicePart):
         entry = audit_pb2.AuditRecord(
             principal=principal,
             action="node.enrolled",
-            resource=resource_name(domain, subject),
+            resource=get_resource_name(domain, subject),
             source=applicant.source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         )
@@ -389,7 +394,7 @@ def _release_tpm(proposal: Proposal, applicant: TokenApplicant, leaf: x509.Certi
         record = audit_pb2.AuditRecord(
             principal=principal,
             action="node.tpm_released",
-            resource=resource_name(placement.domain, subject),
+            resource=get_resource_name(placement.domain, subject),
             source=applicant.source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details={"endorsement_key": binding.endorsement_key},
@@ -408,7 +413,7 @@ def _build_audit_record(
     return audit_pb2.AuditRecord(
         principal=f"token:{applicant.token.id}",
         action="certificate.enrolled" if is_issued else "enrollment.requested",
-        resource=resource_name(applicant.token.domain, applicant.subject),
+        resource=get_resource_name(applicant.token.domain, applicant.subject),
         source=applicant.source,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         details=details,
@@ -443,7 +448,7 @@ def check_pinned_key(
         or not exists(state, placement.domain, subject)
     ):
         raise _recovery_error(node, "the node has no pinned key")
-    message = pinned_key_message(request.nonce, request.request)
+    message = build_pinned_key_message(request.nonce, request.request)
     if not Ed25519Verifier().verify(agent_key.public_key, message, request.agent_signature):
         raise _recovery_error(node, "the request is not signed with the node's pinned key")
     # An attacker with the CA key could forge a certificate for a different identity type, or one that evades
@@ -454,7 +459,7 @@ def check_pinned_key(
         )
     if not is_bound_to_certificate(state, replica.revocations, placement.domain, node):
         raise _recovery_error(node, "the node's key was pinned for a certificate that is revoked")
-    compromised_ms = withdrawn.earliest_compromise_ms(former_domains.withdrawn_keys().values())
+    compromised_ms = withdrawn.get_earliest_compromise_ms(former_domains.withdrawn_keys().values())
     if compromised_ms is not None and not is_pinned_before(
         state, placement.domain, node, compromised_ms
     ):

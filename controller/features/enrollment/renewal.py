@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from controller.auth.active_calls import ClientRejected
 from controller.auth.caller import Caller
-from controller.auth.client_identity import CertificateAuthenticator, current_client
+from controller.auth.client_identity import CertificateAuthenticator, get_current_client
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import AttemptLimiter
@@ -31,8 +31,8 @@ from souverix.agent.v1 import join_pb2, renewal_pb2
 from souverix.trust.ca import (
     EARLIEST_RENEWAL_FRACTION,
     LEAF_LIFETIMES,
+    compute_renewal_time,
     issue_time,
-    renewal_time,
     verify_csr,
 )
 from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
@@ -68,7 +68,7 @@ class CertificateRenewals:
         A certificate lists only its most recent predecessors, so rapid renewals could be used to escape a revocation.
         """
         certificate = parse_pem(client.leaf)[0]
-        renewable_at = renewal_time(certificate, EARLIEST_RENEWAL_FRACTION)
+        renewable_at = compute_renewal_time(certificate, EARLIEST_RENEWAL_FRACTION)
         if self._issuer.now() < renewable_at and not self._issuer.has_ca_changed_since(certificate):
             raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",
@@ -200,7 +200,7 @@ class RenewalService(ServicePart):
         if self._issuer is None or self._authenticator is None or self._renewals is None:
             raise no_ca_error(self._own_domain)
         client = self._authenticator.authenticate_der(request.certificate)
-        _check_requester(client, current_client())
+        _check_requester(client, get_current_client())
         self._renewals.check_due(client)
         issued_certificate = await self._renewals.issue(
             client,
@@ -298,14 +298,14 @@ class UserRenewal(ServicePart):
         """
         if self._authenticator is None or self._renewals is None:
             raise no_ca_error(self._own_domain)
-        client = current_client()
+        client = get_current_client()
         if client is None or client.identity.kind is not Kind.USER:
             raise EnrollmentRejected(
                 "RENEWAL_NOT_A_USER", f"{caller.principal} did not present a user certificate"
             )
         self._renewals.check_due(client)
         ca_certificates = self._authenticator.trusted_cas(client.domain)
-        lifetime = _renewal_lifetime(
+        lifetime = _get_renewal_lifetime(
             parse_pem(client.leaf)[0], [ca.not_valid_after_utc for ca in ca_certificates]
         )
         issued_certificate = await self._renewals.issue(
@@ -322,7 +322,7 @@ class UserRenewal(ServicePart):
         )
 
 
-def _renewal_lifetime(leaf: x509.Certificate, ca_expiry_times: list[datetime]) -> timedelta:
+def _get_renewal_lifetime(leaf: x509.Certificate, ca_expiry_times: list[datetime]) -> timedelta:
     """Returns a certificate's original lifetime, or the default lifetime if its CA's expiry shortened it."""
     if leaf.not_valid_after_utc in ca_expiry_times:
         return LEAF_LIFETIMES[Kind.USER]

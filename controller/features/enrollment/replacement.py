@@ -22,7 +22,7 @@ from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
 from controller.replica.replica import Replica
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import compute_key_id
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
@@ -34,7 +34,7 @@ from federation.writes.stream_revocation import (
 )
 from souverix.agent.v1 import join_pb2
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.certificates import certificate_key_hash, to_der
+from souverix.trust.certificates import compute_certificate_key_hash, to_der
 from souverix.trust.secret_values import parse_key_domain
 from souverix.v1 import rotation_pb2
 
@@ -45,14 +45,14 @@ MAX_LIST_BYTES = 8 * 1024
 def find_replacement_blocker(state: FederationState, domain: str, parent: str) -> str:
     """Returns the reason why `parent` cannot replace the controller of `domain`, or an empty string if it can."""
     table = state.authority
-    record = table.record_of(domain)
+    record = table.get_record(domain)
     is_child = record is not None and record.parent == parent
     if is_child and domain in table.retired:
         return f"domain {domain} is retired, and its ID cannot be reused"
     if record is None or not is_child or not is_known_domain(state, domain):
         return f"{parent} has no child domain {domain}"
-    if record.controller != controller_id_for_domain(domain):
-        return f"domain {domain} has no controller named {controller_id_for_domain(domain)}"
+    if record.controller != get_controller_id_for_domain(domain):
+        return f"domain {domain} has no controller named {get_controller_id_for_domain(domain)}"
     if not table.is_master_of_record(issuer := table.records[parent].controller, parent):
         return f"only the master-of-record of {parent} may revoke keys; transfer {parent} to {issuer} first"
     return ""
@@ -71,16 +71,16 @@ def write_controller_replacement(
 
     Raises `EnrollmentRejected` if the controller of `domain` cannot be replaced, or has used either key before.
     """
-    state, controller = proposal.state, controller_id_for_domain(domain)
+    state, controller = proposal.state, get_controller_id_for_domain(domain)
     if blocker := find_replacement_blocker(state, domain, proposal.identity.domain):
         raise EnrollmentRejected("REPLACEMENT_REJECTED", blocker, domain=domain)
     trust = read_domain_trust(proposal, domain) or DomainTrust.parse(
         CertificateAuthority(domain=domain)
     )
-    old_cas = (*map(certificate_key_hash, trust.certificates), *trust.withdrawn)
+    old_cas = (*map(compute_certificate_key_hash, trust.certificates), *trust.withdrawn)
     if (
         state.keys.has_key(controller, compute_key_id(signing_key))
-        or certificate_key_hash(ca) in old_cas
+        or compute_certificate_key_hash(ca) in old_cas
     ):
         raise EnrollmentRejected(
             "REPLACEMENT_REJECTED",
@@ -124,14 +124,16 @@ def _replace_cas(
 async def build_key_loss_report(replica: Replica, domain: str) -> join_pb2.Replacement:
     """Lists the secrets and node certificates that depend on the private keys of the controller of `domain`."""
     state, report = replica.state, join_pb2.Replacement()
-    served_domains = state.authority.domains_represented_by(controller_id_for_domain(domain))
-    for subdomain in state.authority.subtree_of(domain):
+    served_domains = state.authority.find_domains_represented_by(
+        get_controller_id_for_domain(domain)
+    )
+    for subdomain in state.authority.list_subtree(domain):
         for secret in secrets_in_domain(state, subdomain):
             if parse_key_domain(secret.key) in served_domains:
                 _append_within_limit(report.lost_secrets, f"{secret.resource}: {secret.field}")
         await asyncio.sleep(0)
     for served_domain in sorted(served_domains):
-        for subject in sorted(state.subjects_of(served_domain, "nodes")):
+        for subject in sorted(state.iter_subjects(served_domain, "nodes")):
             await asyncio.sleep(0)
             state_view, node = StateScan(state), subject.removeprefix("nodes/")
             if not exists(state_view, served_domain, subject):

@@ -10,7 +10,7 @@ from controller.auth.roles import Role
 from controller.fleet import recovery
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.state_view import resource_name
+from controller.fleet.state_view import get_resource_name
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import JOIN_TOKEN
@@ -71,5 +71,5 @@ def check_token_not_invalidated(replica: Replica, token: str) -> None:
     raise EnrollmentRejected(
         "JOIN_TOKEN_REVOKED",
         f"{cause}; create a new token",
-        subject=resource_name(domain, parsed_token.subject),
+        subject=get_resource_name(domain, parsed_token.subject),
     )

@@ -36,9 +36,9 @@ class ParsedTpmClaim:
         try:
             self.message = claim = join_pb2.TpmClaim.FromString(encoded)
         except DecodeError as error:
-            raise _invalid_proof_error("the enrollment claim is malformed") from error
+            raise _build_invalid_proof_error("the enrollment claim is malformed") from error
         if not 0 < len(claim.endorsement_keys) <= MAX_ENDORSEMENT_KEYS:
-            raise _invalid_proof_error(
+            raise _build_invalid_proof_error(
                 f"an enrollment claim must contain 1 to {MAX_ENDORSEMENT_KEYS} endorsement keys"
             )
         self.endorsement_keys = [
@@ -65,7 +65,7 @@ class ParsedTpmClaim:
         """Raises `EnrollmentRejected` unless all keys are in one TPM. The caller checks that the nonce is fresh."""
         secrets = self._derive_secrets(challenge_key, proof.nonce)
         if not hmac.compare_digest(b"".join(proof.activated), b"".join(secrets)):
-            raise _invalid_proof_error(
+            raise _build_invalid_proof_error(
                 "the TPM did not activate the credential for every endorsement key"
             )
         digest = tpm_claim_digest(proof.nonce, self._encoded)
@@ -78,9 +78,9 @@ class ParsedTpmClaim:
                     self.attestation_key, certification.attest, certification.signature
                 )
             except StructureError as error:
-                raise _invalid_proof_error(str(error)) from error
+                raise _build_invalid_proof_error(str(error)) from error
             if (attest.certified_name, attest.extra_data) != (key.name, digest):
-                raise _invalid_proof_error(
+                raise _build_invalid_proof_error(
                     f"the TPM did not certify the {purpose} key for this enrollment"
                 )
 
@@ -93,12 +93,12 @@ class ParsedTpmClaim:
 
 def _parse_key(data: bytes, kind: KeyKind) -> Public:
     if len(data) > MAX_KEY_BYTES:
-        raise _invalid_proof_error(f"a key is larger than {MAX_KEY_BYTES} bytes")
+        raise _build_invalid_proof_error(f"a key is larger than {MAX_KEY_BYTES} bytes")
     try:
         return Public.parse(data).require_kind(kind)
     except StructureError as error:
-        raise _invalid_proof_error(str(error)) from error
+        raise _build_invalid_proof_error(str(error)) from error
 
 
-def _invalid_proof_error(reason: str) -> EnrollmentRejected:
+def _build_invalid_proof_error(reason: str) -> EnrollmentRejected:
     return EnrollmentRejected("TPM_PROOF_INVALID", f"invalid TPM proof: {reason}")

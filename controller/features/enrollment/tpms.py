@@ -34,14 +34,14 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
 from controller.fleet.enrollment.hardware import find_listing, find_manufacturer
-from controller.fleet.enrollment.stages import EnrollmentStage, stage_at
+from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
 from controller.fleet.enrollment.tpm_admission import (
     TpmAdmission,
     TpmAdmissionContext,
     TpmAdmissionDecision,
     TpmApplicant,
 )
-from controller.fleet.state_view import StateView, exists, find_node_placement, resource_name
+from controller.fleet.state_view import StateView, exists, find_node_placement, get_resource_name
 from controller.nodelink.agent_keys import draft_key_release, pinned_key
 from controller.nodelink.links import Links
 from controller.pki.issuing import Issuer
@@ -227,7 +227,7 @@ class TpmEnrollments(ServicePart):
             )
             is_already_queued = (
                 previous_record
-                and stage_at(previous_record, now_ms) is EnrollmentStage.PENDING
+                and evaluate_stage(previous_record, now_ms) is EnrollmentStage.PENDING
                 and select_queue(previous_record) == queue
             )
             if (
@@ -315,7 +315,7 @@ class TpmEnrollments(ServicePart):
             if record.tpm.case == tpm_pb2.TPM_CASE_CLONE and not record.certificate:
                 action = "enrollment.clone_detected"
             entry = _build_audit_record(
-                record, action, resource_name(domain, subject), principal, applicant.source
+                record, action, get_resource_name(domain, subject), principal, applicant.source
             )
             write_audit(proposal, entry, domain=domain)
         return record
@@ -366,7 +366,7 @@ def _write_tpm_binding(
     entry = _build_audit_record(
         decision.record,
         "node.tpm_bound",
-        resource_name(domain, subject),
+        get_resource_name(domain, subject),
         context.principal,
         applicant.source,
     )

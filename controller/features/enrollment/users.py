@@ -13,7 +13,7 @@ from controller.errors.exceptions import JournalClosed
 from controller.features.enrollment.renewal import parse_csr_key
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
-from controller.fleet.state_view import resource_name, timestamp
+from controller.fleet.state_view import get_resource_name, timestamp
 from controller.pki.issuing import Issuer
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
@@ -64,7 +64,7 @@ class UserAdmission:
                 audit = audit_pb2.AuditRecord(
                     principal=f"token:{token.id}",
                     action="certificate.enrolled",
-                    resource=resource_name(domain, token.subject),
+                    resource=get_resource_name(domain, token.subject),
                     source=source,
                     outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
                     details={
@@ -93,7 +93,7 @@ class UserAdmission:
                     f"failed to read the bootstrap token {self._bootstrap_token_path}: {error}"
                 ) from error
             with self._replica.changes.subscribe() as subscription:
-                while self._replica.state.authority.path_of(self._own_domain) is None:
+                while self._replica.state.authority.get_path(self._own_domain) is None:
                     await subscription.next(timeout_s=1.0)
             await journal.submit(partial(self._write_bootstrap_records, record=record))
             self._needs_bootstrap = False
@@ -120,7 +120,7 @@ class UserAdmission:
         audit = audit_pb2.AuditRecord(
             principal=record.create_principal,
             action="administrator.created",
-            resource=resource_name(domain, _FIRST_BINDING),
+            resource=get_resource_name(domain, _FIRST_BINDING),
             source="souverix-controller init",
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details={"member": member},

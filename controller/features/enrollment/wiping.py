@@ -18,7 +18,7 @@ from controller.fleet.lifecycle.decommissioning import decommission_start_ms
 from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revocation.nodes import certificate_owner
-from controller.fleet.state_view import StateView, resource_name
+from controller.fleet.state_view import StateView, get_resource_name
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
@@ -109,7 +109,7 @@ class WipeHandler(ServicePart):
         record = audit_pb2.AuditRecord(
             principal=target.principal,
             action="node.wiped",
-            resource=resource_name(key.domain, key.subject),
+            resource=get_resource_name(key.domain, key.subject),
             source=source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             message=steps[0].reason,
@@ -120,7 +120,7 @@ class WipeHandler(ServicePart):
         """Finds the node that owns a revoked certificate. This controller must be the node's master-of-record."""
         # Accept a withdrawn CA, because the node may have been offline during a rotation, but not a compromised CA,
         # which could forge the confirmation.
-        withdrawn = self._authenticator.withdrawn_issuer(certificate)
+        withdrawn = self._authenticator.find_withdrawn_issuer(certificate)
         former_ca = (
             withdrawn.certificate if withdrawn and withdrawn.compromised_ms is None else None
         )
@@ -134,10 +134,12 @@ class WipeHandler(ServicePart):
             raise _no_wipe_error(client.principal)
         node = find_node(state_view, f"nodes/{client.identity.name}")
         own_id = self._replica.config.controller.id
-        if node is None or not self._state.authority.is_master_of_record(own_id, node.home.domain):
+        if node is None or not self._state.authority.is_master_of_record(
+            own_id, node.placement.domain
+        ):
             raise _no_wipe_error(client.principal)
         # A user, or a node in another domain, can have a certificate with the same name.
-        if certificate_owner(state_view, node.home.domain, node.subject) != (
+        if certificate_owner(state_view, node.placement.domain, node.subject) != (
             client.principal,
             client.identity.domain,
         ):
@@ -147,8 +149,8 @@ class WipeHandler(ServicePart):
         )
         return _WipeTarget(
             client.principal,
-            Key(node.home.domain, node.subject, LIFECYCLE),
-            f"{node.home.domain}/{node.subject}/{start_ms}",
+            Key(node.placement.domain, node.subject, LIFECYCLE),
+            f"{node.placement.domain}/{node.subject}/{start_ms}",
             client,
         )
 

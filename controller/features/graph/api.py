@@ -18,7 +18,7 @@ from controller.features.graph.health import fill_health
 from controller.features.graph.reads import GraphReader
 from controller.features.graph.watches import GraphWatch
 from controller.fleet.edges import (
-    declared_edge,
+    get_declared_edge,
     load_declared_edges,
 )
 from controller.fleet.resource import ResourceKind
@@ -26,9 +26,13 @@ from controller.fleet.state_view import StateView, committed_state, find_node_pl
 from controller.fleet.twin.fields import check_relationship
 from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints
 from controller.readmodel.domain_summaries import DomainTree
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.history import all_records_at, freshness_at, parse_as_of_time_ms
+from controller.rpc.history import (
+    compute_past_freshness,
+    parse_as_of_time_ms,
+    read_all_past_records,
+)
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.rules.checks import endpoint_domains
 from controller.rpc.scopes import DomainScope
@@ -69,7 +73,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         check_relationship(request.spec)
         resolved_request = graph_pb2.CreateRelationshipRequest()
         resolved_request.CopyFrom(request)
-        resolved_request.domain = request.domain or _owning_domain(self._state, request.spec)
+        resolved_request.domain = request.domain or _find_owning_domain(self._state, request.spec)
         resolved_request.relationship_id = request.relationship_id or generated_id(request.spec)
         return await super().create(resolved_request, caller)
 
@@ -77,7 +81,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, resource: graph_pb2.Relationship, state_view: StateView, subject: str
     ) -> None:
         """Sets the relationship's health."""
-        edge = declared_edge(state_view, resource.domain, subject)
+        edge = get_declared_edge(state_view, resource.domain, subject)
         # Anyone who can read the edge may see its health, even if an endpoint has moved out of the edge's domain.
         condition = (
             self._create_reader(is_always_visible).evaluator.evaluate(edge)
@@ -111,22 +115,22 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             # A resumed watch must also report deleted edges, which are no longer in the index.
             return super().candidates(request, scope)
         edges = self._index.edges()
-        names = {edge.relationship for edge in (*edges.out_of(vertex), *edges.into(vertex))}
+        names = {edge.relationship for edge in (*edges.list_outgoing(vertex), *edges.into(vertex))}
         return sorted(name for name in names if scope.covers(name.split("/")[1]))
 
     async def get_graph(
         self, request: graph_pb2.GetGraphRequest, caller: Caller
     ) -> graph_pb2.GetGraphResponse:
         """Returns the subgraph around a vertex, optionally as of an earlier time."""
-        can_view = self._replica.authorizer.visibility_for(caller)
+        can_view = self._replica.authorizer.build_visibility_predicate(caller)
         if not request.HasField("as_of_time"):
             return (await self._create_filtered_reader(request, can_view)).get_graph(request)
         time_ms, domain = parse_as_of_time_ms(request), self._vertex_domain(request.root)
         domains = DomainTree(self._state, domains_retired_after(self._state, time_ms)).subtree(
             domain
         )
-        state_view = await all_records_at(self._replica, domains, time_ms)
-        freshness = freshness_at(self._replica, state_view, time_ms)
+        state_view = await read_all_past_records(self._replica, domains, time_ms)
+        freshness = compute_past_freshness(self._replica, state_view, time_ms)
         nodes = await self._apply_node_filter(request, domains, can_view)
         reader = GraphReader(
             state_view, load_declared_edges(state_view), freshness, can_view, nodes=nodes
@@ -137,13 +141,16 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.GetGroupedGraphRequest, caller: Caller
     ) -> graph_pb2.GetGroupedGraphResponse:
         """Returns a subtree's graph with similar nodes grouped, optionally as of an earlier time."""
-        replica, can_view = self._replica, self._replica.authorizer.visibility_for(caller)
+        replica, can_view = (
+            self._replica,
+            self._replica.authorizer.build_visibility_predicate(caller),
+        )
         request.domain = request.domain or replica.config.controller.domain
         domains = DomainScope(replica, request).domains()
         if request.HasField("as_of_time"):
-            state_view = await all_records_at(replica, domains, parse_as_of_time_ms(request))
+            state_view = await read_all_past_records(replica, domains, parse_as_of_time_ms(request))
             nodes = await select_nodes(replica, request, domains)
-            freshness = freshness_at(replica, state_view, parse_as_of_time_ms(request))
+            freshness = compute_past_freshness(replica, state_view, parse_as_of_time_ms(request))
             reader, pending = (
                 GraphReader(state_view, load_declared_edges(state_view), freshness, can_view),
                 0,
@@ -161,7 +168,9 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Streams the subgraph around a vertex, followed by its changes."""
         create_reader = partial(
-            self._create_filtered_reader, request, self._replica.authorizer.visibility_for(caller)
+            self._create_filtered_reader,
+            request,
+            self._replica.authorizer.build_visibility_predicate(caller),
         )
         async for response in GraphWatch(create_reader, self._change_marker, request).stream(
             request.resume_token
@@ -172,17 +181,17 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.GetImpactRequest, caller: Caller
     ) -> graph_pb2.GetImpactResponse:
         """Returns the vertices that would be affected if a vertex failed."""
-        return self._create_reader(self._replica.authorizer.visibility_for(caller)).get_impact(
-            request
-        )
+        return self._create_reader(
+            self._replica.authorizer.build_visibility_predicate(caller)
+        ).get_impact(request)
 
     async def find_paths(
         self, request: graph_pb2.FindPathsRequest, caller: Caller
     ) -> graph_pb2.FindPathsResponse:
         """Returns paths between two vertices."""
-        return self._create_reader(self._replica.authorizer.visibility_for(caller)).find_paths(
-            request
-        )
+        return self._create_reader(
+            self._replica.authorizer.build_visibility_predicate(caller)
+        ).find_paths(request)
 
     async def _apply_node_filter(
         self, request: Any, domains: Iterable[str], can_view: DomainVisibility
@@ -200,9 +209,9 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     def _create_reader(
         self, can_view: DomainVisibility, nodes: NodeSelection | None = None
     ) -> GraphReader:
-        freshness = current_freshness(self._replica)
+        freshness = get_current_freshness(self._replica)
         return GraphReader(
-            self._state, self._index.edges(), freshness, can_view, self._lagging_peers(), nodes
+            self._state, self._index.edges(), freshness, can_view, self._find_lagging_peers(), nodes
         )
 
     def _vertex_domain(self, vertex: str) -> str:
@@ -212,15 +221,15 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             placement = find_node_placement(self._state, vertex)
             return placement.domain if placement is not None else ""
         if collection == CONTROLLERS:
-            return min(self._state.authority.domains_represented_by(vertex_id), default="")
+            return min(self._state.authority.find_domains_represented_by(vertex_id), default="")
         return vertex_id or self._replica.config.controller.domain
 
     def _change_marker(self) -> Hashable:
         """Returns a value that changes on every commit and whenever a sync session changes state."""
         sessions = frozenset((peer.controller, peer.phase) for peer in self._peers())
-        return self._replica.state.next_offset, sessions, self._lagging_peers()
+        return self._replica.state.next_offset, sessions, self._find_lagging_peers()
 
-    def _lagging_peers(self) -> frozenset[str]:
+    def _find_lagging_peers(self) -> frozenset[str]:
         return frozenset(
             peer.controller
             for peer in self._peers()
@@ -238,7 +247,7 @@ def generated_id(spec: graph_pb2.RelationshipSpec) -> str:
     return f"r-{hashlib.sha256(preimage).hexdigest()[:GENERATED_ID_DIGITS]}"
 
 
-def _owning_domain(state_view: StateView, spec: graph_pb2.RelationshipSpec) -> str:
+def _find_owning_domain(state_view: StateView, spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the domain that should store a relationship. Raises `NotFound` if an endpoint is unknown."""
     try:
         start_domain, end_domain = endpoint_domains(state_view, spec)

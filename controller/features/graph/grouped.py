@@ -66,7 +66,7 @@ class GroupedGraph:
         self._reader, self._nodes = reader, nodes
         self._budget = PageBudget()
         self.reply = graph_pb2.GetGroupedGraphResponse(
-            as_of_time=nodes.freshness.oldest_as_of(domains)
+            as_of_time=nodes.freshness.find_oldest_as_of_time(domains)
         )
         self.vertices: dict[str, graph_pb2.Vertex] = {}
         #: Maps each group, relay and controller to its upstream relay or controller.
@@ -202,7 +202,7 @@ class GroupedGraph:
         included_vertices = {make_vertex_name(DOMAINS, domain) for domain in domains}
         included_vertices.update(columns.subjects(rows[self._nodes.mask[rows]]))
         for vertex in sorted(included_vertices):
-            yield from declared_edges.out_of(vertex)
+            yield from declared_edges.list_outgoing(vertex)
             yield from (
                 edge for edge in declared_edges.into(vertex) if edge.start not in included_vertices
             )

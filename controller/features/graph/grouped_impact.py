@@ -30,7 +30,7 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     group_by_node = {end: group for end, group in vertex_by_endpoint.items() if group_sizes[group]}
     group_sizes.subtract(group_by_node.values())
     uplinks = graph.uplinks | {node: graph.uplinks[group] for node, group in group_by_node.items()}
-    failing_vertices = graph.topology.failure_group(vertex)
+    failing_vertices = graph.topology.get_failure_group(vertex)
     failing_vertices |= {
         name
         for name, message in graph.vertices.items()

@@ -17,7 +17,7 @@ from controller.fleet.state_view import (
     StateView,
     committed_state,
     get_authority_table,
-    subject_domains,
+    get_subject_domains,
     timestamp,
 )
 from controller.fleet.twin.freshness import Freshness
@@ -105,7 +105,7 @@ class EdgeEvaluator:
             is_inherited = not get_authority_table(self.state_view).is_within(
                 declaring_domain(edge), self.freshness.own_domain
             )
-            if is_inherited and not subject_domains(
+            if is_inherited and not get_subject_domains(
                 self.state_view, vertex
             ):  # The vertex may be in a sibling domain.
                 return HealthCondition(
@@ -115,14 +115,16 @@ class EdgeEvaluator:
                 HealthState.DOWN, f"{vertex} was deleted or is unknown to this controller"
             )
         if not vertex.startswith(f"{NODES}/"):
-            return self._unreachable_condition(vertex, parse_vertex_id(vertex)) or HEALTHY
+            return self._build_unreachable_condition(vertex, parse_vertex_id(vertex)) or HEALTHY
         domain = self.topology.vertex_domain(vertex)
         phase = LIFECYCLE.read(self.state_view, domain, vertex)
         if phase is not None and phase.phase in _OUT_OF_SERVICE:
             return HealthCondition(HealthState.DOWN, f"{vertex} is {_OUT_OF_SERVICE[phase.phase]}")
-        return self._unreachable_condition(vertex, domain) or self._node_condition(vertex, domain)
+        return self._build_unreachable_condition(vertex, domain) or self._build_node_condition(
+            vertex, domain
+        )
 
-    def _node_condition(self, vertex: str, domain: str) -> HealthCondition:
+    def _build_node_condition(self, vertex: str, domain: str) -> HealthCondition:
         """Derives a node's condition from its connectivity and its last report.
 
         An autonomous node has unknown health, because it may still serve traffic without its controller.
@@ -147,7 +149,7 @@ class EdgeEvaluator:
     def _uplink_condition(self, node: str) -> HealthCondition:
         """Returns the condition of the edge from a node to its relay or controller."""
         domain = self.topology.vertex_domain(node)
-        unreachable = self._unreachable_condition(node, domain)
+        unreachable = self._build_unreachable_condition(node, domain)
         if unreachable is not None:
             return unreachable
         mode, since_ms = self._read_mode(node, domain)
@@ -169,15 +171,15 @@ class EdgeEvaluator:
         )
         reporter, peer = (parent, child) if is_downstream else (child, parent)
         if reporter != local_controller:
-            unreachable = self._unreachable_condition(
+            unreachable = self._build_unreachable_condition(
                 f"{CONTROLLERS}/{reporter}", parent_domain if is_downstream else domain
             )
             if unreachable is not None:
                 return unreachable
-        since_ms = self.freshness.link_down_since_ms(Hop(reporter, peer, domain))
+        since_ms = self.freshness.get_link_down_since_ms(Hop(reporter, peer, domain))
         if (
             since_ms is not None
-            and self.freshness.link_schedule(Hop(reporter, peer, domain)) is None
+            and self.freshness.get_link_schedule(Hop(reporter, peer, domain)) is None
         ):
             return HealthCondition(
                 HealthState.DOWN, f"{reporter} is disconnected from {peer}", since_ms
@@ -186,7 +188,7 @@ class EdgeEvaluator:
             return HealthCondition(HealthState.DEGRADED, f"sync with {peer} is lagging")
         return HEALTHY
 
-    def _unreachable_condition(self, vertex: str, domain: str) -> HealthCondition | None:
+    def _build_unreachable_condition(self, vertex: str, domain: str) -> HealthCondition | None:
         """Returns an UNKNOWN condition if the domain's controller is unreachable, and None otherwise."""
         since_ms = self.freshness.unreachable_since_ms(domain)
         if since_ms is None:

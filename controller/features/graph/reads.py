@@ -21,7 +21,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import DeclaredEdges
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.state_view import StateView, timestamp
-from controller.fleet.twin.connectivity import controller_mode, current_node_mode
+from controller.fleet.twin.connectivity import controller_mode, get_current_node_mode
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.vertices import (
     COLLECTIONS,
@@ -35,7 +35,7 @@ from controller.fleet.vertices import (
     make_vertex_name,
     parse_vertex_id,
 )
-from controller.rpc.paging import Page, PageBudget, invalid_token_error, parse_page
+from controller.rpc.paging import Page, PageBudget, build_invalid_token_error, parse_page
 from controller.rpc.selection import NodeSelection
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC
@@ -108,7 +108,7 @@ class GraphReader:
             end += 1
         if end < len(neighborhood.vertices):
             reply.next_page_token = page.token(str(end))
-        self._fill_as_of(reply, neighborhood.vertices[start:end])
+        self._fill_as_of_time(reply, neighborhood.vertices[start:end])
         return reply
 
     def snapshot(self, request: Any, max_vertices: int, max_edges: int) -> GraphSnapshot:
@@ -126,7 +126,7 @@ class GraphReader:
             edge_message = graph_pb2.Edge()
             self._fill_edge(edge_message, edge)
             snapshot.edges[edge] = edge_message
-        self._fill_as_of(snapshot.bookmark, neighborhood.vertices)
+        self._fill_as_of_time(snapshot.bookmark, neighborhood.vertices)
         return snapshot
 
     def _neighborhood(self, request: Any, limit: int = MAX_VERTICES) -> tuple[Neighborhood, bool]:
@@ -160,7 +160,7 @@ class GraphReader:
         self._require_vertex(request.vertex, "vertex")
         depth = _parse_limit(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
         types = _parse_edge_types(request.edge_types, DEPENDENCY_TYPES, DEPENDENCY_TYPES)
-        failing_vertices = self.topology.failure_group(request.vertex)
+        failing_vertices = self.topology.get_failure_group(request.vertex)
         impacts: list[tuple[EdgeType, AffectedVertex]] = []
         is_truncated = False
         for edge_type in types:
@@ -189,7 +189,7 @@ class GraphReader:
             )
         if end < len(impacts):
             reply.next_page_token = page.token(str(end))
-        self._fill_as_of(
+        self._fill_as_of_time(
             reply, [request.vertex, *(dependent.vertex for _, dependent in page_impacts)]
         )
         return reply
@@ -267,7 +267,7 @@ class GraphReader:
 
     def _fill_node(self, message: graph_pb2.Vertex, vertex: str) -> None:
         domain = message.domain
-        mode = current_node_mode(self._state_view, domain, vertex, self._freshness)
+        mode = get_current_node_mode(self._state_view, domain, vertex, self._freshness)
         if int(mode) in set(map(int, Mode)):
             message.mode = mode
         spec = NODE_SPEC.read(self._state_view, domain, vertex)
@@ -289,7 +289,7 @@ class GraphReader:
         if condition is not None:
             fill_health(message.health, condition)
 
-    def _fill_as_of(self, reply: Any, vertices: Iterable[str]) -> None:
+    def _fill_as_of_time(self, reply: Any, vertices: Iterable[str]) -> None:
         """Sets `as_of_time` to the time of the least recently synced domain among the vertices."""
         topology = self.topology
         domains = {
@@ -298,7 +298,7 @@ class GraphReader:
             else topology.vertex_domain(vertex)
             for vertex in vertices
         }
-        oldest = self._freshness.oldest_as_of(domain for domain in domains if domain)
+        oldest = self._freshness.find_oldest_as_of_time(domain for domain in domains if domain)
         if oldest is not None:
             reply.as_of_time.CopyFrom(oldest)
 
@@ -311,7 +311,7 @@ def propagates_failure(vertex: str) -> bool:
 def _page_offset(page: Page) -> int:
     """Returns the page's offset into the full result, which is recomputed for every page. Raises `InvalidWrite`."""
     if page.after and not (page.after.isdecimal() and page.after.isascii()):
-        raise invalid_token_error()
+        raise build_invalid_token_error()
     return min(int(page.after or 0), len(DEPENDENCY_TYPES) * MAX_VERTICES)
 
 

@@ -16,7 +16,7 @@ from controller.fleet.state_view import (
     StateView,
     committed_state,
     get_authority_table,
-    subject_domains,
+    get_subject_domains,
 )
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.node import LocatedNode, find_node
@@ -79,7 +79,7 @@ class FleetTopology:
             located_node = find_node(self._state_view, vertex)
             self._nodes[vertex] = (
                 located_node
-                if located_node is not None and self._can_view(located_node.home.domain)
+                if located_node is not None and self._can_view(located_node.placement.domain)
                 else None
             )
         return self._nodes[vertex]
@@ -108,7 +108,7 @@ class FleetTopology:
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             located_node = self.node(vertex)
-            return located_node.home.domain if located_node is not None else ""
+            return located_node.placement.domain if located_node is not None else ""
         if collection == CONTROLLERS:
             served_domains = self._domains_by_controller.get(vertex_id)
             return min(served_domains) if served_domains else ""
@@ -141,7 +141,7 @@ class FleetTopology:
 
     def outgoing(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that start at a vertex."""
-        yield from self.filter_visible(self.declared.out_of(vertex), types)
+        yield from self.filter_visible(self.declared.list_outgoing(vertex), types)
         collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection == DOMAINS:
             yield from self._containment_edges(vertex, vertex_id)
@@ -189,7 +189,7 @@ class FleetTopology:
         """
         edge_domain = declaring_domain(edge)
         for end in (edge.start, edge.end):
-            domains = subject_domains(self._state_view, end)
+            domains = get_subject_domains(self._state_view, end)
             if domains and not any(
                 self._authority.is_within(domain, edge_domain) for domain in domains
             ):
@@ -200,7 +200,7 @@ class FleetTopology:
         record = self._authority.records.get(domain)
         if record is not None and record.controller:
             yield Edge(vertex, make_vertex_name(CONTROLLERS, record.controller), EdgeType.CONTAINS)
-        for child in self._child_domains(domain):
+        for child in self._get_child_domains(domain):
             yield Edge(vertex, make_vertex_name(DOMAINS, child), EdgeType.CONTAINS)
         for located_node in self.nodes_in(domain):
             yield Edge(vertex, located_node.subject, EdgeType.CONTAINS)
@@ -210,17 +210,17 @@ class FleetTopology:
         if not self._can_view(domain):
             return
         subjects = nsmallest(
-            MAX_NODES_READ + 1, committed_state(self._state_view).subjects_of(domain, NODES)
+            MAX_NODES_READ + 1, committed_state(self._state_view).iter_subjects(domain, NODES)
         )
         if len(subjects) > MAX_NODES_READ:
             self.truncated = True
             subjects.pop()
         for subject in subjects:
             located_node = self.node(subject)
-            if located_node is not None and located_node.home.domain == domain:
+            if located_node is not None and located_node.placement.domain == domain:
                 yield located_node
 
-    def _child_domains(self, domain: str) -> list[str]:
+    def _get_child_domains(self, domain: str) -> list[str]:
         return sorted(
             child
             for child in self._children.get(domain, ())
@@ -229,7 +229,9 @@ class FleetTopology:
 
     def last_relay(self, located_node: LocatedNode) -> str:
         """Returns the ID of the relay through which a node last connected, or an empty string if there was none."""
-        link = LINK_STATE.read(self._state_view, located_node.home.domain, located_node.subject)
+        link = LINK_STATE.read(
+            self._state_view, located_node.placement.domain, located_node.subject
+        )
         relay: str = link.relay if link is not None else ""
         return relay
 
@@ -242,7 +244,7 @@ class FleetTopology:
             relay = self.last_relay(located_node)
             if relay and relay != vertex_id:
                 return make_vertex_name(NODES, relay)
-            controller = self.serving_controller(located_node.home.domain)[1]
+            controller = self.serving_controller(located_node.placement.domain)[1]
             return make_vertex_name(CONTROLLERS, controller) if controller else ""
         if collection == CONTROLLERS and vertex_id in self._domains_by_controller:
             record = self._authority.records[min(self._domains_by_controller[vertex_id])]
@@ -258,35 +260,35 @@ class FleetTopology:
         elif collection == NODES and self._is_relay(vertex):
             located_node = self.node(vertex)
             if located_node is not None:
-                serving = self.serving_controller(located_node.home.domain)[0]
-                for candidate in self._nodes_served_by(serving):
+                serving = self.serving_controller(located_node.placement.domain)[0]
+                for candidate in self._iter_nodes_served_by(serving):
                     if self.last_relay(candidate) == vertex_id:
                         yield candidate.subject
 
     def _direct_dependents(self, domain: str, controller: str) -> Iterator[str]:
         """Yields the child controllers of `controller`, followed by its nodes that do not use a relay."""
-        for child in self._child_controller_domains(domain):
+        for child in self._iter_child_controller_domains(domain):
             child_controller = self._authority.records[child].controller
             if child_controller != controller:
                 yield make_vertex_name(CONTROLLERS, child_controller)
-        for located_node in self._nodes_served_by(domain):
+        for located_node in self._iter_nodes_served_by(domain):
             if not self.last_relay(located_node):
                 yield located_node.subject
 
-    def _nodes_served_by(self, domain: str) -> Iterator[LocatedNode]:
+    def _iter_nodes_served_by(self, domain: str) -> Iterator[LocatedNode]:
         """Yields the nodes of a domain and of all descendant domains that share its controller."""
         yield from self.nodes_in(domain)
-        for child in self._child_domains(domain):
+        for child in self._get_child_domains(domain):
             if not self._authority.records[child].controller:
-                yield from self._nodes_served_by(child)
+                yield from self._iter_nodes_served_by(child)
 
-    def _child_controller_domains(self, domain: str) -> Iterator[str]:
+    def _iter_child_controller_domains(self, domain: str) -> Iterator[str]:
         """Yields the closest descendant domains that have their own controller."""
-        for child in self._child_domains(domain):
+        for child in self._get_child_domains(domain):
             if self._authority.records[child].controller:
                 yield child
             else:
-                yield from self._child_controller_domains(child)
+                yield from self._iter_child_controller_domains(child)
 
     def _trust_domain(self, collection: str, vertex_id: str) -> str:
         """Returns a domain's trust domain or, for a trust domain, the trust domain that granted its key."""
@@ -305,7 +307,7 @@ class FleetTopology:
         yield Edge(make_vertex_name(DOMAINS, domain), vertex, EdgeType.TRUST)
         queue = [domain]
         for current_domain in queue:
-            for child in self._child_domains(current_domain):
+            for child in self._get_child_domains(current_domain):
                 if self._authority.records[child].controller:
                     yield Edge(make_vertex_name(TRUST_DOMAINS, child), vertex, EdgeType.TRUST)
                 else:
@@ -316,12 +318,12 @@ class FleetTopology:
         located_node = self.node(vertex)
         if located_node is None:
             return False
-        spec = NODE_SPEC.read(self._state_view, located_node.home.domain, vertex)
+        spec = NODE_SPEC.read(self._state_view, located_node.placement.domain, vertex)
         return spec is not None and spec.kind == node_pb2.NODE_KIND_RELAY
 
     # Vertices that fail together.
 
-    def failure_group(self, vertex: str) -> set[str]:
+    def get_failure_group(self, vertex: str) -> set[str]:
         """Returns the vertices that fail together with `vertex`, including `vertex` itself.
 
         For a domain, these are the domains and controllers in its subtree, and any of their nodes that a declared edge
@@ -331,7 +333,7 @@ class FleetTopology:
             return {vertex}
         table = self._authority
         failing_vertices = {vertex}
-        for domain in table.subtree_of(parse_vertex_id(vertex)):
+        for domain in table.list_subtree(parse_vertex_id(vertex)):
             failing_vertices.add(make_vertex_name(DOMAINS, domain))
             record = table.records.get(domain)
             if record is not None and record.controller:

@@ -19,12 +19,12 @@ from controller.fleet.commands.decommission_steps import (
     extract_evidence,
 )
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import command_subject, get_delivery
+from controller.fleet.commands.messages import get_command_subject, get_delivery
 from controller.fleet.lifecycle.decommissioning import decommission_start_ms, next_step
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revocation.nodes import build_node_revocation
-from controller.fleet.state_view import StateView, find_conflicted_aspects, resource_name
+from controller.fleet.state_view import StateView, find_conflicted_aspects, get_resource_name
 from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import COMMAND, LIFECYCLE
@@ -65,7 +65,7 @@ class DecommissionReconciler(Reconciler[str]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the nodes whose lifecycle state a commit changed."""
-        for key in applied.keys_for(LIFECYCLE):
+        for key in applied.select_keys(LIFECYCLE):
             self.queue.add(key.subject)
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -83,9 +83,9 @@ class DecommissionReconciler(Reconciler[str]):
     def _plan_action(self, state_view: StateView, subject: str) -> _DecommissionAction | None:
         """Returns the next action, or None if progress depends on the node, a user or another controller."""
         location = find_node(state_view, subject)
-        if location is None or not self.has_authority(location.home.domain):
+        if location is None or not self.has_authority(location.placement.domain):
             return None
-        key = Key(location.home.domain, subject, LIFECYCLE)
+        key = Key(location.placement.domain, subject, LIFECYCLE)
         step = next_step(key.read(state_view))
         if step is None or find_conflicted_aspects(state_view, [(key, state_view.siblings(key))]):
             return None
@@ -104,7 +104,10 @@ class DecommissionReconciler(Reconciler[str]):
         if not can_revoke or not self.replica.revocations.has_capacity(*revocation_key[:2]):
             return None
         return _DecommissionAction(
-            key, (revocation_key, spec), step, {"revocation": resource_name(*revocation_key[:2])}
+            key,
+            (revocation_key, spec),
+            step,
+            {"revocation": get_resource_name(*revocation_key[:2])},
         )
 
     def _plan_node_step(
@@ -118,7 +121,7 @@ class DecommissionReconciler(Reconciler[str]):
         command = build_step_command(
             node, step, start_ms, self.controller_id, self.replica.steady_clock.now_ms()
         )
-        command_key = Key(key.domain, command_subject(command.command_id), COMMAND)
+        command_key = Key(key.domain, get_command_subject(command.command_id), COMMAND)
         if state_view.winner(command_key) is None:
             return _DecommissionAction(key, (command_key, command), None, {})
         delivery = get_delivery(state_view, DeliveryTarget(key.domain, command.command_id, node))
@@ -137,7 +140,7 @@ class DecommissionReconciler(Reconciler[str]):
             return
         record = audit_pb2.AuditRecord(
             action="node.decommission_step",
-            resource=resource_name(action.lifecycle.domain, subject),
+            resource=get_resource_name(action.lifecycle.domain, subject),
             reason=lifecycle_pb2.DecommissionStep.Name(action.step),
             details=action.evidence,
         )

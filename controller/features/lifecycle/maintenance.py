@@ -31,7 +31,7 @@ class MaintenanceExpiry(Reconciler[Key]):
 
     def _scan_nodes(self) -> Iterator[Key | None]:
         state = self.state
-        for domain, subject in state.subjects_in_all_domains("nodes"):
+        for domain, subject in state.iter_subjects_in_all_domains("nodes"):
             can_expire = may_have_flags(state, domain, subject, EXPIRES)
             yield Key(domain, subject, LIFECYCLE) if can_expire else None
 
@@ -39,7 +39,7 @@ class MaintenanceExpiry(Reconciler[Key]):
         """Queues the nodes whose lifecycle state changed, and rescans all nodes if authority changed."""
         if applied.authority_changed:
             self.enqueue_initial()
-        for key in applied.keys_for(LIFECYCLE):
+        for key in applied.select_keys(LIFECYCLE):
             self.queue.add(key)
 
     async def reconcile(self, key: Key) -> ReconcileResult:

@@ -15,7 +15,7 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.domain_rules import effective_quarantine_rules
+from controller.fleet.domain_rules import get_effective_quarantine_rules
 from controller.fleet.lifecycle.evidence import CURRENT_REPORT_MODES, read_lifecycle_evidence
 from controller.fleet.lifecycle.quarantine import (
     SERVING_STAGES,
@@ -112,7 +112,7 @@ class QuarantineReconciler(Reconciler[str]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Invalidates the cached quarantine rules if a domain spec or authority record changed."""
-        if applied.authority_changed or applied.keys_for(DOMAIN_SPEC):
+        if applied.authority_changed or applied.select_keys(DOMAIN_SPEC):
             self._rules = None
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -128,7 +128,7 @@ class QuarantineReconciler(Reconciler[str]):
         if self._rules is None:
             domains = filter(self.has_authority, self.state.authority.records)
             domain_rules = (
-                (domain, effective_quarantine_rules(self.state, domain)) for domain in domains
+                (domain, get_effective_quarantine_rules(self.state, domain)) for domain in domains
             )
             self._rules = {domain: rules for domain, rules in domain_rules if rules is not None}
         if not self._rules:
@@ -163,10 +163,10 @@ class QuarantineReconciler(Reconciler[str]):
     ) -> tuple[Key, TransitionRequest] | None:
         """Returns a node's lifecycle key and quarantine transition, or None if it should not be quarantined."""
         location, breach = find_node(state_view, subject), self._overdue_breaches.get(subject)
-        if location is None or breach is None or not self.has_authority(location.home.domain):
+        if location is None or breach is None or not self.has_authority(location.placement.domain):
             return None
-        key = Key(location.home.domain, subject, LIFECYCLE)
-        rules = effective_quarantine_rules(state_view, key.domain)
+        key = Key(location.placement.domain, subject, LIFECYCLE)
+        rules = get_effective_quarantine_rules(state_view, key.domain)
         now_ms = wall_clock_ms()
         evidence = read_lifecycle_evidence(
             state_view, key.domain, subject, self.replica.histories.get_transitions, now_ms

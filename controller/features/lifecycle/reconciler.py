@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from controller.fleet.lifecycle.evidence import (
     REPORTED_WITHIN_MS,
+    find_pending_transition,
     immediate_transitions,
     is_stable,
-    pending_transition,
     read_lifecycle_evidence,
     will_report_become_current,
 )
@@ -83,7 +83,7 @@ class LifecycleReconciler(Reconciler[str]):
             self._refresh_domains()
         self.queue.add_all(
             subject
-            for domain, subject, _ in applied.keys_for(*TRIGGER_ASPECTS)
+            for domain, subject, _ in applied.select_keys(*TRIGGER_ASPECTS)
             if domain in self._domains
             and subject.startswith("nodes/")
             and self._needs_evaluation(domain, subject)
@@ -111,7 +111,7 @@ class LifecycleReconciler(Reconciler[str]):
         self._domains = domains
 
     def _scan_nodes(self, domain: str) -> Iterator[str | None]:
-        for subject in self.state.subjects_of(domain, "nodes"):
+        for subject in self.state.iter_subjects(domain, "nodes"):
             yield subject if may_have_flags(self.state, domain, subject, MAY_TRANSITION) else None
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -151,7 +151,7 @@ class LifecycleReconciler(Reconciler[str]):
         automation = self._domain_automation.get(domain, self._default_automation)
         if transitions := immediate_transitions(evidence, automation):
             return transitions
-        pending = pending_transition(evidence, automation)
+        pending = find_pending_transition(evidence, automation)
         if pending is None:
             self._timers.pop(subject, None)
             return REPORTED_WITHIN_MS / 1000 if will_report_become_current(evidence) else None

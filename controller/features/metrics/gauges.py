@@ -17,7 +17,7 @@ from pathlib import Path
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.disk import get_disk_space
 from controller.readmodel.domain_summaries import ScopeSums
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
@@ -100,8 +100,8 @@ class GaugeCollector:
         yield catalogue.MEMORY, _resident_bytes()
         yield from self._journal_gauges()
         yield from self._storage_gauges()
-        yield from self._peer_gauges()
-        yield from self._node_gauges()
+        yield from self._iter_peer_gauges()
+        yield from self._iter_node_gauges()
         for read in self._readers:
             yield from read()
 
@@ -128,7 +128,7 @@ class GaugeCollector:
             yield catalogue.LOG_ARCHIVE_SIZE, storage.archive_bytes
             yield catalogue.LOG_UNARCHIVED, max(0, unarchived_commits)
 
-    def _peer_gauges(self) -> Iterator[GaugeValue]:
+    def _iter_peer_gauges(self) -> Iterator[GaugeValue]:
         for peer in self._links.peers():
             yield catalogue.SYNC_SESSIONS, int(peer.phase is SyncPhase.SYNCING), peer.controller
             if peer.next_sync_ms is not None:
@@ -139,9 +139,9 @@ class GaugeCollector:
                 for kind, count in peer.debt.by_kind.items():
                     yield catalogue.SYNC_BACKLOG, count, peer.controller, kind
 
-    def _node_gauges(self) -> Iterator[GaugeValue]:
+    def _iter_node_gauges(self) -> Iterator[GaugeValue]:
         """Yields node counts from the read model's per-domain totals, without scanning the nodes."""
-        columns, freshness = self._replica.nodes.columns, current_freshness(self._replica)
+        columns, freshness = self._replica.nodes.columns, get_current_freshness(self._replica)
         for domain in self._replica.state.authority.records:
             scope = ScopeSums(columns, [domain], freshness)
             sums, modes = scope.sums, scope.modes

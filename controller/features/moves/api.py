@@ -30,14 +30,14 @@ from controller.fleet.state_view import StateView
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.children import successor_id_conflict_reason
-from controller.replica.node_rules import NEW_ID_HINT, current_freshness
+from controller.replica.node_rules import NEW_ID_HINT, get_current_freshness
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write, write_as_parent
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
-from federation.events.identifiers import controller_id_for_domain
-from federation.state.moves import is_trusted_move, known_moves
+from federation.events.identifiers import get_controller_id_for_domain
+from federation.state.moves import get_known_moves, is_trusted_move
 from federation.writes import moves
 from federation.writes.moves import OPEN_PHASES, MovePhase, MoveTrigger
 from federation.writes.placement import common_ancestor
@@ -65,7 +65,7 @@ class MoveService(ServicePart):
             reason=request.reason,
             coordinator=self._state.controller,
         )
-        check_id(controller_id_for_domain(move.successor), "successor")
+        check_id(get_controller_id_for_domain(move.successor), "successor")
         check_text(request.reason, "reason")
         previous_move = self._find_latest_move(move.source, caller)
         is_retry = previous_move and (previous_move.parent, previous_move.successor) == (
@@ -197,7 +197,7 @@ class MoveService(ServicePart):
 
     def _has_effect(self, move: DomainMove) -> bool:
         """Returns whether a move is verified and not cancelled. A downstream controller's claim alone is unverified."""
-        is_verified = is_trusted_move(self._state, move) or self._state.authority.path_of(
+        is_verified = is_trusted_move(self._state, move) or self._state.authority.get_path(
             move.successor
         )
         return bool(is_verified) and MovePhase(move.phase) != MovePhase.CANCELLED
@@ -214,10 +214,10 @@ class MoveService(ServicePart):
         A binding move out of the domain ranks highest, so that a downstream coordinator cannot hide it. After that,
         moves in progress rank above finished moves.
         """
-        is_visible = self._replica.authorizer.visibility_for(caller)
+        is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         candidates = [
             move
-            for move in known_moves(self._state)
+            for move in get_known_moves(self._state)
             # Skip the copy of the record in the new parent, whose phase is not kept up to date.
             if domain in (move.source, move.successor)
             and move.domain != move.parent
@@ -244,7 +244,10 @@ class MoveService(ServicePart):
 
         Raises `NotFound` or `InvalidField` if the move is invalid.
         """
-        table, is_visible = self._state.authority, self._replica.authorizer.visibility_for(caller)
+        table, is_visible = (
+            self._state.authority,
+            self._replica.authorizer.build_visibility_predicate(caller),
+        )
         for domain in (move.source, move.parent):
             if not (is_known_domain(self._state, domain) and is_visible(domain)):
                 raise NotFound(
@@ -271,7 +274,7 @@ class MoveService(ServicePart):
         Moves with a downstream coordinator are ignored because they could be fabricated. If such a move is genuine, the
         source and the new parent still take part in only one of the two moves.
         """
-        for other_move in known_moves(self._state):
+        for other_move in get_known_moves(self._state):
             shared_domains = {move.source, move.parent, move.successor} & {
                 other_move.source,
                 other_move.successor,
@@ -294,7 +297,7 @@ class MoveService(ServicePart):
         self, move: DomainMove, changes: list[NodeChange], stranded_nodes: list[str], now_ms: int
     ) -> Iterator[str]:
         """Yields the reasons why a domain move cannot start."""
-        state, freshness = self._state, current_freshness(self._replica)
+        state, freshness = self._state, get_current_freshness(self._replica)
         for domain in (move.source, move.parent):
             if freshness.is_reachable(domain) is False:
                 yield (

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from controller.fleet.assignment.record import read_assignment, step_in_progress
+from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.commands.delivery import TERMINAL_STATES, DeliveryState, DeliveryTarget
-from controller.fleet.commands.messages import delivery_key, get_delivery_state
+from controller.fleet.commands.messages import get_delivery_key, get_delivery_state
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.rollouts.runs import runs_in
 from controller.fleet.state_view import StateView, exists, summarize_names
@@ -57,7 +57,9 @@ def find_move_blockers(
         now_ms: The current time, in milliseconds since the epoch.
     """
     table = state.authority
-    if children := [child for child in table.children_of(source) if is_known_domain(state, child)]:
+    if children := [
+        child for child in table.list_children(source) if is_known_domain(state, child)
+    ]:
         yield (
             f"{source} has child domains {summarize_names(children, MAX_LISTED_IDS)} (move them first, or "
             "move their nodes elsewhere and delete them)"
@@ -103,7 +105,7 @@ def find_incoming_move_blockers(state: FederationState, domain: str) -> Iterator
     for move in moves_in_domain(state, domain):
         is_accepted = move.parent == domain and read_reply(state, move, domain).HasField("offer")
         is_active = move.phase != move_pb2.MOVE_PHASE_CANCELLED
-        if is_accepted and is_active and state.authority.path_of(move.successor) is None:
+        if is_accepted and is_active and state.authority.get_path(move.successor) is None:
             yield (
                 f"{move.source} is being moved under {domain} (cancel that move at {move.coordinator}, or "
                 "cancel this move)"
@@ -152,11 +154,11 @@ def format_stranded_nodes(nodes: list[str]) -> str:
 
 
 def _find_unfinished_commands(state: FederationState, domain: str, now_ms: int) -> Iterator[str]:
-    for subject in state.subjects_of(domain, "commands"):
+    for subject in state.iter_subjects(domain, "commands"):
         command = COMMAND.read(state, domain, subject)
         if command is not None and command.expire_time.ToMilliseconds() > now_ms:
             keys = (
-                delivery_key(DeliveryTarget(domain, command.command_id, node))
+                get_delivery_key(DeliveryTarget(domain, command.command_id, node))
                 for node in command.nodes
             )
             if any(
@@ -190,9 +192,9 @@ def _find_unfinished_rollouts(state: FederationState, source: str, ancestor: str
 
 def _find_updating_rollouts(state: FederationState, domain: str) -> Iterator[str]:
     """Yields the rollouts that are currently updating a node. Even an aborted rollout completes updates in progress."""
-    has_rollouts = any(state.subjects_of(domain, kind) for kind in ("runs", "jobruns"))
+    has_rollouts = any(state.iter_subjects(domain, kind) for kind in ("runs", "jobruns"))
     state_view = StateScan(state)
-    for subject in state.subjects_of(domain, "nodes") if has_rollouts else ():
-        step = step_in_progress(read_assignment(state_view, domain, subject))
+    for subject in state.iter_subjects(domain, "nodes") if has_rollouts else ():
+        step = find_step_in_progress(read_assignment(state_view, domain, subject))
         if step is not None and is_placed_in(state_view, domain, subject):
             yield "/".join(islice(step.source.split("/"), 1, None, 2))

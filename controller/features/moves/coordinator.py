@@ -7,7 +7,7 @@ from functools import partial
 
 from controller.features.moves.blockers import MAX_LISTED_IDS
 from controller.features.moves.node_scan import scan_nodes
-from controller.fleet.assignment.membership import assignment_after_reparenting
+from controller.fleet.assignment.membership import get_assignment_after_reparenting
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.revisions.marks import draft_exemption
@@ -17,7 +17,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT
 from federation.state.applied import AppliedCommit
 from federation.writes import moves
-from federation.writes.move_copies import declarations_to_copy, move_nodes, nodes_to_move
+from federation.writes.move_copies import declarations_to_copy, find_nodes_to_move, move_nodes
 from federation.writes.placement import is_fully_processed
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -43,7 +43,7 @@ class MoveCoordinator(Reconciler[int]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all moves if a move record changed, and otherwise the moves whose source received events."""
-        if applied.keys_for(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT):
+        if applied.select_keys(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT):
             self.enqueue_initial()
         elif self._moves:
             domains = {stream.domain for stream in applied.streams}
@@ -56,7 +56,9 @@ class MoveCoordinator(Reconciler[int]):
             return None
         if moves.MovePhase(move.phase) in moves.COPYING_PHASES:
             pending_nodes = await scan_nodes(
-                self.state, move.source, lambda scan, subjects: nodes_to_move(scan, move, subjects)
+                self.state,
+                move.source,
+                lambda scan, subjects: find_nodes_to_move(scan, move, subjects),
             )
             if pending_nodes:
                 can_move = is_fully_processed(self.state, move.source)
@@ -77,7 +79,7 @@ class MoveCoordinator(Reconciler[int]):
             proposal,
             moves.reload_move(self.state, move),
             pending_nodes,
-            assignment_after_reparenting,
+            get_assignment_after_reparenting,
         )
         return partial(self._move_nodes, move=move, pending_nodes=remaining) if remaining else None
 

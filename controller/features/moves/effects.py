@@ -10,10 +10,10 @@ from controller.features.moves.blockers import MAX_LISTED_IDS, is_placed_in
 from controller.fleet.desired.effective import (
     PolicyAtRevision,
     effective_state,
+    get_policies_on_path,
     list_declared_fields,
-    policies_on_path,
 )
-from controller.fleet.domain_rules import domains_requiring_approval, path_to
+from controller.fleet.domain_rules import find_domains_requiring_approval, path_to
 from controller.fleet.enrollment import tokens
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import StateView, exists, summarize_names
@@ -55,7 +55,7 @@ def find_policies_released_by_move(state: FederationState, move: DomainMove) -> 
     former_ancestors = [
         domain for domain in path_to(state, move.source) if domain not in retained_domains
     ]
-    if not domains_requiring_approval(state, former_ancestors):
+    if not find_domains_requiring_approval(state, former_ancestors):
         return []
     return [
         f"{history.owner}/{history.policy}"
@@ -69,10 +69,10 @@ class NodeChangePreview:
 
     def __init__(self, state: FederationState, move: DomainMove) -> None:
         self._source = move.source
-        self._old_policies = policies_on_path(state, move.source)
+        self._old_policies = get_policies_on_path(state, move.source)
         source_policies = [policy for policy in self._old_policies if policy.domain == move.source]
         self._new_policies: list[PolicyAtRevision] = [
-            *policies_on_path(state, move.parent),
+            *get_policies_on_path(state, move.parent),
             *source_policies,
         ]
 
@@ -120,7 +120,7 @@ def describe_effects(
     if not nodes:
         yield "the new parent's policies do not change the desired state of any node"
     table = state.authority
-    old_path, new_path = (table.path_of(move.source) or ())[:-1], table.path_of(move.parent) or ()
+    old_path, new_path = (table.get_path(move.source) or ())[:-1], table.get_path(move.parent) or ()
     for path, other_path, prefix in (
         (old_path, new_path, "no longer inherited"),
         (new_path, old_path, "newly inherited"),
@@ -139,7 +139,7 @@ def _describe_inherited(state: FederationState, domain: str) -> Iterator[str]:
     """Yields descriptions of the resources and settings that subdomains inherit from `domain`."""
     for collection, label in _INHERITED_COLLECTIONS.items():
         subjects = (
-            name for name in state.subjects_of(domain, collection) if exists(state, domain, name)
+            name for name in state.iter_subjects(domain, collection) if exists(state, domain, name)
         )
         if ids := sorted(subject.partition("/")[2] for subject in subjects):
             yield f"{label} {summarize_names(ids, MAX_LISTED_IDS)}"
@@ -160,10 +160,10 @@ def _describe_inherited(state: FederationState, domain: str) -> Iterator[str]:
 def _count_open_tokens(state: FederationState, domain: str, now_ms: int) -> int:
     records = (
         JOIN_TOKEN.read(state, domain, subject)
-        for subject in state.subjects_of(domain, tokens.COLLECTION)
+        for subject in state.iter_subjects(domain, tokens.COLLECTION)
     )
     return sum(
-        tokens.state_at(record, now_ms) == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
+        tokens.evaluate_state(record, now_ms) == enrollment_pb2.JOIN_TOKEN_STATE_OPEN
         for record in records
         if record is not None
     )

@@ -19,7 +19,7 @@ async def scan_nodes(
     state: FederationState, domain: str, find: Callable[[StateScan, list[str]], Iterable[T]]
 ) -> list[T]:
     """Calls `find` on batches of a domain's current and former node subjects, and returns the combined results."""
-    subjects, results = list(state.subjects_of(domain, "nodes")), list[T]()
+    subjects, results = list(state.iter_subjects(domain, "nodes")), list[T]()
     for start in range(0, len(subjects), NODES_PER_SLICE):
         batch = subjects[start : start + NODES_PER_SLICE]
         results += find(StateScan(state, batch), batch)

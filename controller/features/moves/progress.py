@@ -10,7 +10,7 @@ from controller.fleet.enrollment import enrollments
 from controller.fleet.revocation.nodes import is_node_revoked
 from controller.fleet.state_view import StateView
 from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
-from federation.events.identifiers import Key, controller_id_for_domain
+from federation.events.identifiers import Key, get_controller_id_for_domain
 from federation.state.moves import read_reply
 from federation.state.state import FederationState
 from federation.writes.moves import MovePhase, can_create_successor
@@ -93,15 +93,13 @@ def _describe_wait(state: FederationState, move: DomainMove) -> str:
             return f"the remaining events from {move.source}"
         case MovePhase.COPYING:
             copied_count, source_count = (
-                sum(1 for _ in state.subjects_of(domain, "nodes"))
+                sum(1 for _ in state.iter_subjects(domain, "nodes"))
                 for domain in (move.successor, move.source)
             )
             total_text = f" of at most {source_count}" if source_count else ""
             return f"nodes to be copied ({copied_count}{total_text} done)"
         case MovePhase.COPIED:
-            return (
-                f"{controller_id_for_domain(move.successor)} to start and receive the copied data"
-            )
+            return f"{get_controller_id_for_domain(move.successor)} to start and receive the copied data"
     return ""
 
 

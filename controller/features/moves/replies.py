@@ -28,9 +28,9 @@ from controller.replica.replica import Replica
 from controller.sync.dialer import CHANNEL_OPTIONS
 from federation.errors import WrongState
 from federation.events.aspects import COMMAND, DOMAIN_MOVE, JOB, NODE_ASSIGNMENT, RETIREMENT
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit
-from federation.state.moves import known_moves, read_reply
+from federation.state.moves import get_known_moves, read_reply
 from federation.writes import moves
 from federation.writes.moves import PROPOSAL_START, MovePhase
 from federation.writes.proposal import Proposal
@@ -39,7 +39,7 @@ from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
-from souverix.trust.identity import domain_dns_name
+from souverix.trust.identity import get_domain_dns_name
 from souverix.trust.keys import new_tls_key
 
 #: Seconds between retries of a blocked step.
@@ -71,11 +71,13 @@ class MoveResponder(Reconciler[tuple[str, int]]):
 
     def enqueue_initial(self) -> None:
         """Queues all moves."""
-        self.queue.add_all((move.coordinator, move.order_id) for move in known_moves(self.state))
+        self.queue.add_all(
+            (move.coordinator, move.order_id) for move in get_known_moves(self.state)
+        )
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all moves if a move or retirement record changed."""
-        if applied.keys_for(DOMAIN_MOVE, RETIREMENT):
+        if applied.select_keys(DOMAIN_MOVE, RETIREMENT):
             self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, int]) -> ReconcileResult:
@@ -83,7 +85,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         move = next(
             (
                 candidate
-                for candidate in known_moves(self.state)
+                for candidate in get_known_moves(self.state)
                 if (candidate.coordinator, candidate.order_id) == key
             ),
             None,
@@ -181,10 +183,10 @@ class MoveResponder(Reconciler[tuple[str, int]]):
             ca,
             credentials,
             key,
-            controller_id_for_domain(move.successor),
+            get_controller_id_for_domain(move.successor),
             now,
         )
-        name = domain_dns_name(ca.path[:-1], credentials.identity.trust_domain)
+        name = get_domain_dns_name(ca.path[:-1], credentials.identity.trust_domain)
         return ClientTls.from_credentials(Credentials(key, chain, credentials.roots), name)
 
     async def _report_serving(self, move: DomainMove) -> ReplyWriter:
@@ -197,7 +199,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
 
     def _find_blockers(self, move: DomainMove, now_ms: int) -> list[str]:
         coordinator_domain = (
-            self.state.authority.domain_served_by(move.coordinator) or move.ancestor
+            self.state.authority.find_domain_served_by(move.coordinator) or move.ancestor
         )
         source_blockers = find_move_blockers(
             self.state, move.source, move.ancestor, coordinator_domain, now_ms

@@ -23,9 +23,9 @@ from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE
-from federation.events.identifiers import controller_id_for_domain
+from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit
-from federation.state.moves import COPIED_PHASES, find_outgoing_move, known_moves
+from federation.state.moves import COPIED_PHASES, find_outgoing_move, get_known_moves
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.trust.durable_files import make_private_directory, sync_directory, write_durably
@@ -71,7 +71,7 @@ class SuccessorSwitch:
         changed = asyncio.Event()
 
         def on_commit(applied: AppliedCommit) -> None:
-            if applied.keys_for(DOMAIN_MOVE):
+            if applied.select_keys(DOMAIN_MOVE):
                 changed.set()
 
         with self._replica.changes.listen(on_commit):
@@ -89,8 +89,8 @@ class SuccessorSwitch:
         """Shares blobs with successor domains. Raises `DomainMoved` if this replica's own domain has moved."""
         state = self._replica.state
         outgoing_move = find_outgoing_move(state, self._replica.config.controller.domain)
-        for move in known_moves(state):
-            is_known = state.authority.path_of(move.source) is not None
+        for move in get_known_moves(state):
+            is_known = state.authority.get_path(move.source) is not None
             if (
                 move.phase in COPIED_PHASES
                 and is_known
@@ -113,7 +113,7 @@ class SuccessorSwitch:
 
     def _stage_files(self, move: DomainMove, trust: CertificateAuthority) -> None:
         """Stages the successor's files. The move list is written last and marks the staging as complete."""
-        replica, controller = self._replica, controller_id_for_domain(move.successor)
+        replica, controller = self._replica, get_controller_id_for_domain(move.successor)
         data_dir = replica.config.controller.data_dir
         shutil.rmtree(data_dir / STAGING_DIRECTORY, ignore_errors=True)
         make_private_directory(data_dir / STAGING_DIRECTORY)

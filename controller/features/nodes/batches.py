@@ -22,7 +22,7 @@ from controller.errors.exceptions import ForwardedStatus, ServiceError, partial_
 from controller.errors.status import error_to_status
 from controller.features.nodes.writes import NodeWrite, prepare_create, prepare_update
 from controller.fleet.state_view import StateView
-from controller.fleet.twin.node import node_etag
+from controller.fleet.twin.node import compute_node_etag
 from controller.replica.retrying_commits import split_submissions
 from controller.replica.writes import (
     WriteContext,
@@ -183,7 +183,7 @@ class NodeBatches(ServicePart):
                     result.status.CopyFrom(to_item_status(errors[change.subject]))
                 else:
                     result.status.SetInParent()
-                    result.etag = node_etag(state_view, domain, change.subject)
+                    result.etag = compute_node_etag(state_view, domain, change.subject)
 
         first_subject = items[0].change.subject
         try:
@@ -211,9 +211,11 @@ class NodeBatches(ServicePart):
                 result.ClearField("receipt")
                 rejections.append((errors[change.subject], change.request))
             elif change.subject in retried_ids:
-                result.receipt.CopyFrom(self._earlier_receipt(caller, retried_ids[change.subject]))
+                result.receipt.CopyFrom(
+                    self._get_earlier_receipt(caller, retried_ids[change.subject])
+                )
 
-    def _earlier_receipt(self, caller: Caller, request_id: str) -> receipt_pb2.WriteReceipt:
+    def _get_earlier_receipt(self, caller: Caller, request_id: str) -> receipt_pb2.WriteReceipt:
         """Returns the receipt for an item that was already written by an earlier batch with the same request ID."""
         state = self._replica.state
         outcome = state.requests.get((caller.principal, request_id))
@@ -221,7 +223,7 @@ class NodeBatches(ServicePart):
         if outcome is not None:
             receipt.domain = outcome.stream.domain
             receipt.controller, receipt.incarnation = outcome.stream.origin
-            fill_positions(receipt, state.positions_at(outcome.stream, outcome.offset))
+            fill_positions(receipt, state.get_positions(outcome.stream, outcome.offset))
             receipt.commit_offset = outcome.offset
             receipt.durable_at.append(self._replica.config.controller.domain)
         return receipt

@@ -15,7 +15,7 @@ from controller.fleet.desired.effective import (
     GovernedField,
     PolicyAtRevision,
 )
-from controller.fleet.desired.sources import contributions_by_key, winning_contributions
+from controller.fleet.desired.sources import contributions_by_key, find_winning_contributions
 from controller.fleet.documents import Keys, is_within, leaf_paths
 from controller.fleet.drift_waivers import COMPONENTS_FIELD
 from controller.fleet.state_view import summarize_names
@@ -76,7 +76,7 @@ def _find_field_causes(
 ) -> Iterator[FieldCause]:
     """Yields the resources that determine one field's value, followed by the resources that they override."""
     contributions = effective.contributions[field]
-    winners = winning_contributions(contributions, keys)
+    winners = find_winning_contributions(contributions, keys)
     keys_by_source: dict[str, list[str]] = {}
     for path, contribution in sorted(winners.items()):
         keys_by_source.setdefault(contribution.source, []).append(format_path(path))
@@ -123,7 +123,7 @@ def _find_override(
     for other_contribution in reversed(higher_precedence):
         if other_contribution.source != contribution.source and any(
             path in prefixes or any(path[:length] in leaves for length in range(len(path)))
-            for path in other_contribution.key_paths()
+            for path in other_contribution.get_key_paths()
         ):
             return other_contribution
     return None

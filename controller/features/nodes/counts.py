@@ -6,8 +6,8 @@ from controller.auth.caller import Caller
 from controller.features.nodes.reads import NodeSelector, fill_read_model_lag, take_node_snapshot
 from controller.readmodel.grouping import GroupCounts, Grouping
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import current_freshness
-from controller.rpc.history import columns_at, freshness_at, parse_as_of_time_ms
+from controller.replica.node_rules import get_current_freshness
+from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_columns
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from souverix.v1 import node_pb2
@@ -33,13 +33,13 @@ class NodeCounting(ServicePart):
         reply = node_pb2.CountNodesResponse()
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
-            state_view, columns = await columns_at(replica, selector.domains(), time_ms)
-            freshness = freshness_at(replica, state_view, time_ms)
+            state_view, columns = await read_past_columns(replica, selector.domains(), time_ms)
+            freshness = compute_past_freshness(replica, state_view, time_ms)
             snapshot = Snapshot(columns, time_ms, freshness.unreachable_domains(selector.domains()))
             reply.read_model.next_offset = replica.state.next_offset
         else:
             fill_read_model_lag(reply.read_model, await replica.nodes.catch_up())
-            freshness = current_freshness(replica)
+            freshness = get_current_freshness(replica)
             snapshot = take_node_snapshot(replica, freshness, selector.domains())
         max_groups = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
         grouped_counts = await grouping.count_groups(
@@ -53,7 +53,7 @@ class NodeCounting(ServicePart):
         if grouped_counts.other.nodes:
             reply.other.CopyFrom(_to_counts_message(grouped_counts.other))
         reply.total.CopyFrom(_to_counts_message(grouped_counts.total))
-        oldest_as_of_time = freshness.oldest_as_of(selector.domains())
+        oldest_as_of_time = freshness.find_oldest_as_of_time(selector.domains())
         if oldest_as_of_time is not None:
             reply.as_of_time.CopyFrom(oldest_as_of_time)
         return reply

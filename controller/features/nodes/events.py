@@ -23,20 +23,20 @@ from controller.features.nodes.timeline import (
     compare_drift,
     find_report_time,
 )
-from controller.fleet.state_view import set_time, subject_domains, timestamp
+from controller.fleet.state_view import get_subject_domains, set_time, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import LocatedNode, find_node
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.history import (
     HistoricalView,
     HistoryReader,
     ReadLimitExceeded,
-    governing_keys,
-    history_unavailable_error,
+    build_history_unavailable_error,
+    find_governing_keys,
     query_too_large_error,
 )
-from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
+from controller.rpc.paging import PageBudget, build_invalid_token_error, parse_page
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound
@@ -86,9 +86,9 @@ class _EventCursor(NamedTuple):
             time_ms, subject, returned_count, incomplete_ms, steps = text.split(" ")
             cursor = cls(int(time_ms), subject, int(returned_count), int(incomplete_ms), int(steps))
         except ValueError as error:
-            raise invalid_token_error() from error
+            raise build_invalid_token_error() from error
         if not all(0 <= value < 2**47 for value in cursor if isinstance(value, int)):
-            raise invalid_token_error()
+            raise build_invalid_token_error()
         return cursor
 
 
@@ -128,7 +128,8 @@ class FleetEvents(ServicePart):
         if request.node:  # Only the node's own domains affect the freshness of its events.
             domains = [
                 *filter(
-                    selector.covers_domain, subject_domains(self._state, f"nodes/{request.node}")
+                    selector.covers_domain,
+                    get_subject_domains(self._state, f"nodes/{request.node}"),
                 )
             ]
         reply = self._empty_reply(domains, kinds)
@@ -136,7 +137,7 @@ class FleetEvents(ServicePart):
             await search.fill(reply, page.size)
         except ReadLimitExceeded as error:
             if not page.after:
-                raise history_unavailable_error(
+                raise build_history_unavailable_error(
                     "the selected nodes have too many changes to reconstruct their history"
                 ) from error
             # Report a gap, because an error would also make the client discard the earlier pages.
@@ -163,7 +164,7 @@ class FleetEvents(ServicePart):
         self, domains: list[str], kinds: Collection[int]
     ) -> node_pb2.ListEventsResponse:
         """Builds a response without events that reports data freshness and any data restrictions."""
-        freshness = current_freshness(self._replica)
+        freshness = get_current_freshness(self._replica)
         restrictions = {
             restriction.domain: restriction
             for domain in (domains if EVENT_KIND_LOCAL in kinds else ())
@@ -171,7 +172,8 @@ class FleetEvents(ServicePart):
             if restriction.kind == OBSERVATIONS
         }
         return node_pb2.ListEventsResponse(
-            as_of_time=freshness.oldest_as_of(domains), restricted_data=restrictions.values()
+            as_of_time=freshness.find_oldest_as_of_time(domains),
+            restricted_data=restrictions.values(),
         )
 
     async def _select_node_names(
@@ -185,17 +187,21 @@ class FleetEvents(ServicePart):
                     "filter", "cannot be combined with a node; specify only one of them"
                 )
             subject = f"nodes/{check_id(request.node, 'node')}"
-            if not any(map(selector.covers_domain, subject_domains(state, subject))):
+            if not any(map(selector.covers_domain, get_subject_domains(state, subject))):
                 raise NotFound(f"{subject} not found in the selected domains", subject=subject)
             return [subject]
         if request.filter:
             await replica.nodes.catch_up()
-            snapshot = take_node_snapshot(replica, current_freshness(replica), selector.domains())
+            snapshot = take_node_snapshot(
+                replica, get_current_freshness(replica), selector.domains()
+            )
             rows = np.flatnonzero(selector.match_rows(snapshot))
             node_names = list(snapshot.columns.subjects(rows[: MAX_NODES + 1]))
         else:
             all_node_names = (
-                name for domain in selector.domains() for name in state.subjects_of(domain, "nodes")
+                name
+                for domain in selector.domains()
+                for name in state.iter_subjects(domain, "nodes")
             )
             node_names = list(islice(all_node_names, MAX_NODES + 1))
         if len(node_names) > MAX_NODES:
@@ -291,7 +297,7 @@ class _EventSearch:
     async def _load_timeline(self, subject: str, time_ms: int) -> None:
         """Loads a node's state as of `time_ms` and adds its timeline to the merge heap."""
         state, reader, policy_periods = self._state, self._reader, self._policy_periods
-        node_domains = subject_domains(state, subject)
+        node_domains = get_subject_domains(state, subject)
         selected_domains = [domain for domain in node_domains if domain in self.domains]
         if not selected_domains:
             return
@@ -306,12 +312,12 @@ class _EventSearch:
         ancestors = {
             ancestor
             for domain in selected_domains
-            for ancestor in state.authority.path_of(domain) or ()
+            for ancestor in state.authority.get_path(domain) or ()
         }
         for domain in ancestors if EVENT_KIND_DRIFT in self._kinds else ():
             if domain not in policy_periods:
                 policy_periods[domain] = await StatePeriod.read_at(
-                    reader, governing_keys(state, domain), time_ms
+                    reader, find_governing_keys(state, domain), time_ms
                 )
             periods.append(policy_periods[domain])
         timeline = _Timeline(state, subject, selected_domains, self._kinds, periods, time_ms)
@@ -403,7 +409,9 @@ class _Timeline:
         state_view = HistoricalView(state, siblings, state.authority, state.conflicts)
         location = find_node(state_view, self._subject)
         location = (
-            location if location is not None and location.home.domain in self._domains else None
+            location
+            if location is not None and location.placement.domain in self._domains
+            else None
         )
         missing_aspects = {key.aspect for period in periods for key in period.missing_keys}
         self.node = HistoricalNode(
@@ -426,7 +434,7 @@ def _fill_common_fields(
     if location is None:
         return
     for event in events:
-        event.node, event.domain, event.kind = location.node_id, location.home.domain, kind
+        event.node, event.domain, event.kind = location.node_id, location.placement.domain, kind
         set_time(event.receive_time, receive_ms)
         if not event.event_time.seconds:
             event.event_time.CopyFrom(default_time)

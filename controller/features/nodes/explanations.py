@@ -20,7 +20,7 @@ from controller.fleet.desired.effective import (
     EffectiveState,
     GovernedField,
     effective_state,
-    policy_to_follow,
+    get_policy_to_follow,
 )
 from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
@@ -38,7 +38,7 @@ from controller.fleet.twin.component_views import (
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, LocatedNode
 from controller.readmodel.fields import BY_NAME
-from controller.replica.node_rules import current_freshness, require_node
+from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField, InvalidWrite
@@ -133,12 +133,12 @@ class NodeExplanations(ServicePart):
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         path = _resolve_field_path(request.field)
         state = self._replica.state
-        location, freshness = require_node(state, subject), current_freshness(self._replica)
+        location, freshness = require_node(state, subject), get_current_freshness(self._replica)
         reply = node_pb2.ExplainNodeResponse(
-            field=path, as_of_time=freshness.as_of(location.home.domain)
+            field=path, as_of_time=freshness.as_of(location.placement.domain)
         )
         node = build_full_node(state, subject, freshness)
-        value = _value_at(MessageToDict(node, preserving_proto_field_name=True), path)
+        value = _get_path_value(MessageToDict(node, preserving_proto_field_name=True), path)
         if path == f"{DESIRED_STATE_PATH}.{VERSION_FIELD}":
             components = node.effective_desired_state.desired_state.components
             primary_component = find_primary_component(
@@ -160,7 +160,7 @@ class _Explainer:
     def __init__(self, replica: Replica, located_node: LocatedNode) -> None:
         self._replica = replica
         self._state = replica.state
-        self._node_at = located_node
+        self._located_node = located_node
 
     def explain(self, path: str) -> _Explanations:
         """Yields the events that contribute to a field, starting with the event that determines its value."""
@@ -168,27 +168,27 @@ class _Explainer:
         if top_level_field == "effective_desired_state":
             yield from self._explain_declarations(subpath)
         elif top_level_field == "drift":
-            yield from self._explain_key(self._node_key(ACTUAL_STATE), _INPUT)
+            yield from self._explain_key(self._get_node_key(ACTUAL_STATE), _INPUT)
             yield from (
                 self._explain_desired_policy()
                 if path.startswith(POLICY_DRIFT_PATH)
                 else self._explain_desired_state()
             )
-            yield from self._explain_key(self._node_key(DRIFT_WAIVER), _INPUT)
+            yield from self._explain_key(self._get_node_key(DRIFT_WAIVER), _INPUT)
         elif inputs := INPUTS_BY_PATH.get(".".join(path.split(".")[:2])):
             for aspect in inputs:
-                yield from self._explain_key(self._node_key(aspect), _INPUT)
+                yield from self._explain_key(self._get_node_key(aspect), _INPUT)
         elif (
             top_level_field == LIFECYCLE
             and subpath != "recorded_phase"
             and (reason := self._update_reason())
         ):
-            yield from self._explain_key(self._node_key(ACTUAL_STATE), _DECIDES, reason)
-            yield from self._explain_key(self._node_key(LIFECYCLE), _INPUT)
+            yield from self._explain_key(self._get_node_key(ACTUAL_STATE), _DECIDES, reason)
+            yield from self._explain_key(self._get_node_key(LIFECYCLE), _INPUT)
         elif top_level_field == "authority":
             # The authority records of the domain and its ancestors, nearest first.
-            domain = self._node_at.home.domain
-            for ancestor in reversed(self._state.authority.path_of(domain) or (domain,)):
+            domain = self._located_node.placement.domain
+            for ancestor in reversed(self._state.authority.get_path(domain) or (domain,)):
                 for aspect in _AUTHORITY_ASPECTS:
                     key = Key(ancestor, f"domains/{ancestor}", aspect)
                     yield from self._explain_key(key, _DECIDES if ancestor == domain else _INPUT)
@@ -198,24 +198,24 @@ class _Explainer:
                 tuple(candidate for candidate in NODE_ASPECTS if candidate == top_level_field),
             )
             for aspect in aspects:
-                yield from self._explain_key(self._node_key(aspect), _DECIDES)
+                yield from self._explain_key(self._get_node_key(aspect), _DECIDES)
             if len(aspects) == 1:
-                yield from self._explain_history(self._node_key(aspects[0]))
+                yield from self._explain_history(self._get_node_key(aspects[0]))
 
     def _update_reason(self) -> str:
         """Describes the component update that determines the node's displayed phase, or returns "" if the recorded
         phase is displayed.
         """
-        recorded_state = self._node_key(LIFECYCLE).read(self._state)
+        recorded_state = self._get_node_key(LIFECYCLE).read(self._state)
         if recorded_state is None:
             return ""
         displayed_state = display_lifecycle(
-            recorded_state, self._node_key(ACTUAL_STATE).read(self._state)
+            recorded_state, self._get_node_key(ACTUAL_STATE).read(self._state)
         )
         return "" if displayed_state is recorded_state else displayed_state.reason
 
-    def _node_key(self, aspect: Aspect) -> Key:
-        return Key(self._node_at.home.domain, self._node_at.subject, aspect)
+    def _get_node_key(self, aspect: Aspect) -> Key:
+        return Key(self._located_node.placement.domain, self._located_node.subject, aspect)
 
     def _explain_key(
         self, key: Key, role: history_pb2.ExplanationRole, note: str = ""
@@ -244,7 +244,9 @@ class _Explainer:
 
     def _explain_declarations(self, subpath: str) -> _Explanations:
         """Yields every declaration of a field: the winners first, then the others in descending precedence."""
-        effective = effective_state(self._state, self._node_at.home.domain, self._node_at.subject)
+        effective = effective_state(
+            self._state, self._located_node.placement.domain, self._located_node.subject
+        )
         for cause in find_causes(effective, subpath.partition(".")[2]):
             role = _DECIDES if cause.is_winner else history_pb2.EXPLANATION_ROLE_OVERRIDDEN
             yield from self._explain_source(effective, cause.source, role, cause.note)
@@ -257,7 +259,7 @@ class _Explainer:
             (candidate for candidate in effective.policies if candidate.name == source), None
         )
         if policy is None:
-            yield from self._explain_key(self._node_key(DESIRED_STATE), role, note)
+            yield from self._explain_key(self._get_node_key(DESIRED_STATE), role, note)
         elif (
             id_or_empty(read_policy_history(self._state, policy.domain, policy.policy).latest)
             == policy.revision
@@ -283,13 +285,15 @@ class _Explainer:
         """Yields the node's desired policy, the declaration that selects it, and the policies that limit measured
         values.
         """
-        effective = effective_state(self._state, self._node_at.home.domain, self._node_at.subject)
-        desired_policy = policy_to_follow(effective)
+        effective = effective_state(
+            self._state, self._located_node.placement.domain, self._located_node.subject
+        )
+        desired_policy = get_policy_to_follow(effective)
         for policy in effective.policies:
             if policy is desired_policy or policy.spec.value_limits:
                 yield from self._explain_key(policy.key, _INPUT)
         if effective.desired.policy:
-            yield from self._explain_key(self._node_key(DESIRED_STATE), _INPUT)
+            yield from self._explain_key(self._get_node_key(DESIRED_STATE), _INPUT)
 
     def _build_explanation(
         self, role: history_pb2.ExplanationRole, key: Key, write: Write, note: str
@@ -342,7 +346,7 @@ def _resolve_field_path(field: str) -> str:
     return path
 
 
-def _value_at(node: dict[str, Any], path: str) -> Any:
+def _get_path_value(node: dict[str, Any], path: str) -> Any:
     """Returns the value at a path, or None. Raises `InvalidWrite`."""
     value: Any = node
     try:

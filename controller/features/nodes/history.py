@@ -8,15 +8,20 @@ import math
 from google.protobuf.json_format import MessageToDict
 
 from controller.auth.caller import Caller
-from controller.fleet.state_view import effective_ms, find_node_placement, set_time, subject_domains
+from controller.fleet.state_view import (
+    find_node_placement,
+    get_effective_ms,
+    get_subject_domains,
+    set_time,
+)
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
 from controller.readmodel.lineage import EventRef, head_refs
-from controller.replica.node_rules import current_freshness, require_node
+from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
 from controller.rpc.history import HistoryReader, HistoryWalk, ReadLimitExceeded
-from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
+from controller.rpc.paging import PageBudget, build_invalid_token_error, parse_page
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from federation.events.aspects import NODE_ASSIGNMENT
@@ -48,7 +53,8 @@ class NodeHistory(ServicePart):
         if end_ms < start_ms:
             raise InvalidField("end_time", "must not be before start_time")
         placement = (
-            find_node_placement(self._state, subject) or require_node(self._state, subject).home
+            find_node_placement(self._state, subject)
+            or require_node(self._state, subject).placement
         )
         for aspect in request.aspects:
             if aspect not in LISTED_ASPECTS:
@@ -58,7 +64,7 @@ class NodeHistory(ServicePart):
                 )
         reader, is_visible = (
             HistoryReader(self._replica),
-            self._replica.authorizer.visibility_for(caller),
+            self._replica.authorizer.build_visibility_predicate(caller),
         )
         start_refs = (
             _decode_refs(page.after, subject)
@@ -69,7 +75,7 @@ class NodeHistory(ServicePart):
         )
         walk, budget, has_more = HistoryWalk(reader, start_refs, is_visible), PageBudget(), False
         reply = node_pb2.ListNodeEventsResponse(
-            as_of_time=current_freshness(self._replica).as_of(placement.domain)
+            as_of_time=get_current_freshness(self._replica).as_of(placement.domain)
         )
         try:
             async for history_entry in walk.events():
@@ -125,7 +131,7 @@ def build_event_message(
         moved_from_domain=event.moved_from.domain,
         report_sequence=event.report_sequence,
     )
-    set_time(message.write_time, effective_ms(state, key, write))
+    set_time(message.write_time, get_effective_ms(state, key, write))
     reader = HistoryReader(replica)
     offset, time_ms = reader.offset(ref), reader.time_ms(ref)
     if offset is not None and time_ms is not None:
@@ -168,7 +174,7 @@ def _find_latest_events(
     """Returns a node's latest events in its current and former domains, from which the history walk starts."""
     return [
         ref
-        for domain in subject_domains(state, subject)
+        for domain in get_subject_domains(state, subject)
         for aspect, siblings in state.table.peek(domain, subject).items()
         if aspect in aspects
         for ref in head_refs(Key(domain, subject, aspect), siblings)
@@ -203,4 +209,4 @@ def _decode_refs(encoded_refs: str, subject: str) -> list[EventRef]:
             for domain, aspect, controller, incarnation, sequence in entries
         ]
     except (ValueError, TypeError, IndexError, KeyError, OverflowError) as error:
-        raise invalid_token_error() from error
+        raise build_invalid_token_error() from error

@@ -36,7 +36,7 @@ class LateWriteReconciler(Reconciler[str]):
         self.queue.scan(self._scan_nodes)
 
     def _scan_nodes(self) -> Iterator[str | None]:
-        for _, subject in self.state.subjects_in_all_domains("nodes"):
+        for _, subject in self.state.iter_subjects_in_all_domains("nodes"):
             yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
 
     def on_commit(self, applied: AppliedCommit) -> None:

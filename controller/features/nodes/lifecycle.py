@@ -15,7 +15,7 @@ from controller.fleet.lifecycle.transitions import TransitionRequest, apply_tran
 from controller.fleet.revocation.nodes import build_node_revocation, certificate_owner
 from controller.fleet.revocation.targets import identity_subject
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.hardware import effective_hardware
+from controller.fleet.supply.hardware import get_effective_hardware
 from controller.fleet.twin.fields import check_node_spec, check_text
 from controller.fleet.twin.node import LocatedNode
 from controller.nodelink.agent_keys import draft_key_release, draft_tpm_release
@@ -50,11 +50,15 @@ class NodeLifecycle(ServicePart):
         transition = LifecycleTrigger(request.transition)
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
-            proposal, domain, subject = context.proposal, location.home.domain, location.subject
+            proposal, domain, subject = (
+                context.proposal,
+                location.placement.domain,
+                location.subject,
+            )
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
             inventory = INVENTORY.read(proposal, domain, subject) or INVENTORY.message()
-            hardware = effective_hardware(spec, inventory)
+            hardware = get_effective_hardware(spec, inventory)
             attestation = ATTESTATION.read(proposal, domain, subject)
             transition_request = TransitionRequest(
                 transition,
@@ -105,7 +109,7 @@ class NodeLifecycle(ServicePart):
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
             if not draft_key_release(
-                context, location.home.domain, location.subject, request.reason
+                context, location.placement.domain, location.subject, request.reason
             ):
                 raise WrongState(
                     f"{location.subject} has no pinned agent key to reset; the next key that its agent "
@@ -141,7 +145,7 @@ class NodeLifecycle(ServicePart):
             decommission_start_ms(self._replica.histories.get_transitions(subject, LIFECYCLE))
             // 1000
         )
-        for issuer in self._replica.state.authority.path_of(domain) or (domain,):
+        for issuer in self._replica.state.authority.get_path(domain) or (domain,):
             entry = self._replica.revocations.get_active(issuer, identity_subject(principal))
             if entry is not None and (entry.issued_before_s or 0) >= start_s:
                 return

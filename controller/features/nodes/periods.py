@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from controller.readmodel.lineage import EventRef
-from controller.rpc.history import KEYS_PER_SLICE, HistoryReader, siblings_at
+from controller.rpc.history import KEYS_PER_SLICE, HistoryReader, read_past_siblings
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key
@@ -82,7 +82,7 @@ class StatePeriod:
             if index % KEYS_PER_SLICE == 0:
                 await asyncio.sleep(0)
             missing_before = reader.missing_count
-            writes = await siblings_at(reader, key, time_ms, siblings, dots_to_undo.get(key))
+            writes = await read_past_siblings(reader, key, time_ms, siblings, dots_to_undo.get(key))
             if reader.missing_count > missing_before:
                 self.missing_keys.add(key)
                 writes = ()

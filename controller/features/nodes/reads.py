@@ -29,13 +29,13 @@ from controller.fleet.lifecycle.stages import (
     allowed_transitions,
     get_lifecycle_stage,
 )
-from controller.fleet.revisions.history import history_keys as policy_keys
+from controller.fleet.revisions.history import get_history_keys as policy_keys
 from controller.fleet.state_view import (
     StateView,
     find_node_placement,
+    get_subject_domains,
     set_duration,
     set_time,
-    subject_domains,
 )
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
@@ -47,7 +47,7 @@ from controller.fleet.twin.component_views import (
 )
 from controller.fleet.twin.connectivity import (
     explain_unknown,
-    reported_until_ms,
+    get_reported_until_ms,
     synced_ms,
 )
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -73,9 +73,14 @@ from controller.readmodel.live_columns import ViewFreshness
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.ordering import build_cursor, next_rows, parse_order, read_cursor
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from controller.replica.node_rules import current_freshness, require_node
+from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
-from controller.rpc.history import columns_at, freshness_at, nodes_at, parse_as_of_time_ms
+from controller.rpc.history import (
+    compute_past_freshness,
+    parse_as_of_time_ms,
+    read_past_columns,
+    read_past_nodes,
+)
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
@@ -103,11 +108,11 @@ class NodeReads(ServicePart):
         subject = f"nodes/{parse_resource_id(request.name, 'nodes')}"
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
         state_view: StateView = self._replica.state
-        freshness = current_freshness(self._replica)
+        freshness = get_current_freshness(self._replica)
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
-            state_view = await nodes_at(self._replica, [subject], time_ms)
-            freshness = freshness_at(self._replica, state_view, time_ms)
+            state_view = await read_past_nodes(self._replica, [subject], time_ms)
+            freshness = compute_past_freshness(self._replica, state_view, time_ms)
             if (past_home := find_node_placement(state_view, subject)) is not None:
                 self._replica.authorizer.check_domain(
                     method_for_request(request), caller, past_home.domain
@@ -155,7 +160,7 @@ class NodeReads(ServicePart):
             subject
             for domain in path
             for kind in ("runs", "jobs")
-            for subject in state.subjects_of(domain, kind)
+            for subject in state.iter_subjects(domain, kind)
         ):
             nodes.update_now([node.name])
             row = nodes.columns.ids.find_row(node.id)
@@ -170,18 +175,18 @@ class NodeReads(ServicePart):
         page = _NodePage(query, request)
         if request.include_members:
             await replica.nodes.catch_up()
-            is_visible = replica.authorizer.visibility_for(caller)
+            is_visible = replica.authorizer.build_visibility_predicate(caller)
             query.members = await find_cluster_members(replica, query.domains(), is_visible)
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
-            state_view, columns = await columns_at(replica, query.domains(), time_ms)
-            freshness = freshness_at(replica, state_view, time_ms)
+            state_view, columns = await read_past_columns(replica, query.domains(), time_ms)
+            freshness = compute_past_freshness(replica, state_view, time_ms)
             snapshot = Snapshot(columns, time_ms, freshness.unreachable_domains(query.domains()))
             reply = page.build_response(state_view, snapshot, freshness, fill_node)
             reply.read_model.next_offset = replica.state.next_offset
             return reply
         read_model_lag = await replica.nodes.catch_up()
-        freshness = current_freshness(replica)
+        freshness = get_current_freshness(replica)
         snapshot = take_node_snapshot(replica, freshness, query.domains())
         outdated_names = replica.nodes.outdated_subjects() if page.is_basic_view else None
         outdated_nodes = None if outdated_names is None else set(outdated_names)
@@ -204,7 +209,7 @@ class NodeReads(ServicePart):
             reply = to_watch_response(watch_event, node_pb2.WatchNodesResponse)
             if reply.deleted:
                 sent_digests.pop(watch_event.item, None)
-                view.explain_removal(reply, replica.authorizer.visibility_for(caller))
+                view.explain_removal(reply, replica.authorizer.build_visibility_predicate(caller))
             elif request.read_mask.paths and not reply.bookmark:
                 apply_read_mask_in_place(request.read_mask, reply.changed)
                 # Skip changes that affect only fields outside the read mask.
@@ -244,7 +249,7 @@ def build_full_node(
     )
     node.steps.extend(describe_steps(state_view, node.domain, subject))
     verdict = check_change_allowed(
-        state_view, location.home.domain, subject, desired_state, freshness.now_ms
+        state_view, location.placement.domain, subject, desired_state, freshness.now_ms
     )
     if verdict.reasons:
         blocker = node.effective_desired_state.change_blocker
@@ -255,7 +260,9 @@ def build_full_node(
         node.effective_desired_state.held_back.add(
             version=version,
             declared_by=source,
-            reason=supply_policy.coverage(location.home.domain, version, field.component).message,
+            reason=supply_policy.coverage(
+                location.placement.domain, version, field.component
+            ).message,
             component=field.component,
         )
     for field, version in get_declared_versions(desired_state.desired).items():
@@ -276,7 +283,7 @@ def build_full_node(
     explain_unknown(node.connectivity, node.domain)
     if with_drift:
         drift = analyzer.compute_drift(location)
-        until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
+        until_ms = get_reported_until_ms(node, drift.report_ms or 0, freshness)
         until_ms = freshness.confirmed_ms(node.domain, until_ms)
         node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
         node.drift.delays.extend(explain_delays(drift))
@@ -386,7 +393,7 @@ class _NodePage:
         ).tolist()
         reply = node_pb2.ListNodesResponse(
             total_size=int(np.count_nonzero(match_mask)),
-            as_of_time=freshness.oldest_as_of(self._query.domains()),
+            as_of_time=freshness.find_oldest_as_of_time(self._query.domains()),
         )
         if len(rows) > self._page.size:
             rows.pop()
@@ -397,7 +404,7 @@ class _NodePage:
         )
         budget = PageBudget()
         for index, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
-            node_id = snapshot.columns.ids.id_at(row)
+            node_id = snapshot.columns.ids.get_id(row)
             subject = f"nodes/{node_id}"
             # Skip nodes that were deleted after the row was read.
             if summary is None:
@@ -445,18 +452,18 @@ class _NodeView:
         nodes of the watched domains.
         """
         nodes = self._replica.nodes
-        pending_nodes = nodes.pending_subjects()
+        pending_nodes = nodes.find_pending_subjects()
         if self._is_resumed or pending_nodes is None:
             domains = self._query.domains()
             return sorted(
                 {
                     subject
                     for domain in domains
-                    for subject in self._state.subjects_of(domain, "nodes")
+                    for subject in self._state.iter_subjects(domain, "nodes")
                 }
             )
         snapshot = take_node_snapshot(
-            self._replica, current_freshness(self._replica), self._query.domains()
+            self._replica, get_current_freshness(self._replica), self._query.domains()
         )
         rows = np.flatnonzero(self._query.match_rows(snapshot))
         matching_nodes = (
@@ -481,21 +488,21 @@ class _NodeView:
         """Yields the node's keys in its current and former domains, and the keys of the policies that may
         apply to it.
         """
-        for domain in subject_domains(self._state, item):
+        for domain in get_subject_domains(self._state, item):
             for aspect in NODE_ASPECTS:
                 yield Key(domain, item, aspect)
-            for ancestor in self._state.authority.path_of(domain) or (domain,):
+            for ancestor in self._state.authority.get_path(domain) or (domain,):
                 yield from policy_keys(self._state, ancestor)
 
     def show(self, item: str) -> node_pb2.Node | None:
         """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""
         location = find_node(self._state, item)
-        if location is None or not self._query.covers_domain(location.home.domain):
+        if location is None or not self._query.covers_domain(location.placement.domain):
             return None
         nodes = self._replica.nodes
         row = nodes.read_now(item)
-        freshness = current_freshness(self._replica)
-        snapshot = take_node_snapshot(self._replica, freshness, [location.home.domain])
+        freshness = get_current_freshness(self._replica)
+        snapshot = take_node_snapshot(self._replica, freshness, [location.placement.domain])
         summary = nodes.columns.summary(row) if row is not None else None
         if row is None or summary is None or not self._query.matches(snapshot, row):
             return None

@@ -57,7 +57,7 @@ class HistoricalNode:
         return (
             None
             if location is None
-            else self.state_view.winner(Key(location.home.domain, location.subject, aspect))
+            else self.state_view.winner(Key(location.placement.domain, location.subject, aspect))
         )
 
     def value(self, aspect: Aspect[B]) -> B | None:
@@ -122,7 +122,9 @@ def _find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B])
     write = new.winning_write(aspect)
     if new.location is None or write is None or write.event().HasField("moved_from"):
         return None
-    previous_write = old.state_view.winner(Key(new.location.home.domain, write.subject, aspect))
+    previous_write = old.state_view.winner(
+        Key(new.location.placement.domain, write.subject, aspect)
+    )
     return None if previous_write is not None and previous_write.dot == write.dot else write
 
 

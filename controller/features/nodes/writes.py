@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
-from controller.fleet.assignment.record import read_assignment, step_in_progress
+from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
 from controller.fleet.state_view import StateView, timestamp
-from controller.fleet.twin.connectivity import reported_until_ms
+from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.field_masks import apply_update_mask, split_update_mask
@@ -21,13 +21,13 @@ from controller.fleet.twin.fields import (
     check_text,
     parse_resource_id,
 )
-from controller.fleet.twin.node import LocatedNode, fill_node, find_node, node_etag
+from controller.fleet.twin.node import LocatedNode, compute_node_etag, fill_node, find_node
 from controller.replica.node_rules import (
     check_etag,
     check_not_retired,
-    current_freshness,
     draft_desired_state,
     draft_node,
+    get_current_freshness,
     require_node_in_domain,
     resolve_write_domain,
 )
@@ -87,7 +87,7 @@ class NodeWrites(ServicePart):
         def decide(context: WriteContext, location: LocatedNode) -> None:
             now = timestamp(context.proposal.wall_ms)
             tombstone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            context.write(location.home.domain, location.subject, EXISTENCE, tombstone)
+            context.write(location.placement.domain, location.subject, EXISTENCE, tombstone)
 
         deletion = prepare_change(self._replica, request, caller, decide)
         return await write_node(self._replica, deletion, caller)
@@ -109,7 +109,7 @@ class NodeWrites(ServicePart):
             move_assigned_node(
                 context.proposal,
                 location.subject,
-                location.home.domain,
+                location.placement.domain,
                 target_domain,
                 principal=context.principal,
                 request_id=context.request_id,
@@ -151,11 +151,11 @@ class NodeWrites(ServicePart):
             drift = DriftAnalyzer(context.proposal, now_ms).compute_drift(location)
             differences = [*drift.objects, *(item for item, _ in drift.waived)]
             drift_waivers = DRIFT_WAIVER.read(
-                context.proposal, location.home.domain, location.subject
+                context.proposal, location.placement.domain, location.subject
             )
             actual_values = {item.field: item.actual for item in differences}
             waivers = with_waiver(drift_waivers, waiver, actual_values, now_ms)
-            context.write(location.home.domain, location.subject, DRIFT_WAIVER, waivers)
+            context.write(location.placement.domain, location.subject, DRIFT_WAIVER, waivers)
 
         change = prepare_change(self._replica, request, caller, decide)
         return await write_node(self._replica, change, caller, with_drift=True)
@@ -169,12 +169,12 @@ class NodeWrites(ServicePart):
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
             drift_waivers = DRIFT_WAIVER.read(
-                context.proposal, location.home.domain, location.subject
+                context.proposal, location.placement.domain, location.subject
             )
             waivers = without_waiver(
                 drift_waivers, request.field, self._replica.steady_clock.now_ms()
             )
-            context.write(location.home.domain, location.subject, DRIFT_WAIVER, waivers)
+            context.write(location.placement.domain, location.subject, DRIFT_WAIVER, waivers)
 
         change = prepare_change(self._replica, request, caller, decide)
         return await write_node(self._replica, change, caller, with_drift=True)
@@ -234,7 +234,7 @@ def prepare_update(
         check_desired_state(desired_state)
 
     def decide(context: WriteContext, location: LocatedNode) -> None:
-        domain, subject = location.home.domain, location.subject
+        domain, subject = location.placement.domain, location.subject
         with reassign_on_change(
             context.proposal, domain, subject, context.principal, context.unconfirmed
         ):
@@ -276,7 +276,7 @@ def prepare_change(
     def check_and_decide(context: WriteContext) -> None:
         location = require_node_in_domain(context.proposal, subject, domain)
         if resource.etag:
-            check_etag(resource.etag, node_etag(context.proposal, domain, subject), subject)
+            check_etag(resource.etag, compute_node_etag(context.proposal, domain, subject), subject)
         decide(context, location)
 
     return NodeWrite(subject, domain, request, check_and_decide)
@@ -300,12 +300,12 @@ async def write_node(
         location = find_node(state_view, change.subject, within=change.domain)
         if location is None:  # The node has since been deleted, so return only the receipt.
             return
-        freshness = current_freshness(replica)
+        freshness = get_current_freshness(replica)
         fill_node(reply.node, state_view, location, freshness)
         redact_restricted_data(replica.state, reply.node, caller)
         if with_drift:
             drift = DriftAnalyzer(state_view, freshness.now_ms).compute_drift(location)
-            until_ms = reported_until_ms(reply.node, drift.report_ms or 0, freshness)
+            until_ms = get_reported_until_ms(reply.node, drift.report_ms or 0, freshness)
             until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
             reply.node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
 
@@ -324,7 +324,9 @@ def _check_not_updating(state_view: StateView, location: LocatedNode) -> None:
     """Raises `WrongState` if a rollout is updating the node. Moving it would free its disruption budget slot
     too early.
     """
-    step = step_in_progress(read_assignment(state_view, location.home.domain, location.subject))
+    step = find_step_in_progress(
+        read_assignment(state_view, location.placement.domain, location.subject)
+    )
     if step is not None:
         raise WrongState(
             f"cannot move {location.subject} while {step.source} is updating it; retry when the update "

@@ -20,10 +20,10 @@ from controller.features.outages.periods import (
 from controller.features.peers.api import ControllerService
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import parse_resource_id
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.history import ReadLimitExceeded
-from controller.rpc.paging import PageBudget, invalid_token_error, paginate, parse_page
+from controller.rpc.paging import PageBudget, build_invalid_token_error, paginate, parse_page
 from controller.rpc.services import ServicePart
 from federation.errors import NotFound
 from federation.events.identifiers import Lane, StreamId
@@ -60,8 +60,10 @@ class OutageService(ServicePart):
             if not (request.unplanned and period.is_planned)
         }
         gaps = [TRUNCATED_MESSAGE] if history.is_truncated else []
-        recorder = self._state.authority.domain_served_by(history.hop.near) or history.hop.domain
-        if current_freshness(self._replica).unreachable_domains([recorder]):
+        recorder = (
+            self._state.authority.find_domain_served_by(history.hop.near) or history.hop.domain
+        )
+        if get_current_freshness(self._replica).unreachable_domains([recorder]):
             gaps.append(f"recent outages may be missing because {history.hop.near} is unreachable")
         return paginate(
             request,
@@ -80,7 +82,7 @@ class OutageService(ServicePart):
         time_ms, after = _parse_position(page.after) if page.after else (time_ms, None)
         history, period = await self._find_outage(domain, time_ms)
         tree, has_role = self._state.authority, self._replica.authorizer.allows
-        ancestors = set(tree.path_of(domain) or ()) - {domain}
+        ancestors = set(tree.get_path(domain) or ()) - {domain}
         hidden_ancestors = {
             ancestor for ancestor in ancestors if not has_role(Role.OPERATOR, caller, ancestor)
         }
@@ -112,7 +114,7 @@ class OutageService(ServicePart):
             }
             await add_consequences(reply, self._state, subtree_events, budget)
             if history.is_link_endpoint and has_role(Role.VIEWER, caller, history.hop.domain):
-                backlog = await self._controllers().backlog_for(history.hop.far)
+                backlog = await self._controllers().get_peer_backlog(history.hop.far)
                 reply.consequences.MergeFrom(outage_pb2.OutageConsequences(backlog=backlog))
         decisions = DecisionReader(self._replica, domain, history.hop.domain, event_ranges)
         if last_cursor := await _add_decisions(reply, decisions, after, page.size, budget):
@@ -120,7 +122,7 @@ class OutageService(ServicePart):
             time_ms = (
                 period.start_ms
                 if period.end_ms != NEVER
-                else current_freshness(self._replica).now_ms
+                else get_current_freshness(self._replica).now_ms
             )
             reply.next_page_token = page.token(
                 f"{time_ms}/{last_cursor.stream.lane:d}/{last_cursor.encode()}"
@@ -163,12 +165,12 @@ class OutageService(ServicePart):
         near_end, far_end, _ = history.hop
         # An outage ends only after the far controller's own events have arrived.
         synced_domains = (
-            self._state.authority.domains_represented_by(far_end)
+            self._state.authority.find_domains_represented_by(far_end)
             if history.is_link_endpoint
             else ()
         )
         other_domains = {stream.domain for stream in event_ranges}.difference(synced_domains)
-        disconnected_since = current_freshness(self._replica).unreachable_domains(
+        disconnected_since = get_current_freshness(self._replica).unreachable_domains(
             sorted(other_domains)
         )
         if period.end_ms == NEVER:
@@ -247,7 +249,7 @@ def _parse_position(text: str) -> tuple[int, AuditCursor]:
         cursor = parse_cursor(rest)
         return int(time_ms), cursor._replace(stream=cursor.stream._replace(lane=Lane(int(lane))))
     except ValueError as error:
-        raise invalid_token_error() from error
+        raise build_invalid_token_error() from error
 
 
 def _format_names(names: set[str]) -> str:

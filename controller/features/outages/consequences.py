@@ -10,7 +10,7 @@ from typing import TypeVar
 from controller.features.conflicts.api import build_conflict_message
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.commands.delivery import DeliveryState, DeliveryTarget
-from controller.fleet.commands.messages import delivery_key, get_delivery_state
+from controller.fleet.commands.messages import get_delivery_key, get_delivery_state
 from controller.rpc.paging import PageBudget
 from federation.events.aspects import COMMAND, CONFLICT
 from federation.events.identifiers import Key, Origin, StreamId
@@ -92,7 +92,7 @@ async def _find_undelivered_commands(
     state: FederationState, event_ranges: Mapping[StreamId, range]
 ) -> AsyncIterator[outage_pb2.UndeliveredCommand]:
     for domain in sorted({stream.domain for stream in event_ranges}):
-        async for subject in _iterate_cooperatively(state.subjects_of(domain, "commands")):
+        async for subject in _iterate_cooperatively(state.iter_subjects(domain, "commands")):
             key = Key(domain, subject, COMMAND)
             write = state.winner(key)
             if write is None or not _contains_event(
@@ -101,7 +101,7 @@ async def _find_undelivered_commands(
                 continue
             command, counts = write.body(), Counter[str]()
             async for node in _iterate_cooperatively(command.nodes):
-                delivery = delivery_key(DeliveryTarget(domain, command.command_id, node))
+                delivery = get_delivery_key(DeliveryTarget(domain, command.command_id, node))
                 counts[DeliveryState(get_delivery_state(state, delivery)).name.lower()] += 1
             if counts.keys() & _UNDELIVERED_STATES:
                 yield outage_pb2.UndeliveredCommand(name=subject, domain=domain, deliveries=counts)

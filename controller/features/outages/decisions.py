@@ -105,7 +105,7 @@ class DecisionReader:
         stream_state, tree = self._state.streams[stream], self._state.authority
         if sequence > stream_state.applied or stream_state.has_skipped(sequence):
             return None
-        stored_event = await self.reader.read_event_at(stream, sequence)
+        stored_event = await self.reader.read_event_by_position(stream, sequence)
         if stored_event is None:
             return None
         is_derived = stored_event.write.aspect != AUDIT
@@ -124,7 +124,7 @@ class DecisionReader:
             tree.is_within(stream.domain, self._domain) or any(map(self._affects_subtree, names))
         ):
             return None
-        writer_domain = tree.domain_served_by(stream.origin.controller) or stream.domain
+        writer_domain = tree.find_domain_served_by(stream.origin.controller) or stream.domain
         is_upstream = not tree.is_within(writer_domain, self._link_domain)
         return outage_pb2.OutageDecision(entry=entry, upstream=is_upstream, derived=is_derived)
 

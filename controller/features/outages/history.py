@@ -13,9 +13,9 @@ from controller.features.outages.periods import (
     merge_periods,
 )
 from controller.fleet.state_view import timestamp
-from controller.fleet.twin.hops import Hop, controller_chain, is_manual, link_key
+from controller.fleet.twin.hops import Hop, get_controller_chain, get_link_key, is_manual
 from controller.readmodel.lineage import head_refs
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.history import HistoryReader, HistoryWalk, ReadLimitExceeded
 from souverix.v1 import outage_pb2
@@ -38,7 +38,7 @@ class LinkHistory:
     @classmethod
     def for_domain(cls, replica: Replica, domain: str) -> LinkHistory | None:
         """Returns a domain's link history, or None if the root controller serves the domain."""
-        chain = controller_chain(replica.state.authority, domain)
+        chain = get_controller_chain(replica.state.authority, domain)
         return cls(replica, *chain[-1], chain[-2][1]) if len(chain) > 1 else None
 
     def build_message(self, period: OutagePeriod) -> outage_pb2.Outage:
@@ -81,7 +81,7 @@ class LinkHistory:
     def _find_unrecorded_outage(self, *, is_first: bool) -> list[OutagePeriod]:
         """Returns the ongoing outage that this replica observes but has not yet recorded, if any."""
         view = self._replica.live_view(time.monotonic()) if self.is_link_endpoint else None
-        since_ms = current_freshness(self._replica).link_down_since_ms(self.hop)
+        since_ms = get_current_freshness(self._replica).get_link_down_since_ms(self.hop)
         if view is None or since_ms is None:
             return []
         was_never_connected = is_first and view.reach.known_until_s(self.hop.far, 0) is None
@@ -91,7 +91,7 @@ class LinkHistory:
         self, hop: Hop, earliest_ms: int, earliest_offset: int
     ) -> tuple[list[LinkRecord], bool]:
         """Returns the link states recorded by controller `hop.near`, oldest first, and whether the list is complete."""
-        key, reader = link_key(hop), HistoryReader(self._replica)
+        key, reader = get_link_key(hop), HistoryReader(self._replica)
         start_refs = head_refs(key, self._replica.state.siblings(key))
         records: list[LinkRecord] = []
         earlier_syncs = 0

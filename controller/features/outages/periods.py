@@ -64,7 +64,7 @@ class OutagePeriod(NamedTuple):
     #: The same outage as recorded by the far end.
     far: OutagePeriod | None = None
 
-    def ending_at(self, end_ms: int) -> OutagePeriod:
+    def shift_to_end(self, end_ms: int) -> OutagePeriod:
         """Returns this period shifted so that it ends at `end_ms`."""
         return self._replace(start_ms=max(0, self.start_ms + end_ms - self.end_ms), end_ms=end_ms)
 
@@ -105,11 +105,11 @@ def merge_periods(
     periods = list(near_periods)
     for far_period in far:
         # Cap timestamps in the same way as the stream index.
-        capped_period = far_period.ending_at(
+        capped_period = far_period.shift_to_end(
             min(far_period.end_ms, far_period.arrival_ms + MAX_AHEAD_MS)
         )
         local_period = (
-            far_period.ending_at(far_period.arrival_ms) if is_link_endpoint else capped_period
+            far_period.shift_to_end(far_period.arrival_ms) if is_link_endpoint else capped_period
         )
         time_index = (
             bisect_left(near_periods, local_period.end_ms, key=lambda period: period.start_ms) - 1

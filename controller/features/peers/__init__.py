@@ -36,7 +36,7 @@ def install(host: Host) -> None:
     )
     rotation = KeyRotation(replica)
     host.run_on_leader(rotation, needs_signing_key=False)
-    host.run_on_leader(FederationReconciler(replica, links.latest_clock_ms))
+    host.run_on_leader(FederationReconciler(replica, links.get_latest_clock_ms))
     host.run_on_leader(RecoveryReconciler(replica))
     host.run_on_leader(PeerLinkRecorder(replica, links))
     directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
@@ -75,5 +75,5 @@ def _install_sync(host: Host) -> None:
     host.on_stop(sync.stop)
     host.run_on_leader(links.budgets)
     replica.steady_clock.follow_parent(
-        links.parent_clock_ms, StreamRecovery(links.parent_has_returned_streams).is_complete
+        links.get_parent_clock_ms, StreamRecovery(links.parent_has_returned_streams).is_complete
     )

@@ -13,7 +13,7 @@ from controller.eventlog.errors import LogError
 from controller.features.peers.site import describe_site
 from controller.fleet.state_view import optional_timestamp, set_duration, timestamp
 from controller.replica.replica import Replica
-from controller.replica.retention import effective_retention
+from controller.replica.retention import get_effective_retention
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -21,7 +21,7 @@ from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.peers import get_bundle_peer
 from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
-from controller.sync.strategy import effective_sync_strategy
+from controller.sync.strategy import get_effective_sync_strategy
 from federation.errors import InvalidField, WrongState
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_to_message
@@ -66,7 +66,7 @@ class ControllerService(ServicePart):
         peers = [await self._build_peer_message(view) for view in self._links.peers()]
         return controller_pb2.ListPeersResponse(peers=peers)
 
-    async def backlog_for(self, controller: str) -> connectivity_pb2.SyncBacklog | None:
+    async def get_peer_backlog(self, controller: str) -> connectivity_pb2.SyncBacklog | None:
         """Returns the backlog that a peer has not acknowledged, or None if it is unknown."""
         view = next((link for link in self._links.peers() if link.controller == controller), None)
         if view is None or not self._replica.is_leader:
@@ -78,7 +78,9 @@ class ControllerService(ServicePart):
         self, request: controller_pb2.GetSiteRequest, caller: Caller
     ) -> controller_pb2.GetSiteResponse:
         """Returns this controller's position in the domain tree."""
-        return describe_site(self._replica, self._replica.authorizer.visibility_for(caller))
+        return describe_site(
+            self._replica, self._replica.authorizer.build_visibility_predicate(caller)
+        )
 
     async def get_status(
         self, request: controller_pb2.GetStatusRequest, caller: Caller
@@ -87,7 +89,7 @@ class ControllerService(ServicePart):
         omitted.
         """
         replica, config = self._replica, self._replica.config
-        is_visible = replica.authorizer.visibility_for(caller)
+        is_visible = replica.authorizer.build_visibility_predicate(caller)
         status = controller_pb2.GetStatusResponse(
             controller=config.controller.id,
             replica=config.controller.replica,
@@ -107,7 +109,7 @@ class ControllerService(ServicePart):
                 *(
                     _to_retention_message(
                         override.domain,
-                        effective_retention(config.history, replica.state, override.domain),
+                        get_effective_retention(config.history, replica.state, override.domain),
                     )
                     for override in config.history.domains
                     if is_visible(override.domain)
@@ -143,7 +145,7 @@ class ControllerService(ServicePart):
                 status.log_storage.store_free_bytes = storage.store.free_bytes
                 status.log_storage.store_quota_bytes = storage.store.quota_bytes or 0
         if config.parent is not None:
-            strategy = effective_sync_strategy(replica)
+            strategy = get_effective_sync_strategy(replica)
             status.sync.CopyFrom(
                 authority_pb2.SyncStrategy(
                     mode=strategy.mode,  # type: ignore[arg-type]

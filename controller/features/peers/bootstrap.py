@@ -119,7 +119,7 @@ async def _wait_for_own_authority(replica: Replica) -> None:
     """Waits until this controller's position in the domain tree is known. The parent sends it during the first sync."""
     own_domain, has_logged = replica.config.controller.domain, False
     with replica.changes.subscribe() as subscription:
-        while replica.state.authority.path_of(own_domain) is None:
+        while replica.state.authority.get_path(own_domain) is None:
             if not has_logged and is_genesis_waiting(replica.state):
                 has_logged = True
                 _log.error(

@@ -275,7 +275,7 @@ class BundleMethods(ServicePart):
         feeds = self._links.feeds.bundled
         if feeds is None or peer.is_parent or ALL in request.without_payloads:
             return []
-        packs = await feeds.packs_for(
+        packs = await feeds.build_child_packs(
             peer.controller, peer.domain, sboms.included, full=request.full
         )
         return [digest for digest in packs if digest not in request.without_payloads]
@@ -317,7 +317,9 @@ class BundleMethods(ServicePart):
             AUDITOR_PEER if request.for_auditors else get_bundle_peer(config, self._state, audience)
         )
         peer_positions = (
-            {} if request.full or request.for_auditors else self._peer_positions(peer.controller)
+            {}
+            if request.full or request.for_auditors
+            else self._get_peer_positions(peer.controller)
         )
         payloads, sboms = await self._choose_payloads(request, peer), SbomSelection()
         if isinstance(peer.scope, LinkScope):
@@ -395,7 +397,7 @@ class BundleMethods(ServicePart):
         ) - excluded_digests
         # Check access, because the recipient can register an artifact that refers to any digest.
         authorizer = PayloadAuthorizer(self._replica, self._blobs.owners.uploaded)
-        peer_domains = set(self._state.authority.subtree_of(peer.domain))
+        peer_domains = set(self._state.authority.list_subtree(peer.domain))
         allowed_digests = {
             digest for digest in needed_digests if await authorizer.is_allowed(peer_domains, digest)
         }
@@ -414,10 +416,10 @@ class BundleMethods(ServicePart):
             selection.owners.extend(ContentClaim(domain, digest) for domain in owners)
         return selection
 
-    def _peer_positions(self, controller: str) -> dict[StreamId, int]:
+    def _get_peer_positions(self, controller: str) -> dict[StreamId, int]:
         """Returns the last sequence number of each stream that a peer has acknowledged, by bundle or sync session."""
         peer_positions = self.ledger.acknowledged_positions(controller, self._replica.state)
-        incarnation = self.ledger.peer_incarnation(controller)
+        incarnation = self.ledger.get_peer_incarnation(controller)
         for stream, sequence in self._links.acknowledged_by(controller, incarnation).items():
             peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
         return peer_positions

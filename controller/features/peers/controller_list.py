@@ -15,7 +15,7 @@ from controller.auth.caller import Caller
 from controller.features.domains.lag_history import Lag
 from controller.fleet.twin.domain import is_known_domain, tree_sort_key
 from controller.fleet.twin.hops import hops_between
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.services import ServicePart
@@ -57,7 +57,7 @@ class ControllerList(ServicePart):
 
     def _visible_controllers(self, caller: Caller) -> dict[str, controller_pb2.Controller]:
         """Returns the controllers visible to the caller, keyed so that parents sort before their children."""
-        state, is_visible = self._state, self._replica.authorizer.visibility_for(caller)
+        state, is_visible = self._state, self._replica.authorizer.build_visibility_predicate(caller)
         records = {
             domain: record
             for domain, record in state.authority.records.items()
@@ -74,10 +74,11 @@ class ControllerList(ServicePart):
                 master_of_record_domains=domains_by_controller[record.controller],
             )
             for domain, record in records.items()
-            if record.controller and state.authority.domain_served_by(record.controller) == domain
+            if record.controller
+            and state.authority.find_domain_served_by(record.controller) == domain
         ]
         # A controller receives its own authority record with its first sync.
-        if state.authority.record_of(self._own_domain) is None and is_visible(self._own_domain):
+        if state.authority.get_record(self._own_domain) is None and is_visible(self._own_domain):
             controllers.append(
                 controller_pb2.Controller(id=state.controller, domain=self._own_domain)
             )
@@ -85,7 +86,7 @@ class ControllerList(ServicePart):
 
     def _fill_leaders(self, reply: controller_pb2.ListControllersResponse) -> None:
         """Sets the log backend, leader and lease of this controller and its connected peers."""
-        config, drivers = self._replica.config, self._links.active_sessions()
+        config, drivers = self._replica.config, self._links.get_active_sessions()
         for controller in reply.controllers:
             if controller.id == config.controller.id:
                 controller.current = True
@@ -110,14 +111,14 @@ class ControllerList(ServicePart):
         ledger_entries = await asyncio.to_thread(
             lambda: {peer: self._ledger.peer(peer) for peer in last_seen_ms}
         )
-        lags, freshness = self._measure_lags(), current_freshness(self._replica)
+        lags, freshness = self._measure_lags(), get_current_freshness(self._replica)
         for controller in reply.controllers:
             if controller.id not in lags:
                 continue
             lag_s = lags[controller.id].behind_s
             hops = hops_between(self._state.authority, self._own_domain, controller.domain)
             if hops and (ledger_entry := ledger_entries.get(hops[0].far)) is not None:
-                down_since_ms = freshness.link_down_since_ms(hops[0])
+                down_since_ms = freshness.get_link_down_since_ms(hops[0])
                 if down_since_ms and down_since_ms <= ledger_entry.import_time.ToMilliseconds():
                     created_ms = ledger_entry.imported_create_time.ToMilliseconds()
                     data_as_of_ms = max(created_ms, last_seen_ms[hops[0].far])

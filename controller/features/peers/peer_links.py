@@ -19,8 +19,8 @@ from controller.fleet.connectivity.peer_links import (
 )
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.state_view import timestamp
-from controller.fleet.twin.hops import Hop, link_key
-from controller.replica.children import child_controllers
+from controller.fleet.twin.hops import Hop, get_link_key
+from controller.replica.children import get_child_controllers
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
@@ -69,7 +69,7 @@ class PeerLinkRecorder:
     def _announce_sessions(self) -> None:
         """Notifies the session listeners if a sync session has opened, closed or changed its in-sync status."""
         sessions = {
-            peer: self._links.in_sync_since_s(peer) for peer in self._links.active_sessions()
+            peer: self._links.in_sync_since_s(peer) for peer in self._links.get_active_sessions()
         }
         if sessions != self._sessions:
             self._sessions = sessions
@@ -82,19 +82,19 @@ class PeerLinkRecorder:
         own_controller = config.controller.id
         if config.parent is not None:
             yield Hop(own_controller, config.parent.controller, config.controller.domain)
-        domains = child_controllers(config, self._replica.state)
+        domains = get_child_controllers(config, self._replica.state)
         for controller in sorted(domains.keys() | self._links.children.keys()):
-            domain = domains.get(controller) or table.domain_served_by(controller)
-            if domain is not None and table.path_of(domain) is not None:
+            domain = domains.get(controller) or table.find_domain_served_by(controller)
+            if domain is not None and table.get_path(domain) is not None:
                 yield Hop(own_controller, controller, domain)
 
     def _check_link(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
         """Updates the state machine of one sync link, and returns the state change if there is one."""
-        inherited_dot = self._inherited_record(hop)
+        inherited_dot = self._get_inherited_record(hop)
         if hop.far not in peer_links or inherited_dot not in (None, self._loaded_records[hop.far]):
             self._loaded_records[hop.far] = inherited_dot
             self._load_state(peer_links, hop, now_s)
-        driver = self._links.active_sessions().get(hop.far)
+        driver = self._links.get_active_sessions().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
         has_backlog = (
             driver is not None
@@ -106,13 +106,13 @@ class PeerLinkRecorder:
         thresholds = self._domain_thresholds.get(hop.domain, self._default_thresholds)
         return peer_links.update(hop.far, contact, thresholds.autonomous_after_s, now_s)
 
-    def _inherited_record(self, hop: Hop) -> Dot | None:
+    def _get_inherited_record(self, hop: Hop) -> Dot | None:
         """Returns the event ID of a link's state record if the record predates this controller's current incarnation,
         or None.
 
         After a restore, a peer can replicate such a record back at any time, and the link state must then be reloaded.
         """
-        write = self._replica.state.winner(link_key(hop))
+        write = self._replica.state.winner(get_link_key(hop))
         if write is None or write.origin.controller != hop.near:
             return None
         return write.dot if write.origin.incarnation < self._replica.incarnation else None
@@ -120,7 +120,7 @@ class PeerLinkRecorder:
     def _load_state(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> None:
         """Loads a link's recorded state, using the local commit time of the peer's last event as the last contact."""
         state = self._replica.state
-        link = link_key(hop).read(state)
+        link = get_link_key(hop).read(state)
         last_contact_ms = max(
             (
                 time_ms
@@ -168,4 +168,4 @@ class PeerLinkRecorder:
                 due_in_ms = int((change.next_sync.due_s - time.monotonic()) * 1000)
                 link.next_sync_time.FromMilliseconds(proposal.wall_ms + due_in_ms)
                 link.sync_interval.FromMilliseconds(int(change.next_sync.interval_s * 1000))
-            proposal.write(*link_key(hop), link, principal=f"controller:{hop.near}")
+            proposal.write(*get_link_key(hop), link, principal=f"controller:{hop.near}")

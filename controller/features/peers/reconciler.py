@@ -20,21 +20,21 @@ from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.applied import AppliedCommit
-from federation.state.conflicts import build_conflict_record, recorded_win_reason
-from federation.writes.lost_changes import pending_lost_changes, write_deletion_conflicts
+from federation.state.conflicts import build_conflict_record, get_recorded_win_reason
+from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
 from federation.writes.pending_records import (
     conflicts_to_record,
+    find_pending_timestamp_caps,
+    iter_pending_drop_records,
     pending_confirmations,
-    pending_drop_records,
-    pending_timestamp_caps,
     write_confirmations,
 )
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
 from federation.writes.transfers import (
     authority_key,
-    pending_completions,
-    pending_releases,
+    find_pending_completions,
+    find_pending_releases,
     release_key,
 )
 from souverix.internal.v1 import facts_pb2
@@ -98,9 +98,9 @@ class FederationReconciler(Reconciler[str]):
             or self.state.dropped.change_count != self._drops_reported
             or self.state.confirmations.unconfirmed
             or self.state.reappend_queue.masked_writes
-            or pending_timestamp_caps(self.state, self._own_domain)
+            or find_pending_timestamp_caps(self.state, self._own_domain)
             or self.replica.membership_copies.has_work()
-            or applied.keys_for(AUTHORITY_RELEASE)
+            or applied.select_keys(AUTHORITY_RELEASE)
         ):
             self.enqueue_initial()
 
@@ -112,18 +112,18 @@ class FederationReconciler(Reconciler[str]):
 
     def _transfer(self) -> ReconcileResult:
         """Schedules a write if an authority transfer needs action from this controller."""
-        is_due = pending_releases(self.state, self.controller_id) or pending_completions(
+        is_due = find_pending_releases(self.state, self.controller_id) or find_pending_completions(
             self.state, self.controller_id
         )
         return self._write_transfers if is_due else None
 
     def _write_transfers(self, proposal: Proposal) -> None:
         """Writes and audits the pending authority releases and transfer completions."""
-        for release in pending_releases(self.state, self.controller_id):
+        for release in find_pending_releases(self.state, self.controller_id):
             proposal.write(*release_key(release.domain), release, principal=self.principal)
             details = {"term": str(release.term)}
             self._audit_transfer(proposal, "authority.released", release.domain, details)
-        for record in pending_completions(self.state, self.controller_id):
+        for record in find_pending_completions(self.state, self.controller_id):
             proposal.write(*authority_key(record.domain), record, principal=self.principal)
             self._audit_transfer(
                 proposal, "authority.transferred", record.domain, _transfer_details(record)
@@ -137,16 +137,16 @@ class FederationReconciler(Reconciler[str]):
 
     # Timestamps in the future.
 
-    def _pending_caps(self) -> list[tuple[Key, facts_pb2.Admission]]:
+    def _find_pending_caps(self) -> list[tuple[Key, facts_pb2.Admission]]:
         """Returns the records that must be written to cap event timestamps that lie in the future."""
-        return pending_timestamp_caps(self.state, self._own_domain, self._latest_ms())
+        return find_pending_timestamp_caps(self.state, self._own_domain, self._latest_ms())
 
     def _cap_timestamps(self) -> ReconcileResult:
-        return self._write_caps if self._pending_caps() else CLOCK_CHECK_INTERVAL_S
+        return self._write_caps if self._find_pending_caps() else CLOCK_CHECK_INTERVAL_S
 
     def _write_caps(self, proposal: Proposal) -> None:
         """Writes the records that cap future-dated event timestamps, until the commit is full."""
-        for key, record in self._pending_caps():
+        for key, record in self._find_pending_caps():
             proposal.write(*key, record, principal=self.principal)
             if proposal.is_full:
                 return
@@ -171,14 +171,14 @@ class FederationReconciler(Reconciler[str]):
 
     def _record_drops(self) -> ReconcileResult:
         """Schedules a write if the records of events dropped after a restore are out of date."""
-        if any(pending_drop_records(self.state, self._own_domain)):
+        if any(iter_pending_drop_records(self.state, self._own_domain)):
             return self._write_drops
         self._drops_reported = self.state.dropped.change_count
         return None
 
     def _write_drops(self, proposal: Proposal) -> None:
         """Records and audits the events that were dropped after a restore, until the commit is full."""
-        for key, drop_record in pending_drop_records(self.state, self._own_domain):
+        for key, drop_record in iter_pending_drop_records(self.state, self._own_domain):
             proposal.write(*key, drop_record, principal=self.principal)
             self.audit(proposal, key.domain, _build_drop_audit_record(drop_record))
             if proposal.is_full:
@@ -221,7 +221,7 @@ class FederationReconciler(Reconciler[str]):
         """Schedules conflict records for changes that lost to a concurrent deletion."""
         return (
             write_deletion_conflicts
-            if pending_lost_changes(self.state, self.controller_id)
+            if find_pending_lost_changes(self.state, self.controller_id)
             else None
         )
 
@@ -291,7 +291,7 @@ def _build_conflict_audit_record(record: facts_pb2.ConflictRecord) -> audit_pb2.
     winners = sorted({sibling.controller for sibling in record.siblings if sibling.winner})
     losers = sorted({sibling.controller for sibling in record.siblings if not sibling.winner})
     message = f"the value of {', '.join(winners)} won over {', '.join(losers)}"
-    if reason := recorded_win_reason(record.siblings):
+    if reason := get_recorded_win_reason(record.siblings):
         details["why"] = WIN_EXPLANATIONS[reason]
         is_last_write_wins = reason == conflict_pb2.WIN_REASON_LATER_WRITE
         message += " by last-write-wins" if is_last_write_wins else f" because {details['why']}"

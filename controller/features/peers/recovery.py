@@ -23,7 +23,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from controller.sync.links import Links
-from controller.sync.pending_grants import lost_children
+from controller.sync.pending_grants import find_lost_children
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import CATCH_UP_TARGET, LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Lane
@@ -60,8 +60,8 @@ class RecoveryReconciler(Reconciler[str]):
         """Queues a reconciliation if a commit may require a new recovery record."""
         if (
             applied.authority_changed
-            or applied.keys_for(LOG_ROLLED_BACK, CATCH_UP_TARGET)
-            or published_key(self.replica.identity.domain) in applied.keys_for(SECRET_KEY)
+            or applied.select_keys(LOG_ROLLED_BACK, CATCH_UP_TARGET)
+            or published_key(self.replica.identity.domain) in applied.select_keys(SECRET_KEY)
             or (
                 self._is_catching_up
                 and any(stream.lane is Lane.CONTROL for stream in applied.streams)
@@ -169,7 +169,7 @@ class MembershipConfirmation(ServicePart):
         if preview.recovery_mode:
             reply.unsynced_children.extend(self._unsynced_children(preview))
         if request.validate_only:
-            is_visible = replica.authorizer.visibility_for(caller)
+            is_visible = replica.authorizer.build_visibility_predicate(caller)
             losses = [loss for loss in await list_losses(replica) if is_visible(loss.domain)]
             reply.losses.extend(losses[:MAX_LISTED_LOSSES])
             reply.omitted_loss_count = len(losses) - len(reply.losses)
@@ -201,7 +201,7 @@ class MembershipConfirmation(ServicePart):
             lost_exclusion_count=lost_exclusion_count(state, self._own_domain),
             etag=self._compute_etag(members),
         )
-        record = log_rollback.latest_record(state, self._own_domain)
+        record = log_rollback.get_latest_record(state, self._own_domain)
         if record is not None and record.HasField("start_time"):
             preview.restore_time.CopyFrom(record.start_time)
             counts = _count_events_since(state, record.start_time.ToMilliseconds())
@@ -224,7 +224,7 @@ class MembershipConfirmation(ServicePart):
         retired.
         """
         pending_grants, start_size = self._grants.pending(), context.proposal.size
-        lost_records = {record.domain: record for record in lost_children(self._replica)}
+        lost_records = {record.domain: record for record in find_lost_children(self._replica)}
         for member in members:
             is_missing = member.state == controller_pb2.MEMBERSHIP_STATE_MISSING
             if not (member.admitted or (member.excluded and is_missing)):
@@ -283,7 +283,7 @@ class MembershipConfirmation(ServicePart):
                 member.state = controller_pb2.MEMBERSHIP_STATE_TRUSTED
             members.append(member)
         lost_controllers = {
-            child.domain: child.controller for child in lost_children(self._replica)
+            child.domain: child.controller for child in find_lost_children(self._replica)
         }
         lost_controllers |= {grant.domain: grant.controller for grant in pending_grants.values()}
         missing_state = controller_pb2.MEMBERSHIP_STATE_MISSING

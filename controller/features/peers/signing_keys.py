@@ -223,7 +223,7 @@ class SigningKeyService(ServicePart):
         check_id(request.controller, "controller")
         check_text(request.reason, "reason")
         state, controller = self._state, request.controller
-        served_domain = state.authority.domain_served_by(controller) or state.keys.domain_of(
+        served_domain = state.authority.find_domain_served_by(controller) or state.keys.find_domain(
             controller
         )
         self._replica.authorizer.check_domain(

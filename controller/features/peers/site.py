@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.auth.authorizer import DomainVisibility
 from controller.fleet.state_view import set_time
 from controller.fleet.twin.domain import is_known_domain
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.sync.autonomy import is_autonomy_restricted
 from federation.rules.authority import AutonomyPermission
@@ -36,7 +36,7 @@ def describe_site(replica: Replica, is_visible: DomainVisibility) -> controller_
     record = authority.records.get(own_domain)
     if record is None or not record.parent:
         return site
-    site.parent, freshness = record.parent, current_freshness(replica)
+    site.parent, freshness = record.parent, get_current_freshness(replica)
     if (since_ms := freshness.unreachable_since_ms(record.parent)) is not None:
         set_time(site.unreachable_since_time, since_ms)
         site.between_syncs = freshness.is_between_syncs(record.parent)

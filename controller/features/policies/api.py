@@ -14,10 +14,10 @@ from controller.features.policies.effects import Edits, PlanAccess, PolicyEffect
 from controller.features.policies.preview import build_node_preview
 from controller.features.policies.revisions import (
     add_revisions,
+    build_revision_message,
+    iter_revision_blockers,
     order_warnings,
     removal_warnings,
-    revision_blockers,
-    revision_message,
     secret_warnings,
 )
 from controller.features.policies.sampling import CandidateNodes
@@ -35,14 +35,14 @@ from controller.fleet.desired.effective import (
     select_node_policies,
 )
 from controller.fleet.resource import POLICY
-from controller.fleet.revisions.history import policy_for_key, read_policy_history
+from controller.fleet.revisions.history import get_policy_for_key, read_policy_history
 from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_policy_spec, parse_resource_id
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from controller.replica.node_rules import current_freshness, require_node
+from controller.replica.node_rules import get_current_freshness, require_node
 from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
@@ -77,7 +77,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Returns the resource that a key affects. Rollout control records, such as approvals and pauses, map to their
         policy.
         """
-        owner, policy = policy_for_key(key) or ("", "")
+        owner, policy = get_policy_for_key(key) or ("", "")
         subject = self.kind.subject(policy)
         is_control_record = key.aspect == ROLLOUT_MARKS and owner == key.domain
         return (
@@ -110,7 +110,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         return paginate(
             request,
             revisions_by_position,
-            lambda position: revision_message(
+            lambda position: build_revision_message(
                 self._state, history, revisions_by_position[position]
             ),
         )
@@ -119,7 +119,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Returns a page of policies, and the ancestor domains from which more policies are inherited."""
         reply = await super().list(request, caller)
         if request.domain and not request.page_token:
-            ancestors = (self._state.authority.path_of(request.domain) or ())[:-1]
+            ancestors = (self._state.authority.get_path(request.domain) or ())[:-1]
             reply.inherited_from.extend(
                 ancestor for ancestor in ancestors if list_domain_policies(self._state, ancestor)
             )
@@ -130,9 +130,9 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     ) -> policy_pb2.ExplainPolicyResponse:
         """Returns advice on whether it is safe to apply a policy to more nodes."""
         policy = self.get_or_raise(request.name)
-        subtree = self._state.authority.subtree_of(policy.domain)
+        subtree = self._state.authority.list_subtree(policy.domain)
         await self._replica.nodes.catch_up()
-        freshness = current_freshness(self._replica)
+        freshness = get_current_freshness(self._replica)
         snapshot = take_node_snapshot(self._replica, freshness, subtree)
         is_selected = snapshot.columns.in_domains(set(subtree)) & _evaluate_filter(
             snapshot, f'policy = "{policy.id}"'
@@ -160,7 +160,10 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         preceding = self._preceding_edits(request, domain)
         access = self._authorize_plan(request, caller, {domain, *map(owner_domain, preceding)})
         await nodes.catch_up()
-        freshness, subtree = current_freshness(self._replica), state.authority.subtree_of(domain)
+        freshness, subtree = (
+            get_current_freshness(self._replica),
+            state.authority.list_subtree(domain),
+        )
         history = read_policy_history(state, domain, subject.partition("/")[2])
         stored_spec = history.spec or policy_pb2.PolicySpec()
         edited_policy = (
@@ -197,7 +200,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         else:
             reply.warnings.extend(removal_warnings(history))
         reply.blockers.extend(
-            revision_blockers(state, history, edited_policy.spec if edited_policy else None)
+            iter_revision_blockers(state, history, edited_policy.spec if edited_policy else None)
         )
         if (review := self._replica.release_review) is not None:
             if rejections := await severity_rejections(
@@ -242,7 +245,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         for domain in sorted(domains):
             require_viewer(domain)
         may_write = all(authorizer.allows(Role.DOMAIN_ADMIN, caller, domain) for domain in domains)
-        return PlanAccess(authorizer.visibility_for(caller), require_viewer, may_write)
+        return PlanAccess(authorizer.build_visibility_predicate(caller), require_viewer, may_write)
 
     async def preview_node(
         self, request: policy_pb2.PreviewNodeRequest, caller: Caller
@@ -250,7 +253,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Returns the input values for a node's templates. Raises `AccessDenied`, `InvalidField`, `NotFound`."""
         state, authorizer = self._state, self._replica.authorizer
         request.name = f"nodes/{parse_resource_id(request.name, 'nodes')}"
-        domain = require_node(state, request.name).home.domain
+        domain = require_node(state, request.name).placement.domain
         if len(request.policies) > MAX_ASSUMED_POLICIES:
             raise InvalidField("policies", f"has more than {MAX_ASSUMED_POLICIES} entries")
         hypothetical_policies = []

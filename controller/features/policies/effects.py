@@ -29,11 +29,11 @@ from controller.fleet.desired.effective import (
     EffectiveState,
     GovernedField,
     PolicyAtRevision,
-    policies_at_revisions,
+    get_policies_at_revisions,
 )
 from controller.fleet.desired.release_review import ReleaseChange
-from controller.fleet.desired.sources import winning_contributions
-from controller.fleet.documents import Keys, value_at
+from controller.fleet.desired.sources import find_winning_contributions
+from controller.fleet.documents import Keys, get_value
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import is_policy
 from controller.fleet.twin.node import find_node
@@ -126,9 +126,9 @@ class PolicyEffects:
                 for node_id in columns.ids.column(rows[:MAX_EXAMPLE_NODES]).tolist()
             ]
             node = find_node(self._state, subject := f"nodes/{ids[0]}")
-            if node is not None and self._state.authority.is_within(node.home.domain, owner):
+            if node is not None and self._state.authority.is_within(node.placement.domain, owner):
                 self._add_node_group(
-                    self._assignments(node.home.domain).read_node(subject), rows, ids
+                    self._assignments(node.placement.domain).read_node(subject), rows, ids
                 )
             if len(self._effects) > MAX_COUNTED or time.monotonic() >= deadline_s:
                 break
@@ -240,7 +240,7 @@ class PolicyEffects:
         """
         key = assignments.domain, tuple(pins.items()), tuple(edits)
         if key not in self._policies:
-            policies = policies_at_revisions(
+            policies = get_policies_at_revisions(
                 (
                     history,
                     assignments.revision(name, pins[name]) if name in pins else history.current,
@@ -269,23 +269,23 @@ class PolicyEffects:
             or all(access.can_read(policy.domain) for policy in previewed_state.policies)
         ):
             for source, _, _ in sorted(
-                _policy_values(previewed_state) - _policy_values(current_state)
+                _get_policy_values(previewed_state) - _get_policy_values(current_state)
             ):
                 access.require_viewer(owner_domain(source))
 
 
-def _policy_values(effective: EffectiveState) -> set[tuple[str, GovernedField, Keys]]:
+def _get_policy_values(effective: EffectiveState) -> set[tuple[str, GovernedField, Keys]]:
     """Returns the source, field and key path of each effective value that comes from a policy."""
     return {
         (contribution.source, field, keys)
         for field, contributions in effective.contributions.items()
-        for keys, contribution in winning_contributions(contributions).items()
+        for keys, contribution in find_winning_contributions(contributions).items()
         if is_policy(contribution.source)
     }
 
 
 def _contributed_value(contribution: Contribution, keys: Keys) -> object:
-    return value_at(contribution.value, keys) if keys else contribution.value
+    return get_value(contribution.value, keys) if keys else contribution.value
 
 
 def _find_overridden_values(name: str, effective: EffectiveState) -> Iterator[_Effect]:
@@ -299,10 +299,10 @@ def _find_overridden_values(name: str, effective: EffectiveState) -> Iterator[_E
         )
         if policy_contribution is None or policy_contribution is contributions[-1]:
             continue
-        winners = winning_contributions(contributions)
-        for keys in winning_contributions([policy_contribution]):
+        winners = find_winning_contributions(contributions)
+        for keys in find_winning_contributions([policy_contribution]):
             winner = winners.get(keys) or next(
-                iter(winning_contributions(contributions, keys).values()), policy_contribution
+                iter(find_winning_contributions(contributions, keys).values()), policy_contribution
             )
             if winner.source != name and _contributed_value(winner, keys) != _contributed_value(
                 policy_contribution, keys

@@ -10,7 +10,7 @@ from controller.fleet.desired.effective import (
     EffectiveState,
     PolicyAtRevision,
     effective_state,
-    policies_on_path,
+    get_policies_on_path,
     sort_by_precedence,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -45,12 +45,12 @@ class _AssumedFacts:
 def with_policy(
     state: FederationState, policies: Sequence[PolicyAtRevision], edited_policy: PolicyAtRevision
 ) -> list[PolicyAtRevision]:
-    """Returns `policies` with `edited_policy` added or replaced, in the order that `policies_on_path` uses."""
+    """Returns `policies` with `edited_policy` added or replaced, in the order that `get_policies_on_path` uses."""
     other_policies = (policy for policy in policies if policy.name != edited_policy.name)
     return sort_by_precedence(
         sorted(
             [*other_policies, edited_policy],
-            key=lambda policy: len(state.authority.path_of(policy.domain) or ()),
+            key=lambda policy: len(state.authority.get_path(policy.domain) or ()),
         )
     )
 
@@ -74,7 +74,7 @@ def build_node_preview(
         state_view.values[Key(domain, subject, NODE_SPEC)] = request.spec
     if request.HasField("desired_state"):
         state_view.values[Key(domain, subject, DESIRED_STATE)] = request.desired_state
-    path_policies = policies_on_path(state, domain)
+    path_policies = get_policies_on_path(state, domain)
     for policy in policies:
         path_policies = with_policy(state, path_policies, policy)
     supply_policy = AdmissionPolicy(state_view, 0)

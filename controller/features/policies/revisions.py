@@ -8,7 +8,7 @@ from controller.features.rollouts.plan import format_name_list
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.revisions.approvals import approval_domains
-from controller.fleet.revisions.edits import domain_views, is_same_revision
+from controller.fleet.revisions.edits import get_domain_views, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.gates import why_release_changed, why_unapproved
@@ -23,19 +23,21 @@ def add_revisions(policy: policy_pb2.Policy, state_view: StateView, history: Pol
         revision.id if revision else ""
         for revision in (history.latest, history.current, history.stable)
     )
-    policy.awaits_approval = any(view.awaits_approval for view in domain_views(state_view, history))
+    policy.awaits_approval = any(
+        view.awaits_approval for view in get_domain_views(state_view, history)
+    )
     if (current := history.current) and current.is_aborted:
         policy.degraded_reason = f"revision {current.id} was aborted {_stop_reason(current)}"
     elif current:
         policy.paused = current.is_paused
 
 
-def revision_message(
+def build_revision_message(
     state_view: StateView, history: PolicyHistory, revision: Revision
 ) -> policy_pb2.PolicyRevision:
     """Converts a revision to its API message."""
     record, marks = revision.record, revision.marks
-    state, reason = _revision_state(state_view, history, revision)
+    state, reason = _get_revision_state(state_view, history, revision)
     return policy_pb2.PolicyRevision(
         id=revision.id,
         spec=record.spec,
@@ -52,7 +54,7 @@ def revision_message(
     )
 
 
-def revision_blockers(
+def iter_revision_blockers(
     state: FederationState, history: PolicyHistory, spec: policy_pb2.PolicySpec | None
 ) -> Iterator[str]:
     """Yields the blockers that need user action after an edit, or after a deletion if `spec` is None."""
@@ -103,7 +105,7 @@ def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iter
         )
 
 
-def _revision_state(
+def _get_revision_state(
     state_view: StateView, history: PolicyHistory, revision: Revision
 ) -> tuple[policy_pb2.RevisionState, str]:
     """Returns a revision's API state and the reason for that state."""

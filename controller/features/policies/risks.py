@@ -11,7 +11,7 @@ from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.guard import render
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import EffectiveState
-from controller.fleet.documents import Keys, changed_paths, value_at
+from controller.fleet.documents import Keys, changed_paths, get_value
 from controller.fleet.supply.applications import find_application_blocker
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.versions import is_downgrade
@@ -73,21 +73,21 @@ class NodeUpdate:
             ):
                 yield f"{name} will not be updated: {reason}"
         for component in self.components:
-            state = report.component_state(component.name)
+            state = report.get_component_state(component.name)
             if component.version not in ("", state.version):
-                yield from self._version_warnings(component)
+                yield from self._iter_version_warnings(component)
             if component.config_hash not in ("", state.config_hash):
-                yield from self._configuration_warnings(component.name)
+                yield from self._iter_configuration_warnings(component.name)
 
-    def _version_warnings(self, component: StepComponent) -> Iterator[str]:
+    def _iter_version_warnings(self, component: StepComponent) -> Iterator[str]:
         """Yields warnings about a missing artifact, a downgrade, or a version change that cannot be rolled back."""
         supply_policy, domain = self._supply_policy, self._node.domain
         name, version = component.name, component.version
-        state = self._node.report.component_state(name)
+        state = self._node.report.get_component_state(name)
         if supply_policy.artifact(domain, version, name) is None:
             yield (
                 f"no artifact is registered for {name} {version}, so the updater must fetch that version "
-                f"itself; {self._known_versions(name)}"
+                f"itself; {self._list_known_versions(name)}"
             )
         if reason := supply_policy.index.irreversible_versions(domain, name).get(version):
             yield f"cannot roll back from {name} {version}: {reason}"
@@ -112,9 +112,9 @@ class NodeUpdate:
         ):
             yield f"{no_rollback}: no policy or override declares that version"
 
-    def _configuration_warnings(self, name: str) -> Iterator[str]:
+    def _iter_configuration_warnings(self, name: str) -> Iterator[str]:
         state, previous_component = (
-            self._node.report.component_state(name),
+            self._node.report.get_component_state(name),
             self._before.components.get(name),
         )
         if previous_component and previous_component.HasField("configuration"):
@@ -131,7 +131,7 @@ class NodeUpdate:
         ):
             yield f"configuration keys of {name} will be removed: {format_name_list(map(format_path, removed_paths))}"
 
-    def _known_versions(self, component: str) -> str:
+    def _list_known_versions(self, component: str) -> str:
         """Lists the newest versions of a component, to help the user spot a typo."""
         index = self._supply_policy.index
         artifacts = [
@@ -146,4 +146,4 @@ class NodeUpdate:
 
 
 def _has_value(document: Struct, keys: Keys) -> bool:
-    return not value_at(document, keys).HasField("null_value")
+    return not get_value(document, keys).HasField("null_value")

@@ -40,7 +40,7 @@ class CandidateNodes:
         edited_policy: PolicyAtRevision | None,
     ) -> None:
         self._state, self._nodes, self._columns = state, nodes, nodes.columns
-        self._domains = state.authority.subtree_of(history.owner)
+        self._domains = state.authority.list_subtree(history.owner)
         self._is_outdated = np.zeros(len(self._columns), np.bool_)
         outdated_ids = [subject.partition("/")[2] for subject in nodes.outdated_subjects() or ()]
         self._is_outdated[self._columns.ids.find_rows(outdated_ids)] = True
@@ -84,7 +84,7 @@ class CandidateNodes:
             chain.from_iterable(map(self._nodes.domain_inputs.selector_tags, self._domains))
         )
         owners = {policy.domain for policy in edited_policies}
-        contexts = {domain: self._domain_key(domain, owners) for domain in self._domains}
+        contexts = {domain: self._get_domain_key(domain, owners) for domain in self._domains}
 
         hashes = inputs.view(np.uint64)[::2] * _HASH_MULTIPLIER
         for codes in (
@@ -96,15 +96,15 @@ class CandidateNodes:
         hashes[needs_own_group] = self.rows[needs_own_group]
         return await asyncio.to_thread(_choose_groups, self.rows, hashes, installed_codes, limit)
 
-    def _domain_key(self, domain: str, owners: Collection[str]) -> Hashable:
+    def _get_domain_key(self, domain: str, owners: Collection[str]) -> Hashable:
         """Returns a key that is equal for domains with the same policies, releases and vulnerability rules."""
         declaring_domains = (
             ancestor
             for ancestor in path_to(self._state, domain)
             if ancestor in owners
             or self._state.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY))
-            or any(self._state.subjects_of(ancestor, "vex-documents"))
-            or any(self._state.subjects_of(ancestor, "exemptions"))
+            or any(self._state.iter_subjects(ancestor, "vex-documents"))
+            or any(self._state.iter_subjects(ancestor, "exemptions"))
         )
         return self._nodes.domain_inputs.get(domain).policies, *declaring_domains
 

@@ -26,7 +26,7 @@ def release_changes(
     """Yields a node's release changes. The old release is identified by its measured digest, not by its version."""
     supply_policy, domain = node.assignments.supply_policy, node.domain
     for expected_component in components:
-        state = node.report.component_state(expected_component.name)
+        state = node.report.get_component_state(expected_component.name)
         component, running_version = expected_component.name, state.version
         if expected_component.version in ("", running_version):
             continue
@@ -103,7 +103,7 @@ async def severity_rejections(
     old_versions, new_versions = (
         requested_versions(supply_policy, owner, spec) for spec in (old_spec, new_spec)
     )
-    return await _rejection_reasons(
+    return await _get_rejection_reasons(
         review, resolve_releases(supply_policy, owner, new_versions - old_versions)
     )
 
@@ -120,11 +120,11 @@ async def downstream_severity_warnings(
     )
     return [
         f"{reason}; this does not block the rollout"
-        for reason in await _rejection_reasons(review, releases)
+        for reason in await _get_rejection_reasons(review, releases)
     ]
 
 
-async def _rejection_reasons(
+async def _get_rejection_reasons(
     review: ReleaseReview, releases: Iterable[ReviewedRelease]
 ) -> list[str]:
     reasons = [await review.rejection_reason(release) for release in dict.fromkeys(releases)]

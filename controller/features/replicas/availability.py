@@ -106,7 +106,7 @@ class AvailabilityMonitor:
         """Reads each replica's liveness and leadership, and computes the remaining fault tolerance."""
         etcd = self._directory.etcd
         status = ListReplicasResponse(replicas=(await self._directory.read()).values())
-        live = await self._directory.live_replicas()
+        live = await self._directory.get_live_replicas()
         leader = (await self._replica.log.current_leader() or "").partition("@")[0]
         for entry in status.replicas:
             entry.liveness = LIVENESS_UP if entry.id in live else LIVENESS_DOWN

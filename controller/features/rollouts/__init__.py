@@ -6,7 +6,7 @@ from functools import partial
 
 from controller.features.rollouts.api import RolloutMethods
 from controller.features.rollouts.control import RolloutControl
-from controller.features.rollouts.gauges import rollout_gauges
+from controller.features.rollouts.gauges import iter_rollout_gauges
 from controller.features.rollouts.jobs import JobMethods
 from controller.features.rollouts.pending import explain_wait, pending_rollouts
 from controller.features.rollouts.prefetch import ReleasePrefetcher
@@ -25,7 +25,7 @@ def install(host: Host) -> None:
     host.serve(job_pb2, JobMethods(replica))
     host.run_on_leader(RolloutReconciler(replica, host.links))
     host.run_on_leader(ReleasePrefetcher(replica, host.node_links.link_manager, host.payloads))
-    host.add_gauges(partial(rollout_gauges, replica.state))
+    host.add_gauges(partial(iter_rollout_gauges, replica.state))
     columns = replica.nodes.columns
     columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)
     columns.explain_wait = partial(explain_wait, replica.state, columns)

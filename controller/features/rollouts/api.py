@@ -13,15 +13,15 @@ from controller.features.rollouts.counts import UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import owner_run_for_key, read_rollout
 from controller.features.rollouts.status import (
+    build_rollout_message,
     build_rollout_status,
     parse_run_name,
-    rollout_message,
 )
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import exists
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.scopes import DomainScope
@@ -60,18 +60,18 @@ class RolloutMethods(ServicePart):
         self, request: rollout_pb2.ListRolloutsRequest, caller: Caller
     ) -> rollout_pb2.ListRolloutsResponse:
         """Returns a page of rollouts. Raises `InvalidWrite` or `NotFound`."""
-        state, freshness = self._state, current_freshness(self._replica)
+        state, freshness = self._state, get_current_freshness(self._replica)
         runs = _owned_runs(state, DomainScope(self._replica, request))
         if request.include_shares:
             runs += (run for run in runs_in(state, request.domain) if not run.is_owner)
         statuses_by_sort_key = {}
         for run in runs:
-            if (status := _status_with_freshness(state, run, freshness)) is not None and (
+            if (status := _get_status_with_freshness(state, run, freshness)) is not None and (
                 not status.complete
                 or (status.HasField("strategy") and exists(state, run.owner, run.subject))
             ):
                 statuses_by_sort_key[
-                    _active_first_key(status) if request.active_first else status.name
+                    _get_active_first_key(status) if request.active_first else status.name
                 ] = status
             await asyncio.sleep(0)
         reply: rollout_pb2.ListRolloutsResponse = paginate(
@@ -97,7 +97,9 @@ class RolloutMethods(ServicePart):
 async def require_rollout_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
     """Returns the rollout status of a policy or job, overall or for one domain. Raises `InvalidField` or `NotFound`."""
     run = parse_run_name(name)
-    if (status := _status_with_freshness(replica.state, run, current_freshness(replica))) is None:
+    if (
+        status := _get_status_with_freshness(replica.state, run, get_current_freshness(replica))
+    ) is None:
         raise NotFound(f"{name} not found on this controller", subject=name, domain=run.domain)
     if status.complete and status.waves and not run.is_job:
         await replica.nodes.catch_up()
@@ -116,7 +118,7 @@ def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> N
         nodes = RolloutNodes(state, rollout)
     except InvalidWrite:  # The filter was written by a newer version of Souverix.
         return
-    rows = np.flatnonzero(columns.in_domains(set(state.authority.subtree_of(run.domain))))
+    rows = np.flatnonzero(columns.in_domains(set(state.authority.list_subtree(run.domain))))
     waves = nodes.classify(Snapshot(columns, wall_clock_ms(), {}), rows).counts(nodes.wave_count)
     # The run record can be replicated before the nodes' final steps. In that case, keep the recorded counts.
     if len(waves) == len(status.waves) and not count_nodes(waves, *UNFINISHED):
@@ -125,7 +127,7 @@ def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> N
             recorded_wave.CopyFrom(counts)
 
 
-def _status_with_freshness(
+def _get_status_with_freshness(
     state: FederationState, run: DomainRun, freshness: Freshness
 ) -> rollout_pb2.Rollout | None:
     """Returns a rollout's status, including since when its domain has been unreachable, or None if not found."""
@@ -145,11 +147,11 @@ def _owned_runs(state: FederationState, scope: DomainScope) -> list[DomainRun]:
         DomainRun(domain, domain, subject)
         for domain in scope.domains()
         for collection in RUN_COLLECTIONS
-        for subject in state.subjects_of(domain, collection)
+        for subject in state.iter_subjects(domain, collection)
     ]
 
 
-def _active_first_key(status: rollout_pb2.Rollout) -> str:
+def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
     """Returns the sort key for `active_first`. A rollout without a state time sorts as the newest."""
     age = 10**15 - status.state_time.ToMilliseconds() if status.HasField("state_time") else 0
     return f"{_RANKS.get(status.state, 0)} {age:016} {status.name}"
@@ -180,4 +182,4 @@ class _RolloutWatchView:
             yield rollout.id.key_in(run.owner)
 
     def show(self, item: str) -> rollout_pb2.Rollout | None:
-        return rollout_message(self._state, item)
+        return build_rollout_message(self._state, item)

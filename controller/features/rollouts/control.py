@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
-from controller.features.rollouts.status import rollout_message
+from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
@@ -73,7 +73,7 @@ class RolloutControl(ServicePart):
                 raise kind.not_found_error(domain, subject)
 
         def show(state_view: StateView, reply: ControlRolloutResponse) -> None:
-            if rollout := rollout_message(state_view, request.name):
+            if rollout := build_rollout_message(state_view, request.name):
                 reply.rollout.CopyFrom(rollout)
             reply.revision = revision or reply.rollout.revision
 

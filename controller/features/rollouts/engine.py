@@ -27,10 +27,10 @@ from controller.features.rollouts.progress import set_state
 from controller.features.rollouts.roles import RolloutRoles
 from controller.features.rollouts.rollout import (
     Rollout,
+    explain_pending_downstream_approval,
     owner_run_for_key,
     read_rollout,
     read_run_record,
-    why_unapproved_downstream,
 )
 from controller.features.rollouts.run import (
     AutomaticStop,
@@ -127,11 +127,11 @@ class Engine:
 
     def on_commit(self, applied: AppliedCommit) -> list[DomainRun]:
         """Returns the rollout runs that a commit affects, and queues the changed nodes for a read model refresh."""
-        if applied.authority_changed or applied.keys_for(*_DOMAIN_ASPECTS):
+        if applied.authority_changed or applied.select_keys(*_DOMAIN_ASPECTS):
             return self.runs()
         runs = [run for key in applied.non_node_keys() for run in self._runs_depending_on(key)]
         domains: dict[str, None] = {}
-        for domain, subject, _ in applied.keys_for(*_NODE_ASPECTS):
+        for domain, subject, _ in applied.select_keys(*_NODE_ASPECTS):
             if self._active_runs.get(domain) and subject.startswith("nodes/"):
                 domains[domain] = None
                 if self._changed_nodes is not None:
@@ -160,7 +160,7 @@ class Engine:
                 and change is not NodeChange.MEASUREMENTS
                 and self.roles.manages_rollouts(domain)
             ):
-                outdated_policies = policies_behind(
+                outdated_policies = find_policies_behind(
                     columns.values["policy_statuses"].values[policy_statuses_code]
                 )
                 runs += [DomainRun(domain, *policy) for policy in outdated_policies]
@@ -185,7 +185,7 @@ class Engine:
         """Returns whether a rollout run may have work to do. Finished jobs and policies without a rollout strategy
         normally do not.
         """
-        return self._rollout_with_work(run) is not None
+        return self._get_rollout_with_work(run) is not None
 
     def decide(
         self,
@@ -205,7 +205,7 @@ class Engine:
         Raises:
             InvalidWrite: If one of the rollout's node filters is invalid.
         """
-        state, rollout = self._state, self._rollout_with_work(run)
+        state, rollout = self._state, self._get_rollout_with_work(run)
         active_run = self._active_runs.get(run.domain, {}).pop(run, None)
         if rollout is None:
             return None
@@ -368,7 +368,7 @@ class Engine:
     def _all_active(self) -> list[DomainRun]:
         return [run for runs in self._active_runs.values() for run in runs]
 
-    def _rollout_with_work(self, run: DomainRun) -> Rollout | None:
+    def _get_rollout_with_work(self, run: DomainRun) -> Rollout | None:
         """Returns a run's rollout, or None if this controller has no work to do for the run."""
         state = self._state
         is_driven_here = self.roles.manages_rollouts(run.domain) and state.authority.is_within(
@@ -387,11 +387,13 @@ class Engine:
             return None if has_ended and rollout.matches_record(owner_record) else rollout
         if rollout.is_staged or record.state not in (0, rollout_pb2.ROLLOUT_STATE_COMPLETED):
             return rollout
-        if run.is_owner and (rollout.approval_blocker or why_unapproved_downstream(state, run)):
+        if run.is_owner and (
+            rollout.approval_blocker or explain_pending_downstream_approval(state, run)
+        ):
             return rollout
         # Slots from an earlier staged revision may still have to be returned.
         tree = state.authority
-        neighbors = (run.domain, tree.records[run.domain].parent, *tree.children_of(run.domain))
+        neighbors = (run.domain, tree.records[run.domain].parent, *tree.list_children(run.domain))
         return (
             rollout
             if any(has_slots(read_run_record(state, run, domain)) for domain in neighbors)
@@ -404,11 +406,11 @@ class Engine:
         if key.aspect == aspects.ROLLOUT_RUN and (
             run := parse_run_subject(key.domain, key.subject)
         ):
-            parent = (tree.path_of(run.domain) or ())[-2:-1]
+            parent = (tree.get_path(run.domain) or ())[-2:-1]
             affected_domains = (
-                tree.subtree_of(run.owner)
+                tree.list_subtree(run.owner)
                 if run.is_owner
-                else (*parent, run.domain, *tree.children_of(run.domain))
+                else (*parent, run.domain, *tree.list_children(run.domain))
             )
             return [
                 run._replace(domain=domain)
@@ -419,7 +421,7 @@ class Engine:
             self._changed_nodes = None
             return [
                 owner_run._replace(domain=domain)
-                for domain in tree.subtree_of(owner_run.owner)
+                for domain in tree.list_subtree(owner_run.owner)
                 if self.roles.manages_rollouts(domain)
             ]
         if _is_release_key(key):
@@ -441,7 +443,7 @@ class Engine:
         domains = {
             domain
             for child in tree_view.unreported_children
-            for domain in self._state.authority.subtree_of(child)
+            for domain in self._state.authority.list_subtree(child)
         }
         rows = np.flatnonzero(snapshot.columns.in_domains(domains))
         waves = RolloutNodes(self._state, rollout).classify(snapshot, rows).waves
@@ -502,7 +504,7 @@ def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
 
 
 @lru_cache(256)
-def policies_behind(serialized_statuses: bytes) -> list[tuple[str, str]]:
+def find_policies_behind(serialized_statuses: bytes) -> list[tuple[str, str]]:
     """Returns the domain and subject of each policy whose target revision is not yet assigned to a node."""
     policies = sorted(NodePolicyStatuses.FromString(serialized_statuses).policies.items())
     names = (

@@ -21,7 +21,7 @@ _UNFINISHED_STATES = (
 )
 
 
-def rollout_gauges(state: FederationState) -> Iterator[GaugeValue]:
+def iter_rollout_gauges(state: FederationState) -> Iterator[GaugeValue]:
     """Yields the node counts, by state, of each unfinished rollout owned by one of this controller's domains."""
     tree = state.authority
     for domain in tree.records:

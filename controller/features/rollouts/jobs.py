@@ -7,7 +7,7 @@ import numpy as np
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
-from controller.features.rollouts.status import rollout_message
+from controller.features.rollouts.status import build_rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
 from controller.fleet.commands.issuing import check_action
 from controller.fleet.resource import ResourceKind
@@ -17,8 +17,8 @@ from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size, check_text
-from controller.readmodel.filter import rollout_filter
-from controller.replica.node_rules import current_freshness
+from controller.readmodel.filter import build_rollout_filter
+from controller.replica.node_rules import get_current_freshness
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
@@ -54,7 +54,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         """Adds the job's deadline and progress."""
         if job := read_job(state_view, resource.name):
             set_time(resource.expire_time, job.expire_ms)
-        if status := rollout_message(state_view, resource.name):
+        if status := build_rollout_message(state_view, resource.name):
             resource.rollout.CopyFrom(status)
 
     async def preview_job(
@@ -69,11 +69,11 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         self._validate(spec)
         check_domain(state, domain)
         await replica.nodes.catch_up()
-        subtree = state.authority.subtree_of(domain)
-        snapshot = take_node_snapshot(replica, current_freshness(replica), subtree)
+        subtree = state.authority.list_subtree(domain)
+        snapshot = take_node_snapshot(replica, get_current_freshness(replica), subtree)
         rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
-        rows = rows[rollout_filter(spec.node_filter, domain)(snapshot, rows)]
-        override_domain = replica.authorizer.highest_domain_with_role(
+        rows = rows[build_rollout_filter(spec.node_filter, domain)(snapshot, rows)]
+        override_domain = replica.authorizer.find_highest_domain_with_role(
             OVERRIDING_ROLE, caller, domain
         )
         plan, blockers = plan_rollout(

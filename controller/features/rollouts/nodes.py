@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, Counts
-from controller.features.rollouts.rollout import Rollout, read_run_record, step_restrictions
+from controller.features.rollouts.rollout import Rollout, get_step_restrictions, read_run_record
 from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, is_reachable
 from controller.fleet.assignment import states as step_states
-from controller.fleet.assignment.record import Assignment, Step, find_step, step_in_progress
+from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
 from controller.fleet.assignment.states import (
     BROKEN_PHASES,
@@ -29,13 +29,13 @@ from controller.fleet.assignment.states import (
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
     check_levels,
-    inherited_constraints,
+    get_inherited_constraints,
     without_windows,
 )
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import PolicyHistory, read_revision
 from controller.fleet.state_view import StateView
-from controller.readmodel.filter import rollout_filter
+from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.internal.v1.facts_pb2 import CanaryCandidate
@@ -138,7 +138,7 @@ class RolloutSelection(NamedTuple):
 
     def node_id(self, index: int) -> str:
         """Returns the ID of a node."""
-        return self.snapshot.columns.ids.id_at(int(self.rows[index]))
+        return self.snapshot.columns.ids.get_id(int(self.rows[index]))
 
     def counts(self, wave_count: int) -> list[Counts]:
         """Returns the counts by wave."""
@@ -163,7 +163,7 @@ class RolloutSelection(NamedTuple):
         )
         candidates = (
             CanaryCandidate(node=start.node, wave=start.wave)
-            for start in self._earliest_starts(is_candidate, 1)
+            for start in self._get_earliest_starts(is_candidate, 1)
         )
         return LocalNodeSummary(
             self.counts(wave_count),
@@ -194,8 +194,8 @@ class RolloutSelection(NamedTuple):
                 | self.flag_mask("is_rollback")
             )
         return [
-            *self._earliest_starts(is_startable & ~needs_slot, MAX_STARTS),
-            *self._earliest_starts(is_startable & needs_slot, min(slots, MAX_STARTS)),
+            *self._get_earliest_starts(is_startable & ~needs_slot, MAX_STARTS),
+            *self._get_earliest_starts(is_startable & needs_slot, min(slots, MAX_STARTS)),
         ]
 
     def starts_without_budget(self, *, may_pin: bool) -> list[StepStart]:
@@ -207,12 +207,12 @@ class RolloutSelection(NamedTuple):
         is_free = self.flag_mask("is_rollback") & self.flag_mask("has_slot")
         if may_pin:
             is_free |= ~self.flag_mask("needs_update")
-        return self._earliest_starts(self.startable() & is_free, MAX_STARTS)
+        return self._get_earliest_starts(self.startable() & is_free, MAX_STARTS)
 
     def _needs_slot(self) -> Mask:
         return self.flag_mask("needs_update") & ~self.flag_mask("has_slot")
 
-    def _earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
+    def _get_earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
         """Returns the steps for up to `limit` nodes in `mask`, earliest wave first."""
         indexes = np.flatnonzero(mask)
         indexes = indexes[np.argsort(self.waves[indexes], kind="stable")][:limit]
@@ -233,8 +233,8 @@ class RolloutNodes:
         run, strategy = rollout.run, rollout.strategy
         self.wave_count = len(strategy.waves) + 1
         self._waves = Waves(run.name, strategy)
-        self._condition = rollout_filter(strategy.condition, run.owner)
-        self._job_filter = rollout_filter(
+        self._condition = build_rollout_filter(strategy.condition, run.owner)
+        self._job_filter = build_rollout_filter(
             rollout.job.spec.node_filter if rollout.job else "", run.owner
         )
         self._classes: dict[tuple[int, bool], NodeClass] = {}
@@ -334,7 +334,7 @@ class RolloutNodes:
         nodes.
         """
         values = snapshot.columns.values["constraints"].values
-        return inherited_constraints(self._state_view, self.rollout.run.domain) + [
+        return get_inherited_constraints(self._state_view, self.rollout.run.domain) + [
             ConstraintLevel("", node_pb2.Constraints.FromString(values[code]))
             for code in np.unique(snapshot.column("constraints", rows)).tolist()
         ]
@@ -346,7 +346,7 @@ class RolloutNodes:
         rollout step.
         """
         snapshot, rows = selection.snapshot, selection.rows[group]
-        levels, is_emergency = step_restrictions(
+        levels, is_emergency = get_step_restrictions(
             self._state_view, self.rollout, is_rollback=is_rollback
         )
         can_update = is_reachable(snapshot, rows)
@@ -389,7 +389,7 @@ class RolloutNodes:
             may_change = (
                 policy_status is None
                 or policy_status.changes
-                or step_in_progress(assignment) is not None
+                or find_step_in_progress(assignment) is not None
             )
             is_no_op = changes_nothing and not may_change
             return _classify_for_policy(
@@ -449,7 +449,7 @@ def _classify_for_policy(
         needs_repair=is_broken,
     )
     is_rollback = is_aborted and revision == id_or_empty(history.stable)
-    is_busy = step_in_progress(assignment) not in (None, step)
+    is_busy = find_step_in_progress(assignment) not in (None, step)
     is_blocked = is_busy or (policy_status.blocker and (revision == target or not is_rollback))
     return NodeClass(
         "deferred" if is_blocked else "ready",
@@ -501,7 +501,7 @@ def _classify_for_job(
         return NodeClass()
     has_slot = step.state in UNAVAILABLE
     return NodeClass(
-        "deferred" if step_in_progress(assignment) else "ready",
+        "deferred" if find_step_in_progress(assignment) else "ready",
         has_slot=has_slot,
         is_behind=True,
         changes=True,
@@ -509,7 +509,7 @@ def _classify_for_job(
         revision=rollout.target,
         needs_update=True,
         is_broken=step.state in BROKEN_PHASES,
-        is_busy=step_in_progress(assignment) is not None,
+        is_busy=find_step_in_progress(assignment) is not None,
     )
 
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import numpy as np
 
-from controller.features.rollouts.engine import policies_behind
+from controller.features.rollouts.engine import find_policies_behind
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import read_rollout, read_run_record
 from controller.features.rollouts.status import parse_run_name
@@ -39,13 +39,13 @@ def pending_rollouts(
     codes, indexes = np.unique(columns.column("policy_statuses", rows), return_inverse=True)
     policy_statuses = columns.values["policy_statuses"].values
     counts: Column = np.array(
-        [len(policies_behind(policy_statuses[code])) for code in codes], np.int32
+        [len(find_policies_behind(policy_statuses[code])) for code in codes], np.int32
     )[indexes]
     jobs: dict[DomainRun, set[str]] = defaultdict(set)
     for code in np.unique(columns.column("domain", rows)):
         domain = columns.values["domain"].values[code]
-        for owner in state.authority.path_of(domain) or ():
-            for subject in state.subjects_of(owner, "jobs"):
+        for owner in state.authority.get_path(domain) or ():
+            for subject in state.iter_subjects(owner, "jobs"):
                 jobs[DomainRun(owner, owner, subject)].add(domain)
     for run, domains in jobs.items():
         if read_run_record(state, run, run.owner).state in _ENDED or not (

@@ -7,13 +7,13 @@ from typing import Final
 
 import numpy as np
 
-from controller.features.rollouts.verdict import wave_display_name, why_wave_unfinished
+from controller.features.rollouts.verdict import explain_unfinished_wave, wave_display_name
 from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
-from controller.fleet.desired.change_rules import inherited_constraints, inherited_freezes
-from controller.fleet.rollouts.strategy import disruption_budget, step_limits
-from controller.readmodel.filter import reads_inventory, rollout_filter
+from controller.fleet.desired.change_rules import get_inherited_constraints, get_inherited_freezes
+from controller.fleet.rollouts.strategy import disruption_budget, get_step_limits
+from controller.readmodel.filter import build_rollout_filter, reads_inventory
 from controller.readmodel.snapshot import Snapshot
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
@@ -40,7 +40,7 @@ def plan_rollout(
     plan, blockers, owner = RolloutPlan(), list[str](), name.split("/")[1]
     if not len(rows):
         return plan, blockers
-    is_ready = is_reachable(snapshot, rows) & rollout_filter(strategy.condition, owner)(
+    is_ready = is_reachable(snapshot, rows) & build_rollout_filter(strategy.condition, owner)(
         snapshot, rows
     )
     domains = snapshot.column("domain", rows)
@@ -49,13 +49,13 @@ def plan_rollout(
         snapshot.columns.values["domain"].values[domains[indexes[0]]]: indexes
         for indexes in np.split(order, np.flatnonzero(np.diff(domains[order])) + 1)
     }
-    for domain in state.authority.subtree_of(owner):
+    for domain in state.authority.list_subtree(owner):
         if (members := by_domain.get(domain)) is None:
             continue
         levels = (
-            inherited_freezes(state, domain, override_domain)
+            get_inherited_freezes(state, domain, override_domain)
             if override_domain
-            else inherited_constraints(state, domain)
+            else get_inherited_constraints(state, domain)
         )
         is_ready[members] &= is_permitted(
             snapshot, rows[members], levels, is_emergency=bool(override_domain)
@@ -69,7 +69,9 @@ def plan_rollout(
     elif not is_ready[waves == 0].any():
         waves[is_ready.argmax()] = 0  # The rollout would pick a canary from a later wave.
 
-    node_times_s = snapshot.column("usual_update_s", rows) + step_limits(strategy).soak_ms / 1000
+    node_times_s = (
+        snapshot.column("usual_update_s", rows) + get_step_limits(strategy).soak_ms / 1000
+    )
     duration_s = 0.0
     for index, wave in enumerate([*strategy.waves, None]):
         in_wave = waves == index
@@ -85,7 +87,7 @@ def plan_rollout(
             best_case = RolloutWaveCounts(
                 succeeded=node_count, succeeded_domains=len(np.unique(domains[in_wave]))
             )
-            if shortfall := why_wave_unfinished(wave, best_case):
+            if shortfall := explain_unfinished_wave(wave, best_case):
                 blockers.append(f"{wave_display_name(wave, index)} would stall with {shortfall}")
     plan.estimated_duration.FromSeconds(round(duration_s))
     return plan, blockers
@@ -96,7 +98,7 @@ def filter_warnings(
 ) -> Iterator[str]:
     """Yields a warning if a rollout's filters read values that a subdomain does not share with `owner`."""
     filters = (node_filter, strategy.condition, *(wave.node_filter for wave in strategy.waves))
-    domains = state.authority.subtree_of(owner) if any(map(reads_inventory, filters)) else []
+    domains = state.authority.list_subtree(owner) if any(map(reads_inventory, filters)) else []
     if restricted_domains := {
         restricting_domain(state, OBSERVATIONS, domain, owner) for domain in domains
     } - {""}:
@@ -109,8 +111,8 @@ def filter_warnings(
 
 def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
     """Yields warnings if this replica's view of the nodes in the subtree of `owner` may be stale or incomplete."""
-    freshness, tree = current_freshness(replica), replica.state.authority
-    yield from freshness.explain_unreachable(tree.subtree_of(owner))
+    freshness, tree = get_current_freshness(replica), replica.state.authority
+    yield from freshness.explain_unreachable(tree.list_subtree(owner))
     if (outdated_subjects := replica.nodes.outdated_subjects()) is None or outdated_subjects:
         yield "this controller is still indexing some nodes"
     if not tree.is_within(owner, freshness.own_domain):

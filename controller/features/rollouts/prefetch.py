@@ -23,7 +23,7 @@ from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
-from controller.fleet.supply.platforms import required_payloads
+from controller.fleet.supply.platforms import get_required_payloads
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.session_states import SessionState
@@ -116,7 +116,7 @@ class ReleasePrefetcher:
         """Invalidates the cached results that a commit affects."""
         if applied.authority_changed:
             self._has_scanned = False
-        for key in applied.keys_for(aspects.ROLLOUT_RUN):
+        for key in applied.select_keys(aspects.ROLLOUT_RUN):
             if (run := parse_run_subject(key.domain, key.subject)) and self._is_master_of_record(
                 run.domain
             ):
@@ -125,10 +125,10 @@ class ReleasePrefetcher:
             if any(map(affects_assignments, applied.non_node_keys())):
                 self._plans = dict.fromkeys(self._plans)
                 self._nodes_without_report.clear()
-            self._changed_nodes.update(key.subject for key in applied.keys_for(*_NODE_ASPECTS))
-            reporting_subjects = (key.subject for key in applied.keys_for(aspects.ACTUAL_STATE))
+            self._changed_nodes.update(key.subject for key in applied.select_keys(*_NODE_ASPECTS))
+            reporting_subjects = (key.subject for key in applied.select_keys(aspects.ACTUAL_STATE))
             self._changed_nodes.update(self._nodes_without_report.intersection(reporting_subjects))
-            if applied.keys_for(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
+            if applied.select_keys(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
                 for plan in filter(None, self._plans.values()):
                     plan.cached_rows = None
 
@@ -166,7 +166,7 @@ class ReleasePrefetcher:
                 waiting_rows.tolist(), plan.codes[waiting_rows].tolist(), strict=True
             ):
                 # Concatenating protobuf messages merges them.
-                releases_by_node[ids.id_at(row)] += values[code]
+                releases_by_node[ids.get_id(row)] += values[code]
         self._due_s = {
             digest: self._due_s.get(digest, 0.0)
             for content in contents
@@ -206,12 +206,12 @@ class ReleasePrefetcher:
                 DesiredStates(self._state),
             )
             for row in unevaluated_rows.tolist():
-                node = assignments.read_node(f"nodes/{(node_id := columns.ids.id_at(row))}")
+                node = assignments.read_node(f"nodes/{(node_id := columns.ids.get_id(row))}")
                 if not node.report.actual.ByteSize():
                     self._nodes_without_report.add(node.subject)
                 codes[row] = plan.contents.code(
                     desired.serialize_upcoming_releases(
-                        node.domain, node_id, _versions_for(node, rollout)
+                        node.domain, node_id, _get_next_versions(node, rollout)
                     )
                 )
                 await asyncio.sleep(0)
@@ -263,10 +263,10 @@ class ReleasePrefetcher:
 @lru_cache(256)
 def _digests_in(content: bytes) -> tuple[str, ...]:
     parts = action_pb2.ResolvedConfig.FromString(content).components.values()
-    return tuple(digest for part in parts for digest in required_payloads(part.release.content))
+    return tuple(digest for part in parts for digest in get_required_payloads(part.release.content))
 
 
-def _versions_for(node: AssignedNode, rollout: Rollout) -> dict[str, str]:
+def _get_next_versions(node: AssignedNode, rollout: Rollout) -> dict[str, str]:
     """Returns the version of each component that the node's next step would update."""
     if rollout.job:
         return {
@@ -275,5 +275,5 @@ def _versions_for(node: AssignedNode, rollout: Rollout) -> dict[str, str]:
         }
     return {
         component.name: component.version
-        for component in node.components_to_update(rollout.run.name, rollout.target)
+        for component in node.find_components_to_update(rollout.run.name, rollout.target)
     }

@@ -23,9 +23,9 @@ from controller.features.rollouts.counts import (
 from controller.features.rollouts.rollout import Rollout
 from controller.features.rollouts.states import AWAITING_USER, RolloutConditions, derive_state
 from controller.features.rollouts.verdict import (
+    explain_unfinished_wave,
     format_other_counts,
     wave_display_name,
-    why_wave_unfinished,
 )
 from controller.fleet.rollouts.strategy import disruption_budget
 from souverix.formatting import format_count
@@ -49,7 +49,7 @@ def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
         return _advance_before_canary(run, rollout)
     waves = rollout.strategy.waves
     for index in range(run.released_waves - 1, len(waves)):
-        shortfall = why_wave_unfinished(waves[index], run.waves[index])
+        shortfall = explain_unfinished_wave(waves[index], run.waves[index])
         # Ignore a wave's unmet minimum if there are no more nodes to update.
         if shortfall and (
             run.has_changes or run.silent_domains or count_nodes(run.waves, *IN_PROGRESS)
@@ -118,16 +118,16 @@ def set_state(
     if run.state in AWAITING_USER:
         run.reason = reason
         run.is_stalled = bool(reason) and run.state != rollout_pb2.ROLLOUT_STATE_ABORTED
-        if rollout.is_aborted and (starvation_reason := _why_starved(run, rollout)):
+        if rollout.is_aborted and (starvation_reason := _explain_starvation(run, rollout)):
             run.reason, run.is_stalled = f"the rollback cannot continue: {starvation_reason}", True
     elif run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
         if rollout.job and not count_nodes(run.waves, *NODE_STATES):
             run.reason = "no node matched"
-    elif reason := blocker or _why_starved(run, rollout):
+    elif reason := blocker or _explain_starvation(run, rollout):
         run.reason, run.is_stalled = reason, True
 
 
-def _why_starved(run: RolloutRun, rollout: Rollout) -> str:
+def _explain_starvation(run: RolloutRun, rollout: Rollout) -> str:
     """Explains why the rollout cannot obtain disruption budget slots without user action, or returns "" if it can."""
     # Descendants stop requesting slots while the budget is exceeded, so check for ready nodes as well.
     needs_slots = run.needed or (run.uncovered and count_nodes(run.waves, "ready"))

@@ -28,7 +28,7 @@ from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import find_node
 from controller.replica.journal import Journal
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -103,19 +103,19 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the rollout runs and nodes that a commit affects."""
-        if applied.authority_changed or applied.keys_for(aspects.PEER_LINK):
+        if applied.authority_changed or applied.select_keys(aspects.PEER_LINK):
             self.queue.add(_LINKS)
         self.queue.add_all(self._engine.on_commit(applied))
         if applied.authority_changed or any(map(affects_assignments, applied.non_node_keys())):
             self._assignments.clear()
             self._review_tracked_nodes()
         elif self._tracked_nodes and any(
-            map(self._has_completed, applied.keys_for(aspects.ROLLOUT_RUN))
+            map(self._has_completed, applied.select_keys(aspects.ROLLOUT_RUN))
         ):
             self._review_tracked_nodes()
         if applied.authority_changed:
             self.queue.add(_ALL_NODES)
-        for domain, subject, _ in applied.keys_for(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
+        for domain, subject, _ in applied.select_keys(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
             if self._engine.roles.tracks_steps(domain) and self.state.siblings(
                 Key(domain, subject, aspects.NODE_ASSIGNMENT)
             ):
@@ -123,7 +123,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if self._tracked_nodes:
             nodes = (
                 f"nodes/{key.subject.rpartition('/')[2]}"
-                for key in applied.keys_for(*_PROGRESS_ASPECTS)
+                for key in applied.select_keys(*_PROGRESS_ASPECTS)
             )
             self.queue.add_all(filter(self._tracked_nodes.__contains__, nodes))
 
@@ -164,7 +164,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     def _on_links_changed(self) -> None:
         """Queues the work that depends on a controller that has connected or disconnected."""
-        if self._engine.roles.update(current_freshness(self.replica).is_disconnected):
+        if self._engine.roles.update(get_current_freshness(self.replica).is_disconnected):
             self.queue.scan(self._engine.runs)
             self.queue.add(_ALL_NODES)
         for domain in filter(self._engine.active_runs_in, self.state.authority.records):
@@ -173,8 +173,8 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
     def _check_links(self, domain: str) -> list[str]:
         """Returns a domain's unreachable children. If that list has changed, also queues the domain's rollout runs."""
         children, freshness = (
-            self.state.authority.children_of(domain),
-            current_freshness(self.replica),
+            self.state.authority.list_children(domain),
+            get_current_freshness(self.replica),
         )
         disconnected_children = filter(freshness.is_disconnected, children)
         unreachable_children = [
@@ -218,10 +218,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         """Queues the nodes that a previous leader or master-of-record was tracking."""
         if (outdated_nodes := self.replica.nodes.outdated_subjects()) is None:
             return self.commit_interval_s
-        self.queue.scan(partial(self._nodes_with_steps, outdated_nodes))
+        self.queue.scan(partial(self._iter_nodes_with_steps, outdated_nodes))
         return None
 
-    def _nodes_with_steps(self, outdated_nodes: list[str]) -> Iterator[str | None]:
+    def _iter_nodes_with_steps(self, outdated_nodes: list[str]) -> Iterator[str | None]:
         """Yields the nodes with active rollout steps, then the nodes with outdated read model rows. Yields None
         to let the queue pause.
         """
@@ -256,7 +256,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         """Advances a node's rollout steps. Returns the write to commit, or the delay until the node's next deadline."""
         self._tracked_nodes.pop(subject, None)
         node = find_node(self.state, subject)
-        if node is None or not self._engine.roles.tracks_steps(domain := node.home.domain):
+        if node is None or not self._engine.roles.tracks_steps(domain := node.placement.domain):
             return None
         assignments, has_recent_heartbeat = (
             self._assignments_in(domain),
@@ -284,7 +284,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
                 and list(map(proposal.siblings, keys)) == inputs
             ):
                 save(proposal, domain, subject, deepcopy(record), self.principal)
-            elif (current := find_node(proposal, subject)) and current.home.domain == domain:
+            elif (current := find_node(proposal, subject)) and current.placement.domain == domain:
                 refreshed = advance_steps(
                     proposal, domain, subject, wall_clock_ms(), has_recent_heartbeat
                 )

@@ -22,17 +22,22 @@ from controller.features.rollouts.nodes import (
 )
 from controller.features.rollouts.rollout import (
     Rollout,
+    get_step_restrictions,
     read_rollout,
     read_run_record,
-    step_restrictions,
 )
 from controller.features.rollouts.run import MAX_EXAMPLES
 from controller.features.rollouts.status import parse_run_name
 from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.evidence import reported_reason
-from controller.fleet.assignment.record import Step, find_step, read_assignment, step_in_progress
+from controller.fleet.assignment.evidence import get_reported_reason
+from controller.fleet.assignment.record import (
+    Step,
+    find_step,
+    find_step_in_progress,
+    read_assignment,
+)
 from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.assignment.states import StepObservation
 from controller.fleet.commands.delivery import DeliveryTarget
@@ -42,7 +47,7 @@ from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.domain import is_known_domain
 from controller.readmodel.column_types import NEVER
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.rpc.paging import parse_page
 from controller.rpc.services import ServicePart
 from federation.state.state import FederationState
@@ -65,13 +70,16 @@ class RolloutReports(ServicePart):
         """
         state, run, page = self._state, parse_run_name(request.name), parse_page(request)
         await self._replica.nodes.catch_up()
-        freshness, reply = current_freshness(self._replica), rollout_pb2.ExplainRolloutResponse()
+        freshness, reply = (
+            get_current_freshness(self._replica),
+            rollout_pb2.ExplainRolloutResponse(),
+        )
         status = await require_rollout_status(self._replica, request.name)
         if not status.HasField("strategy"):
             return reply
         subtree = [
             domain
-            for domain in state.authority.subtree_of(run.domain)
+            for domain in state.authority.list_subtree(run.domain)
             if is_known_domain(state, domain)
         ]
         if run.is_owner:
@@ -94,19 +102,19 @@ class RolloutReports(ServicePart):
         if not domain_reports:
             return reply
         if run.is_owner:
-            reply.warnings.extend(_missing_components(domain_reports))
+            reply.warnings.extend(_iter_missing_components(domain_reports))
         failures = [
-            failure for domain in domain_reports if (failure := domain.failure_before_abort())
+            failure for domain in domain_reports if (failure := domain.get_failure_before_abort())
         ]
         reply.warnings.extend(failures[:MAX_EXAMPLES])
 
-        tables = [domain.remaining_nodes(index) for index, domain in enumerate(domain_reports)]
+        tables = [domain.get_remaining_nodes(index) for index, domain in enumerate(domain_reports)]
         states, waves, rows, domain_indexes, indexes = np.concatenate(tables, axis=1)
         ids = self._replica.nodes.columns.ids
         order, reply.node_count = np.lexsort((ids.column(rows), waves, states)), len(rows)
 
         def sort_key(position: int) -> str:
-            return f"{states[position]:02} {waves[position]:03} {ids.id_at(rows[position])}"
+            return f"{states[position]:02} {waves[position]:03} {ids.get_id(rows[position])}"
 
         start_index = bisect_right(order, page.after, key=sort_key)
         page_positions = order[start_index : start_index + page.size]
@@ -122,7 +130,7 @@ class RolloutReports(ServicePart):
         return reply
 
 
-def _missing_components(domains: Sequence[_DomainReport]) -> Iterator[str]:
+def _iter_missing_components(domains: Sequence[_DomainReport]) -> Iterator[str]:
     """Yields a warning for each declared component that no selected node has installed.
 
     Nodes ignore such a component and count as up to date, which would otherwise hide a misspelled name.
@@ -178,7 +186,7 @@ class _DomainReport(NamedTuple):
             may_update=count_nodes(open_waves, *ACTIVE, "deferred"),
         )
 
-    def failure_before_abort(self) -> str:
+    def get_failure_before_abort(self) -> str:
         """Returns why one of the domain's nodes failed on the aborted revision, or an empty string."""
         rollout = self.rollout
         record = read_run_record(self.state, rollout.run, rollout.run.domain)
@@ -192,7 +200,7 @@ class _DomainReport(NamedTuple):
         codes = np.unique(snapshot.columns.column("installed", reporting_rows)).tolist()
         return [snapshot.columns.values["installed"].values[code] for code in codes]
 
-    def remaining_nodes(self, domain_index: int) -> Rows:
+    def get_remaining_nodes(self, domain_index: int) -> Rows:
         """Returns five arrays for the nodes that are not up to date: state, wave, row, `domain_index` and index."""
         selection, job = self.selection, self.rollout.job
         is_shown = ~selection.in_state(*_UP_TO_DATE)
@@ -238,20 +246,20 @@ class _DomainReport(NamedTuple):
             case "deferred" if not node_class.is_behind:
                 node.reason = "the node has not recovered from an earlier update"
             case "deferred":
-                node.reason = policy_status.blocker or self._why_deferred(
+                node.reason = policy_status.blocker or self._explain_deferral(
                     index, node_class, desired_states
                 )
             case "ready":
-                node.reason = self._why_waiting(node_class)
+                node.reason = self._explain_wait(node_class)
             case "blocked":
                 node.reason = policy_status.guarded
             case "overridden":
                 node.reason = f"overridden by {policy_status.overridden_by}"
             case _:
-                node.reason = self._step_reason(node)
+                node.reason = self._get_step_reason(node)
         return node
 
-    def _why_waiting(self, node_class: NodeClass) -> str:
+    def _explain_wait(self, node_class: NodeClass) -> str:
         rollout, run = self.rollout, self.rollout.run
         if node_class.may_step:
             return (
@@ -263,13 +271,13 @@ class _DomainReport(NamedTuple):
             return f"the rollout is {'aborted' if rollout.is_aborted else 'paused'}"
         return "waiting for its wave"
 
-    def _why_deferred(
+    def _explain_deferral(
         self, index: int, node_class: NodeClass, desired_states: DesiredStates
     ) -> str:
         """Explains why the node at `index` cannot be updated now."""
         rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.run.domain
         node, row = self.selection.node_id(index), self.selection.rows[index : index + 1]
-        levels, is_emergency = step_restrictions(
+        levels, is_emergency = get_step_restrictions(
             self.state, rollout, is_rollback=node_class.is_rollback
         )
         reasons = list(check_levels(levels, snapshot.now_ms).reasons)
@@ -279,21 +287,21 @@ class _DomainReport(NamedTuple):
             reasons.append("the node has not reported its state yet")
         elif not is_reachable(snapshot, row)[0]:
             reasons.append("the node is not connected, or not in service")
-        active_step = step_in_progress(read_assignment(self.state, domain, f"nodes/{node}"))
+        active_step = find_step_in_progress(read_assignment(self.state, domain, f"nodes/{node}"))
         if active_step is not None and active_step.source != rollout.run.name:
             reasons.append(f"{active_step.source} is updating the node")
         if not reasons and rollout.strategy.condition:
             return "the node does not match the strategy's condition"
         return "; ".join(dict.fromkeys(reasons))
 
-    def _step_reason(self, node: rollout_pb2.RolloutNode) -> str:
+    def _get_step_reason(self, node: rollout_pb2.RolloutNode) -> str:
         """Returns the reason for the state of a node's rollout step, with any details that the node reported."""
         state, subject, detail = self.state, f"nodes/{node.node}", ""
         step = (
             find_step(read_assignment(state, node.domain, subject), self.rollout.run.name) or Step()
         )
         if node.state in ("updating", "silent"):
-            detail = reported_reason(step, read_latest_report(state, node.domain, subject))
+            detail = get_reported_reason(step, read_latest_report(state, node.domain, subject))
         elif step.reason == StepObservation.NOT_DONE.value:
             detail = get_delivery(
                 state, DeliveryTarget(node.domain, step.command_id, node.node)

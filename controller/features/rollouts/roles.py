@@ -34,7 +34,7 @@ class RolloutRoles:
         )
         for domain, record in tree.records.items():
             if self._serves(domain) != (record.master_of_record == self._controller):
-                authority_domain = tree.domain_served_by(record.master_of_record)
+                authority_domain = tree.find_domain_served_by(record.master_of_record)
                 if (
                     peer_domain := authority_domain if self._serves(domain) else domain
                 ) and is_disconnected(peer_domain):
@@ -72,14 +72,14 @@ class RolloutRoles:
         if domain not in self._partitioned_domains or self._serves(domain):
             return True
         tree = self._state.authority
-        hops = hops_between(tree, tree.domain_served_by(self._controller) or "", domain)
+        hops = hops_between(tree, tree.find_domain_served_by(self._controller) or "", domain)
         return not all(is_continuous_link(tree, hop) for hop in hops)
 
     def may_operate_isolated(self) -> bool:
         """Returns whether this controller may change nodes while the master-of-record is unreachable."""
         tree = self._state.authority
-        record = tree.records.get(tree.domain_served_by(self._controller) or "")
+        record = tree.records.get(tree.find_domain_served_by(self._controller) or "")
         return record is not None and record.autonomy.can_operate_isolated
 
     def _serves(self, domain: str) -> bool:
-        return domain in self._state.authority.domains_represented_by(self._controller)
+        return domain in self._state.authority.find_domains_represented_by(self._controller)

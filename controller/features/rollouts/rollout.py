@@ -6,9 +6,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.desired.change_rules import ConstraintLevel, inherited_constraints
-from controller.fleet.domain_rules import domains_requiring_approval
-from controller.fleet.revisions.history import PolicyHistory, policy_for_key, read_policy_history
+from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints
+from controller.fleet.domain_rules import find_domains_requiring_approval
+from controller.fleet.revisions.history import (
+    PolicyHistory,
+    get_policy_for_key,
+    read_policy_history,
+)
 from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
 from controller.fleet.rollouts.runs import DomainRun
@@ -80,7 +84,7 @@ def owner_run_for_key(key: Key) -> DomainRun | None:
     """Returns the owner domain's run for the policy or job that a key belongs to, or None for unrelated keys."""
     if job := jobs.job_for_key(key):
         return DomainRun(job[0], job[0], f"jobs/{job[1]}")
-    if policy := policy_for_key(key):
+    if policy := get_policy_for_key(key):
         return DomainRun(policy[0], policy[0], f"policies/{policy[1]}")
     return None
 
@@ -92,7 +96,7 @@ def read_run_record(state_view: StateView, run: DomainRun, domain: str) -> Rollo
     return run.key_in(domain).read(state_view) or RolloutRun()
 
 
-def step_restrictions(
+def get_step_restrictions(
     state_view: StateView, rollout: Rollout, *, is_rollback: bool = False
 ) -> Restrictions:
     """Returns the freezes and constraints that apply to a node's update to the target revision, or to its rollback."""
@@ -102,17 +106,17 @@ def step_restrictions(
             jobs.job_constraints(state_view, job, domain), job.emergency is not None
         )
     if history is None or history.target is None or is_rollback:
-        return Restrictions(inherited_constraints(state_view, domain))
+        return Restrictions(get_inherited_constraints(state_view, domain))
     target = history.target
     return Restrictions(
-        gates.revision_constraints(state_view, target, domain), target.emergency is not None
+        gates.get_revision_constraints(state_view, target, domain), target.emergency is not None
     )
 
 
-def why_unapproved_downstream(state_view: StateView, run: DomainRun) -> str:
+def explain_pending_downstream_approval(state_view: StateView, run: DomainRun) -> str:
     """Returns why a descendant of the run's domain is waiting for an approval, or an empty string."""
-    for domain in domains_requiring_approval(
-        state_view, get_authority_table(state_view).subtree_of(run.domain)[1:]
+    for domain in find_domains_requiring_approval(
+        state_view, get_authority_table(state_view).list_subtree(run.domain)[1:]
     ):
         if (
             rollout := read_rollout(state_view, run._replace(domain=domain))

@@ -28,18 +28,18 @@ from controller.features.rollouts.progress import (
 )
 from controller.features.rollouts.rollout import (
     Rollout,
+    explain_pending_downstream_approval,
     read_rollout,
     read_run_record,
-    why_unapproved_downstream,
 )
 from controller.features.rollouts.states import UPDATING
-from controller.features.rollouts.verdict import why_unsafe
-from controller.fleet.rollouts.gates import why_release_changed, why_release_missing
+from controller.features.rollouts.verdict import describe_exceeded_failure_limit
+from controller.fleet.rollouts.gates import explain_missing_release, why_release_changed
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
 from controller.fleet.state_view import summarize_names
 from federation.events.identifiers import Origin
-from federation.state.name_collisions import domains_with_collision, is_hidden_by_collision
+from federation.state.name_collisions import find_domains_with_collision, is_hidden_by_collision
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import RolloutRun
 
@@ -124,7 +124,9 @@ def read_tree_view(
     domains.
     """
     run, tree = rollout.run, state.authority
-    children = {child: read_run_record(state, run, child) for child in tree.children_of(run.domain)}
+    children = {
+        child: read_run_record(state, run, child) for child in tree.list_children(run.domain)
+    }
     for child, record in children.items():
         if holder_domain(record.holder) != child:
             record.Clear()  # Otherwise, a child could return the slots of a sibling.
@@ -264,7 +266,7 @@ def _aggregate_counts(
     reports_within_limits = (
         report
         for report in reports
-        if not why_unsafe(rollout.strategy, report.waves, is_whole=False)
+        if not describe_exceeded_failure_limit(rollout.strategy, report.waves, is_whole=False)
     )
     run.failures = len(local_nodes.failed) + sum(
         count_nodes(report.waves, *FAILED) for report in reports_within_limits
@@ -305,7 +307,9 @@ def _stop_for_failures(
     has_new_failure = run.failures > baseline.failures or (
         run.failures == baseline.failures and run.failures_checksum != baseline.failures_checksum
     )
-    reason = why_unsafe(rollout.strategy, run.waves, is_whole=rollout.run.is_owner)
+    reason = describe_exceeded_failure_limit(
+        rollout.strategy, run.waves, is_whole=rollout.run.is_owner
+    )
     if rollout.is_aborted or not (has_new_failure and reason):
         return None
     if local_nodes.failed:
@@ -387,8 +391,8 @@ def _is_hidden_by_collision(state: FederationState, run: DomainRun) -> bool:
     tree = state.authority
     return any(
         tree.is_master_of_record(controller, parent)
-        for parent, domain in pairwise(tree.path_of(run.domain) or ())
-        for link in domains_with_collision(state, f"domains/{domain}")
+        for parent, domain in pairwise(tree.get_path(run.domain) or ())
+        for link in find_domains_with_collision(state, f"domains/{domain}")
         if tree.is_within(parent, link) and not tree.is_within(run.owner, domain)
         # Upstream of this link, the ID refers to the other domain, which won the collision.
         if state.controller not in tree.controllers_on_path(link)[1:]
@@ -404,15 +408,15 @@ def _find_blocker(state: FederationState, rollout: Rollout) -> str:
         return count_nodes(read_run_record(state, run, domain).waves, "deferred") > 0
 
     if rollout.history is None:
-        return why_unapproved_downstream(state, run) if defers_nodes(run.owner) else ""
+        return explain_pending_downstream_approval(state, run) if defers_nodes(run.owner) else ""
     if (target := rollout.history.target) and defers_nodes(run.owner):
-        descendants = state.authority.subtree_of(run.owner)[1:]
+        descendants = state.authority.list_subtree(run.owner)[1:]
         with_artifacts = (
             descendant
             for descendant in descendants
-            if any(state.subjects_of(descendant, "artifacts"))
+            if any(state.iter_subjects(descendant, "artifacts"))
         )
         for domain in (run.owner, *filter(defers_nodes, with_artifacts)):
-            if reason := why_release_missing(state, target, domain):
+            if reason := explain_missing_release(state, target, domain):
                 return reason
-    return why_unapproved_downstream(state, run)
+    return explain_pending_downstream_approval(state, run)

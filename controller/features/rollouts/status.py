@@ -13,13 +13,13 @@ from controller.features.rollouts.counts import NODE_STATES, count_nodes
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import (
     Rollout,
+    explain_pending_downstream_approval,
     read_rollout,
     read_run_record,
-    why_unapproved_downstream,
 )
 from controller.features.rollouts.run import mark_unreachable
 from controller.features.rollouts.states import AWAITING_USER, RolloutConditions, derive_state
-from controller.features.rollouts.verdict import why_unsafe
+from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.history import Revision
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
@@ -45,7 +45,7 @@ def parse_run_name(name: str) -> DomainRun:
     )
 
 
-def rollout_message(state_view: StateView, name: str) -> rollout_pb2.Rollout | None:
+def build_rollout_message(state_view: StateView, name: str) -> rollout_pb2.Rollout | None:
     """Returns the status of the rollout with the given resource name, or None if not found. Raises `InvalidField`."""
     return build_rollout_status(state_view, parse_run_name(name))
 
@@ -76,8 +76,10 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     """Builds the overall status of a rollout from the record of the domain that owns it."""
     run, status = rollout.run, _build_base_status(rollout)
     owner_record = read_run_record(state_view, run, run.owner)
-    approval_blocker = rollout.approval_blocker or why_unapproved_downstream(state_view, run)
-    status.state, status.reason = _current_state(rollout, owner_record, approval_blocker)
+    approval_blocker = rollout.approval_blocker or explain_pending_downstream_approval(
+        state_view, run
+    )
+    status.state, status.reason = _get_current_state(rollout, owner_record, approval_blocker)
     status.awaits_approval, status.complete = (
         bool(approval_blocker),
         not (approval_blocker or rollout.is_staged),
@@ -93,7 +95,7 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     return status
 
 
-def _current_state(
+def _get_current_state(
     rollout: Rollout, owner_record: RolloutRun, approval_blocker: str
 ) -> tuple[rollout_pb2.RolloutState, str]:
     """Returns a rollout's state and reason. The owner's record can lag behind user actions, and is ignored if stale."""
@@ -138,7 +140,7 @@ def _build_share_status(
         rollout_pb2.RolloutStrategy(waves=[{"name": wave.name} for wave in rollout.strategy.waves])
     )
     owner_record = read_run_record(state_view, run, run.owner)
-    share.state, _ = _current_state(rollout, owner_record, rollout.approval_blocker)
+    share.state, _ = _get_current_state(rollout, owner_record, rollout.approval_blocker)
     if rollout.matches_record(owner_record):
         share.released_waves = owner_record.released_waves
         share.complete = share.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
@@ -149,7 +151,7 @@ def _build_share_status(
         return share
     share.waves.extend(record.waves)
     share.used = record.used
-    share.reason = rollout.approval_blocker or why_unsafe(
+    share.reason = rollout.approval_blocker or describe_exceeded_failure_limit(
         rollout.strategy, record.waves, is_whole=False
     )
     return share

@@ -12,11 +12,11 @@ from controller.fleet.assignment.record import find_step, write_assignment
 from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE
 from controller.fleet.assignment.stepping import StartResult, start_job_step, start_step
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
-from controller.fleet.commands.messages import command_subject
+from controller.fleet.commands.messages import get_command_subject
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.jobs import Job
-from controller.fleet.rollouts.strategy import step_limits
+from controller.fleet.rollouts.strategy import get_step_limits
 from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import COMMAND, LIFECYCLE, LINK_STATE
@@ -100,7 +100,7 @@ def start_job_steps(
     if not nodes:
         return
     links = (LINK_STATE.read(proposal, domain, f"nodes/{node_id}") for node_id in nodes)
-    ttl_ms = step_limits(rollout.strategy).timeout_ms + max(map(max_connection_gap_ms, links))
+    ttl_ms = get_step_limits(rollout.strategy).timeout_ms + max(map(max_connection_gap_ms, links))
     command = facts_pb2.CommandFact(
         command_id=command_id,
         action=job.spec.action,
@@ -114,7 +114,7 @@ def start_job_steps(
     )
     if emergency := job.emergency:
         command.override_constraints, command.override_domain = emergency.reason, emergency.domain
-    proposal.write(domain, command_subject(command_id), COMMAND, command, principal=principal)
+    proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)
 
 
 def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
@@ -151,7 +151,7 @@ def _is_eligible(state_view: StateView, domain: str, start: StepStart) -> bool:
     """Returns whether a node is still in the domain, and whether its lifecycle stage allows the step."""
     subject, node_class = f"nodes/{start.node}", start.node_class
     node = find_node(state_view, subject)
-    if node is None or node.home.domain != domain:
+    if node is None or node.placement.domain != domain:
         return False
     return (
         node_class.is_rollback

@@ -12,7 +12,7 @@ from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import advice_pb2, rollout_pb2
 
 
-def why_unsafe(
+def describe_exceeded_failure_limit(
     strategy: rollout_pb2.RolloutStrategy, waves: Sequence[Counts], *, is_whole: bool = True
 ) -> str:
     """Describes the failure limit that has been exceeded, or returns an empty string.
@@ -46,7 +46,7 @@ def why_unsafe(
     return ""
 
 
-def why_wave_unfinished(wave: rollout_pb2.RolloutWave, counts: Counts) -> str:
+def explain_unfinished_wave(wave: rollout_pb2.RolloutWave, counts: Counts) -> str:
     """Returns why a wave is not finished, or an empty string if the next wave may open."""
     if counts.succeeded < wave.min_succeeded:
         return f"{counts.succeeded} of {format_count(wave.min_succeeded, 'node')} updated"
@@ -66,7 +66,7 @@ def advise(
     waves = status.waves
     if not status.state:
         return advice_pb2.ADVICE_UNKNOWN, [status.reason]
-    if unsafe_reason := why_unsafe(status.strategy, waves):
+    if unsafe_reason := describe_exceeded_failure_limit(status.strategy, waves):
         return advice_pb2.ADVICE_UNSAFE, [unsafe_reason, *stale_reasons]
     if status.state in (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED):
         state = f"the rollout is {enum_field_name(status, 'state').lower()}"

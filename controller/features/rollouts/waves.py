@@ -17,7 +17,7 @@ from controller.fleet.desired.change_rules import ConstraintLevel, check_levels
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
 from controller.fleet.twin.fields import MAX_COMPONENTS, check_text
 from controller.readmodel.column_types import NEVER
-from controller.readmodel.filter import rollout_filter
+from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from federation.errors import InvalidField, InvalidWrite
 from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWave
@@ -82,7 +82,7 @@ def _contains(wave: RolloutWave, other: RolloutWave) -> bool:
 def check_filter(text: str, field: str) -> None:
     """Validates the node filter at the path `field`. Raises `InvalidField`."""
     try:
-        rollout_filter(text, "")
+        build_rollout_filter(text, "")
     except InvalidWrite as error:
         raise InvalidField(field, f"is invalid: {error}") from error
 
@@ -93,7 +93,7 @@ class Waves:
     def __init__(self, name: str, strategy: RolloutStrategy) -> None:
         self._waves, self._salt = strategy.waves, zlib.crc32(name.encode())
         owner = name.split("/")[1]
-        self._filters = [rollout_filter(wave.node_filter, owner) for wave in strategy.waves]
+        self._filters = [build_rollout_filter(wave.node_filter, owner) for wave in strategy.waves]
         self._hashed_rows = self._percentiles = np.empty(0, np.int64)
 
     def assign(self, snapshot: Snapshot, rows: Rows, *, uses_filters: bool = True) -> Rows:

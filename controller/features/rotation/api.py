@@ -13,7 +13,7 @@ from typing import Any
 from cryptography import x509
 
 from controller.auth.caller import Caller
-from controller.auth.client_identity import CertificateAuthenticator, current_identity
+from controller.auth.client_identity import CertificateAuthenticator, get_current_identity
 from controller.auth.identities import ClientIdentity
 from controller.auth.methods import create_response, method_for_request
 from controller.auth.roles import Role
@@ -32,7 +32,7 @@ from controller.fleet.trust import (
     trust_key,
 )
 from controller.fleet.twin.fields import check_id
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import Forwarder, WriteContext
 from controller.rpc.request_fields import check_enums
@@ -46,7 +46,7 @@ from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import (
     ca_domain_path,
     certificate_identity,
-    certificate_key_hash,
+    compute_certificate_key_hash,
     find_issuer,
     parse_der,
     to_der,
@@ -209,7 +209,9 @@ class RotationService(ServicePart):
         Raises `JournalClosed` on a standby.
         """
         self._replica.require_leader()
-        if isinstance(client := current_identity(), ClientIdentity) and request.HasField("held"):
+        if isinstance(client := get_current_identity(), ClientIdentity) and request.HasField(
+            "held"
+        ):
             self._users.record_client(client, request.held)
         bundle = self._authenticator.trust_bundle() if self._authenticator else None
         return rotation_pb2.GetTrustBundleResponse(bundle=bundle)
@@ -237,7 +239,7 @@ class RotationService(ServicePart):
             )
             return reply
         # A forwarded request comes from an upstream user, whose certificate is not affected by this rotation.
-        client = None if caller.via else current_identity()
+        client = None if caller.via else get_current_identity()
 
         def decide(context: WriteContext) -> None:
             proposal = context.proposal
@@ -298,7 +300,7 @@ class RotationService(ServicePart):
         return trust
 
     def _build_status(self, state_view: StateView, trust: DomainTrust) -> rotation_pb2.Rotation:
-        reachable = current_freshness(self._replica).is_reachable
+        reachable = get_current_freshness(self._replica).is_reachable
         status = build_rotation_status(
             state_view,
             trust,
@@ -328,7 +330,10 @@ class RotationService(ServicePart):
                     "new_root",
                     f"must be self-signed and have the identity {certificate_identity(roots[0])}",
                 )
-            if certificate_key_hash(root) in (*map(certificate_key_hash, roots), *trust.withdrawn):
+            if compute_certificate_key_hash(root) in (
+                *map(compute_certificate_key_hash, roots),
+                *trust.withdrawn,
+            ):
                 raise InvalidField(
                     "new_root", "reuses a current or former root key; generate a new key"
                 )
@@ -345,7 +350,7 @@ class RotationService(ServicePart):
     ) -> None:
         """Raises `InvalidField` or `CertificateRejected` unless `chain` is a valid CA chain for the domain."""
         verified_chain = verify_ca_chain(chain, roots, utc_now())
-        path = self._state.authority.path_of(trust.fact.domain)
+        path = self._state.authority.get_path(trust.fact.domain)
         if (
             certificate_identity(chain[0]) != certificate_identity(trust.certificates[0])
             or ca_domain_path(verified_chain) != path

@@ -41,7 +41,7 @@ class TrustFollower:
             try:
                 current_credentials = self._credentials.current
                 if (
-                    desired_credentials := self._desired_credentials(current_credentials)
+                    desired_credentials := self._get_desired_credentials(current_credentials)
                 ) != current_credentials:
                     await asyncio.to_thread(self._write, current_credentials, desired_credentials)
             except (OSError, TrustError) as error:
@@ -50,7 +50,7 @@ class TrustFollower:
             else:
                 await self._changed.wait()
 
-    def _desired_credentials(self, current_credentials: Credentials) -> Credentials:
+    def _get_desired_credentials(self, current_credentials: Credentials) -> Credentials:
         state, domain = self._replica.state, self._replica.config.controller.domain
         if not has_rotated(state, domain):
             return current_credentials

@@ -26,7 +26,7 @@ from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.state_machine import Transition, Transitions
-from souverix.trust.certificates import MAX_ROOTS, certificate_key_hash, find_issuer, to_der
+from souverix.trust.certificates import MAX_ROOTS, compute_certificate_key_hash, find_issuer, to_der
 from souverix.trust.succession import MAX_SUCCESSIONS
 from souverix.v1 import rotation_pb2
 
@@ -129,8 +129,8 @@ def add_signed_ca(trust: DomainTrust, certificate: x509.Certificate) -> Certific
     """
     if not trust.awaits_signature:
         raise WrongState(f"domain {trust.fact.domain} has no new CA awaiting a signature")
-    if certificate_key_hash(certificate) in (
-        *map(certificate_key_hash, trust.certificates),
+    if compute_certificate_key_hash(certificate) in (
+        *map(compute_certificate_key_hash, trust.certificates),
         *trust.withdrawn,
     ):
         raise WrongState(f"this key has already been used by a CA of domain {trust.fact.domain}")
@@ -181,11 +181,11 @@ def apply_step(trust: DomainTrust, step: RotationStep, now_ms: int) -> Certifica
 
 def outgoing_certificates(trust: DomainTrust) -> list[x509.Certificate]:
     """Returns the CAs and roots whose keys would be withdrawn if the rotation ended in its current phase."""
-    retained_keys = set(map(certificate_key_hash, _retained_certificates(trust)))
+    retained_keys = set(map(compute_certificate_key_hash, _get_retained_certificates(trust)))
     return [
         cert
         for cert in (*trust.certificates, *trust.roots)
-        if certificate_key_hash(cert) not in retained_keys
+        if compute_certificate_key_hash(cert) not in retained_keys
     ]
 
 
@@ -233,7 +233,7 @@ def _withdraw_compromised(
     del record.withdrawn[:-MAX_WITHDRAWN]
 
 
-def _retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:
+def _get_retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:
     """Returns the CAs, followed by the roots, that would remain if the rotation ended in its current phase."""
     certificates = trust.certificates
     if trust.rotation.phase == rotation_pb2.ROTATION_PHASE_SWITCHING:
@@ -246,7 +246,7 @@ def _retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:
 
 def _finish_rotation(record: CertificateAuthority, trust: DomainTrust, now_ms: int) -> None:
     """Removes the outgoing CAs and roots from the record, and marks them as withdrawn."""
-    retained_certificates = _retained_certificates(trust)
+    retained_certificates = _get_retained_certificates(trust)
     record.certificates[:] = [
         to_der(cert) for cert in trust.certificates if cert in retained_certificates
     ]

@@ -46,7 +46,7 @@ from souverix.pkcs11.keys import (
 from souverix.trust.ca import IssuingCa, new_csr, verify_csr
 from souverix.trust.certificates import (
     certificate_identity,
-    certificate_key_hash,
+    compute_certificate_key_hash,
     find_issuer,
     fingerprint,
     to_der,
@@ -84,17 +84,17 @@ class RotationReconciler(Reconciler[str]):
         """Queues the tasks for the local domain and all child domains."""
         self._next_search_s = 0.0
         self.queue.add_all(
-            [OWN_KEYS, OWN_CA, *self.state.authority.children_of(self._domain), REPORT]
+            [OWN_KEYS, OWN_CA, *self.state.authority.list_children(self._domain), REPORT]
         )
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all tasks after a CA, domain tree or recovery mode change, and any child that reported progress."""
-        if applied.authority_changed or applied.keys_for(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK):
+        if applied.authority_changed or applied.select_keys(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK):
             self.enqueue_initial()
-        children = self.state.authority.children_of
+        children = self.state.authority.list_children
         self.queue.add_all(
             key.domain
-            for key in applied.keys_for(TRUST_REPORT)
+            for key in applied.select_keys(TRUST_REPORT)
             if key.domain in children(self._domain)
         )
 
@@ -175,7 +175,7 @@ class RotationReconciler(Reconciler[str]):
             return
         current_ca = issuer.current_ca()
         changes: dict[str, bytes | None] = {}
-        published_keys = set(map(certificate_key_hash, trust.certificates))
+        published_keys = set(map(compute_certificate_key_hash, trust.certificates))
         needs_new_key = (
             trust.awaits_signature and SPARE_KEY_PREFIX + trust.rotation.id not in spare_keys
         )
@@ -187,12 +187,12 @@ class RotationReconciler(Reconciler[str]):
             changes[SPARE_KEY_PREFIX + trust.rotation.id] = to_pem(
                 await _generate_next_key(issuer, trust)
             )
-        desired_ca = self._desired_ca(trust, current_ca)
+        desired_ca = self._get_desired_ca(trust, current_ca)
         if desired_ca is not None and desired_ca.certificates != current_ca.certificates:
             changes[CA_ENTRY] = ca_to_pem(desired_ca)
-            previous_key_hash = certificate_key_hash(current_ca.certificate)
+            previous_key_hash = compute_certificate_key_hash(current_ca.certificate)
             if (
-                previous_key_hash != certificate_key_hash(desired_ca.certificate)
+                previous_key_hash != compute_certificate_key_hash(desired_ca.certificate)
                 and previous_key_hash in published_keys
             ):
                 changes[SPARE_KEY_PREFIX + previous_key_hash.hex()] = to_pem(current_ca.key)
@@ -200,7 +200,7 @@ class RotationReconciler(Reconciler[str]):
             await self.replica.keys.share(self.replica.journal(), changes)
             self.enqueue_initial()
 
-    def _desired_ca(self, trust: DomainTrust, current_ca: IssuingCa) -> IssuingCa | None:
+    def _get_desired_ca(self, trust: DomainTrust, current_ca: IssuingCa) -> IssuingCa | None:
         """Returns the first published CA whose private key is available.
 
         Returns None if no key is available or the CA's certificate chain is incomplete.

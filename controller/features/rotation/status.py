@@ -11,7 +11,7 @@ from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
 from souverix.internal.v1.facts_pb2 import RotationProgress, TrustReport
 from souverix.trust.ca import verify_csr
-from souverix.trust.certificates import certificate_key_hash
+from souverix.trust.certificates import compute_certificate_key_hash
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.keys import public_key_hash
 from souverix.v1 import rotation_pb2
@@ -64,7 +64,10 @@ def read_pending_csr(state_view: StateView, trust: DomainTrust) -> bytes:
         key_hash = public_key_hash(verify_csr(progress.request))
     except CertificateRejected:
         return b""
-    is_new = key_hash not in (*map(certificate_key_hash, trust.certificates), *trust.withdrawn)
+    is_new = key_hash not in (
+        *map(compute_certificate_key_hash, trust.certificates),
+        *trust.withdrawn,
+    )
     return progress.request if is_new else b""
 
 
@@ -114,7 +117,7 @@ def _collect_stragglers(
             "the new CA is not signed yet; if the parent CA is kept offline, run: souverixctl pki "
             "rotation sign",
         )
-    for domain in table.subtree_of(rotating_domain):
+    for domain in table.list_subtree(rotating_domain):
         record = table.records.get(domain)
         if record is None or not record.controller:
             continue

@@ -13,7 +13,7 @@ from controller.features.rotation.phases import outgoing_certificates
 from controller.features.rotation.users import UserTracker
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.enrollment import enrollments
-from controller.fleet.state_view import exists, find_node_placement, subject_domains
+from controller.fleet.state_view import exists, find_node_placement, get_subject_domains
 from controller.fleet.trust import DomainTrust
 from controller.nodelink.agent_keys import is_bound_to_certificate, is_pinned_before
 from controller.nodelink.links import Links
@@ -22,8 +22,8 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT, TRUST_CHAIN
 from souverix.internal.v1.facts_pb2 import TrustChain
-from souverix.trust.certificates import certificate_key_hash, find_issuer, parse_der
-from souverix.trust.succession import certificate_id, summarize_installed_trust
+from souverix.trust.certificates import compute_certificate_key_hash, find_issuer, parse_der
+from souverix.trust.succession import get_certificate_id, summarize_installed_trust
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
@@ -60,7 +60,10 @@ class PhaseRequirements:
         if self.is_preparing:
             return frozenset()
         return frozenset(
-            (*map(certificate_key_hash, outgoing_certificates(self.trust)), *self.trust.withdrawn)
+            (
+                *map(compute_certificate_key_hash, outgoing_certificates(self.trust)),
+                *self.trust.withdrawn,
+            )
         )
 
     def is_locked_out(self, issuer_key: bytes) -> bool:
@@ -74,20 +77,20 @@ class PhaseRequirements:
         """
         withdrawn = self.trust.withdrawn
         if issuer_key in withdrawn:
-            return withdrawn[issuer_key].earliest_compromise_ms(withdrawn.values())
+            return withdrawn[issuer_key].get_earliest_compromise_ms(withdrawn.values())
         return self.trust.rotation.compromise_time.ToMilliseconds() if self.is_compromised else None
 
     @cached_property
     def active_ca_id(self) -> bytes:
         """The certificate ID of the domain's active CA."""
-        return certificate_id(self.trust.certificates[0])
+        return get_certificate_id(self.trust.certificates[0])
 
     @cached_property
     def _required_root_id(self) -> bytes:
         """The certificate ID of the root that must be trusted, or empty if the root is not being rotated."""
         trust = self.trust
         root = find_issuer(trust.certificates[-1 if self.is_preparing else 0], trust.roots)
-        return certificate_id(root) if root and trust.rotation.replaces_root else b""
+        return get_certificate_id(root) if root and trust.rotation.replaces_root else b""
 
     def find_unmet(self, issuer_key: bytes, installed_trust: InstalledTrust | None) -> str:
         """Describes the first requirement that a certificate holder does not meet, or returns an empty string.
@@ -169,7 +172,7 @@ class StragglerSearch:
         """Yields this controller if it is not ready for the next rotation step."""
         config, credentials = self._replica.config, self._credentials.current
         issuer_key, installed_trust = (
-            certificate_key_hash(credentials.ca_chain[0]),
+            compute_certificate_key_hash(credentials.ca_chain[0]),
             summarize_installed_trust(credentials),
         )
         state, reason = WAITING, requirements.find_unmet(issuer_key, installed_trust)
@@ -194,7 +197,7 @@ class StragglerSearch:
 
     def _check_users(self, requirements: PhaseRequirements) -> Iterator[_StragglerEntry]:
         """Yields the users that are not ready for the next rotation step."""
-        for name, user in self.users.active_users():
+        for name, user in self.users.iter_active_users():
             installed_trust = user.held if user.HasField("held") else None
             if reason := requirements.find_unmet(user.issuer_key, installed_trust):
                 is_locked_out = requirements.is_locked_out(user.issuer_key)
@@ -220,13 +223,15 @@ class StragglerSearch:
             return
         state = self._state
         for domain in sorted(delivered_domains(state.authority, state.controller)):
-            async for subject in _iterate_cooperatively(sorted(state.subjects_of(domain, "nodes"))):
+            async for subject in _iterate_cooperatively(
+                sorted(state.iter_subjects(domain, "nodes"))
+            ):
                 chain = TRUST_CHAIN.read(state, domain, subject)
                 if chain is not None and (
                     straggler := self._check_node(requirements, domain, subject, chain)
                 ):
                     yield _StragglerEntry(straggler, chain.issuer_key)
-        enrollment_subjects = sorted(state.subjects_of(self._domain, enrollments.COLLECTION))
+        enrollment_subjects = sorted(state.iter_subjects(self._domain, enrollments.COLLECTION))
         async for subject in _iterate_cooperatively(
             enrollment_subjects if requirements.outgoing_keys else ()
         ):
@@ -294,7 +299,8 @@ class StragglerSearch:
         """Returns whether a node has a certificate from an outgoing CA and has never connected."""
         state, subject = self._state, f"nodes/{node}"
         if any(
-            TRUST_CHAIN.read(state, domain, subject) for domain in subject_domains(state, subject)
+            TRUST_CHAIN.read(state, domain, subject)
+            for domain in get_subject_domains(state, subject)
         ):
             return False
         if not der or self._issuer is None:
@@ -305,7 +311,7 @@ class StragglerSearch:
         return (
             is_recoverable
             and issuer is not None
-            and certificate_key_hash(issuer) in requirements.outgoing_keys
+            and compute_certificate_key_hash(issuer) in requirements.outgoing_keys
         )
 
 

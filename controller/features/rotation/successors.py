@@ -25,7 +25,7 @@ class CompromisePropagator(Reconciler[str]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all successor domains when a CA record changes, which includes the creation of a successor."""
-        if applied.keys_for(CERTIFICATE_AUTHORITY):
+        if applied.select_keys(CERTIFICATE_AUTHORITY):
             self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:

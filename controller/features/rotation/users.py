@@ -63,7 +63,7 @@ class UserTracker:
         self._store_if_newer(name, user)
         self._last_seen[name] = client.fingerprint
 
-    def active_users(self) -> Iterator[tuple[str, KnownUser]]:
+    def iter_active_users(self) -> Iterator[tuple[str, KnownUser]]:
         """Yields the users whose certificates are neither expired nor revoked."""
         now_ms, revocations = wall_clock_ms(), self._replica.revocations
         for name, user in sorted(self._users.items()):
@@ -88,7 +88,7 @@ class UserTracker:
             while True:
                 await self._changed.wait()
                 self._changed.clear()
-                record = KnownUsers(users=dict(self.active_users())).SerializeToString()
+                record = KnownUsers(users=dict(self.iter_active_users())).SerializeToString()
                 try:
                     await log.put_record(Leadership(journal.fencing_token), RECORD_NAME, record)
                 except LogError:

@@ -10,7 +10,7 @@ from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet import recovery
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.declared_secrets import secrets_in_domain
-from controller.fleet.secret_keys import current_secret_key, key_holder_domain
+from controller.fleet.secret_keys import get_current_secret_key, get_key_holder_domain
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.pki.domain_keys import DomainKeys
@@ -53,10 +53,10 @@ class SecretService(ServicePart):
                 domain=domain,
             )
         recovery.require_not_recovering(state, self._replica.identity, "accept new domain secrets")
-        holder = key_holder_domain(state, domain)
+        holder = get_key_holder_domain(state, domain)
         if controller and recovery.recovering_since_ms(state, holder) is not None:
             raise recovery.recovery_mode_error(controller, "accept new domain secrets")
-        key = current_secret_key(state, domain)
+        key = get_current_secret_key(state, domain)
         if key is None:
             self._replica.require_leader()
             self._reconciler.request_keys()
@@ -73,7 +73,7 @@ class SecretService(ServicePart):
             for secret in secrets_in_domain(self._state, domain)
         }
         readable_domains = (
-            self._domains_readable_by(request.readable_by) if request.readable_by else None
+            self._find_domains_readable_by(request.readable_by) if request.readable_by else None
         )
         is_lost = cache(self._keys.is_lost)
         has_private_key = cache(lambda name: self._keys.find_private_key(name) is not None)
@@ -83,7 +83,7 @@ class SecretService(ServicePart):
             domain = parse_key_domain(secret.key)
             if readable_domains is not None and domain not in readable_domains:
                 return None
-            current_key = current_secret_key(self._state, domain)
+            current_key = get_current_secret_key(self._state, domain)
             secret.key_replaced = current_key is None or current_key.name != secret.key
             if has_private_key(secret.key):
                 secret.key_lost = False
@@ -93,18 +93,18 @@ class SecretService(ServicePart):
 
         return paginate(request, sorted(secrets), build_entry)
 
-    def _domains_readable_by(self, reader: str) -> set[str]:
+    def _find_domains_readable_by(self, reader: str) -> set[str]:
         """Returns the domains whose secrets can be decrypted by a controller in the subtree of `reader`."""
         tree = self._state.authority
-        reader_domain = reader if reader in tree.records else tree.domain_served_by(reader)
+        reader_domain = reader if reader in tree.records else tree.find_domain_served_by(reader)
         return {
             domain
             for subdomain in (
-                tree.subtree_of(reader_domain) if reader_domain in tree.records else ()
+                tree.list_subtree(reader_domain) if reader_domain in tree.records else ()
             )
             if (controller := tree.records[subdomain].controller)
             for domain in (
-                *(tree.path_of(subdomain) or ()),
-                *tree.domains_represented_by(controller),
+                *(tree.get_path(subdomain) or ()),
+                *tree.find_domains_represented_by(controller),
             )
         }

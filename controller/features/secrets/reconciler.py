@@ -10,7 +10,12 @@ from functools import partial
 from typing import Any
 
 from controller.fleet.recovery import must_resume
-from controller.fleet.secret_keys import current_secret_key, key_names, published_key, wrapped_key
+from controller.fleet.secret_keys import (
+    get_current_secret_key,
+    get_key_names,
+    published_key,
+    wrapped_key,
+)
 from controller.pki.domain_keys import DomainKeys, new_seed, wrap_key
 from controller.replica.reconciler import MEMBERSHIP_RETRY_S, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -18,7 +23,7 @@ from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
-from souverix.trust.secret_messages import check_domain_key, domain_key_message, endorse_key
+from souverix.trust.secret_messages import build_domain_key_message, check_domain_key, endorse_key
 from souverix.v1.audit_pb2 import AuditRecord
 from souverix.v1.secret_pb2 import SecretKey
 
@@ -51,9 +56,9 @@ class SecretKeyReconciler(Reconciler[str]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the domains affected by a key publication, revocation, log rollback or authority change."""
-        if applied.authority_changed or applied.keys_for(STREAM_SEALED, LOG_ROLLED_BACK):
+        if applied.authority_changed or applied.select_keys(STREAM_SEALED, LOG_ROLLED_BACK):
             self.enqueue_initial()
-        for key in applied.keys_for(SECRET_KEY):
+        for key in applied.select_keys(SECRET_KEY):
             is_in_subtree = self.state.authority.is_within(key.domain, self._domain)
             self._add_subtree(key.domain if is_in_subtree else self._domain)
 
@@ -62,11 +67,11 @@ class SecretKeyReconciler(Reconciler[str]):
         tree = self.state.authority
         published_keys = (
             self.state.siblings(published_key(ancestor))
-            for ancestor in tree.path_of(self._domain) or ()
+            for ancestor in tree.get_path(self._domain) or ()
         )
         # A revoked or moved controller replaces its seed immediately, so that the next backup includes the new seed.
         if self._is_requested or self._keys.is_seed_outdated or any(published_keys):
-            self.queue.add_all(tree.subtree_of(domain))
+            self.queue.add_all(tree.list_subtree(domain))
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Publishes the secret encryption key of a local domain, or wraps keys for a downstream controller."""
@@ -77,9 +82,13 @@ class SecretKeyReconciler(Reconciler[str]):
             # revocation or retirement that caused the rotation, and that must take effect before the key is wrapped.
             return MEMBERSHIP_RETRY_S
         tree = self.state.authority
-        if key in tree.domains_represented_by(self.controller_id):
+        if key in tree.find_domains_represented_by(self.controller_id):
             return await self._publish(key)
-        return self._wrap_for(key) if key in tree.records and tree.records[key].controller else None
+        return (
+            self._wrap_next_key(key)
+            if key in tree.records and tree.records[key].controller
+            else None
+        )
 
     async def _publish(self, domain: str) -> ReconcileResult:
         """Publishes a domain's public encryption key if the key or its CA chain has changed."""
@@ -88,10 +97,10 @@ class SecretKeyReconciler(Reconciler[str]):
             await replica.keys.share(replica.journal(), {entry: new_seed()})
         new_key, old_key = (
             self._keys.derive_public_key(domain),
-            current_secret_key(self.state, domain) or SecretKey(),
+            get_current_secret_key(self.state, domain) or SecretKey(),
         )
         if replica.credentials is not None:
-            message = domain_key_message(new_key)
+            message = build_domain_key_message(new_key)
             new_key.key.CopyFrom(
                 endorse_key(new_key.key.public_key, message, replica.credentials.current)
             )
@@ -100,29 +109,31 @@ class SecretKeyReconciler(Reconciler[str]):
             and new_key.key.certificates[1:] == old_key.key.certificates[1:]
         ):
             return RECHECK_S
-        previous_names = [name for name in key_names(self.state, domain) if name != new_key.name]
+        previous_names = [
+            name for name in get_key_names(self.state, domain) if name != new_key.name
+        ]
         new_key.earlier_names.extend(previous_names[-MAX_EARLIER_KEYS:])
         return partial(
             self._write, "secret_key.published", published_key(domain), new_key.name, new_key
         )
 
-    def _wrap_for(self, domain: str) -> ReconcileResult:
+    def _wrap_next_key(self, domain: str) -> ReconcileResult:
         """Wraps the next key that a domain's controller does not have yet.
 
         Raises `CertificateRejected` if that controller's published key cannot be authenticated.
         """
-        tree, recipient = self.state.authority, current_secret_key(self.state, domain)
+        tree, recipient = self.state.authority, get_current_secret_key(self.state, domain)
         if recipient is None:
             return None
         path, own_domains = (
-            tree.path_of(domain) or (),
-            tree.domains_represented_by(self.controller_id),
+            tree.get_path(domain) or (),
+            tree.find_domains_represented_by(self.controller_id),
         )
         for name in (
             name
             for ancestor in path
             if ancestor in own_domains
-            for name in key_names(self.state, ancestor)
+            for name in get_key_names(self.state, ancestor)
         ):
             record_key = wrapped_key(domain, name)
             existing_record = record_key.read(self.state)

@@ -48,15 +48,15 @@ class SupplyQueries(ServicePart):
             verified_count=counts[COMPONENT_VERDICT_VERIFIED],
             unverified_count=counts[COMPONENT_VERDICT_UNVERIFIED],
             unknown_count=counts[COMPONENT_VERDICT_UNKNOWN] + counts[COMPONENT_VERDICT_UNSPECIFIED],
-            as_of_time=freshness.oldest_as_of(domains),
+            as_of_time=freshness.find_oldest_as_of_time(domains),
         )
         is_listed = np.isin(verdicts, (COMPONENT_VERDICT_UNVERIFIED, COMPONENT_VERDICT_UNKNOWN))
         rows = columns.ids.next_rows(is_selected & is_listed, page.after, page.size + 1).tolist()
         if len(rows) > page.size:
             rows.pop()
-            reply.next_page_token = page.token(columns.ids.id_at(rows[-1]))
+            reply.next_page_token = page.token(columns.ids.get_id(rows[-1]))
         for row in rows:
-            reply.nodes.add(node=columns.ids.id_at(row)).MergeFrom(findings[finding_indices[row]])
+            reply.nodes.add(node=columns.ids.get_id(row)).MergeFrom(findings[finding_indices[row]])
         return reply
 
 

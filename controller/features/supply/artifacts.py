@@ -27,7 +27,7 @@ from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
-from controller.fleet.supply.content_access import referenced_digests
+from controller.fleet.supply.content_access import get_referenced_digests
 from controller.fleet.supply.missing_content import missing_content
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim
 from controller.fleet.supply.trust import effective_policy, trust_digest
@@ -110,7 +110,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     async def create(self, request: Any, caller: Caller) -> Any:
         """Creates and verifies an artifact."""
         await self._grant_to_domain(
-            request, caller, request.domain, referenced_digests(request.spec)
+            request, caller, request.domain, get_referenced_digests(request.spec)
         )
         return await self._add_verdict(await super().create(request, caller))
 
@@ -121,7 +121,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         if existing_spec is not None:
             # Grant only the new digests. A less privileged user may have added the existing digests, and an unrelated
             # edit must not give that user access to their content.
-            new_digests = referenced_digests(request.artifact.spec) - referenced_digests(
+            new_digests = get_referenced_digests(request.artifact.spec) - get_referenced_digests(
                 existing_spec
             )
             await self._grant_to_domain(request, caller, domain, new_digests)
@@ -153,7 +153,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         trust_domain = domain = artifact.domain
         if request.for_domain:
             trust_domain = check_id(request.for_domain, "for_domain")
-            if self._replica.authorizer.visibility_for(caller)(trust_domain):
+            if self._replica.authorizer.build_visibility_predicate(caller)(trust_domain):
                 check_domain(state, trust_domain)
             if not state.authority.is_within(trust_domain, domain):
                 raise InvalidWrite(

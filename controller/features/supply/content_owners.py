@@ -31,13 +31,13 @@ class ContentOwners:
     def _on_commit(self, applied: AppliedCommit) -> None:
         """Shares a moved node's blobs with its new domain, if the controller that moved the node may read them."""
         state, table = self._state, self._state.authority
-        for key in applied.keys_for(INVENTORY):
+        for key in applied.select_keys(INVENTORY):
             if len(state.domains_of_subject.get(key.subject, ())) < 2:
                 continue
             for write in state.siblings(key):
                 event = write.event()
                 old_domain = event.moved_from.domain
-                mover_domain = table.domain_served_by(write.origin.controller)
+                mover_domain = table.find_domain_served_by(write.origin.controller)
                 if (
                     old_domain
                     and mover_domain is not None

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from controller.fleet.state_view import exists
-from controller.fleet.supply.content_access import referenced_blobs, referenced_digests
+from controller.fleet.supply.content_access import get_referenced_blobs, get_referenced_digests
 from controller.replica.blobs import BlobStore, chunk_digests
 from controller.replica.content_feed import incomplete_reason
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -45,7 +45,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Enqueues the artifacts that a commit changed."""
-        for domain, subject, _ in applied.keys_for(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
+        for domain, subject, _ in applied.select_keys(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
             if subject.startswith("artifacts/"):
                 self.queue.add((domain, subject))
 
@@ -71,7 +71,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         records = [write.body() for write in local_writes] or [ArtifactContent()]
         was_stored = {digest for record in records for digest in record.stored_digests}
         was_missing = {digest for record in records for digest in record.missing_digests}
-        expected_digests = (was_stored | was_missing) & referenced_digests(spec)
+        expected_digests = (was_stored | was_missing) & get_referenced_digests(spec)
 
         is_copying = incomplete_reason(self._payloads.additions, self._blobs.additions)
         stored_digests = await self._find_stored_digests(domain, spec, expected_digests)
@@ -90,7 +90,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         return RECHECK_INTERVAL_S if missing_digests else None
 
     def _artifacts(self) -> Iterator[tuple[str, str]]:
-        return self.state.subjects_in_all_domains("artifacts")
+        return self.state.iter_subjects_in_all_domains("artifacts")
 
     def _is_writable(self, domain: str) -> bool:
         tree = self.state.authority
@@ -100,10 +100,10 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         self, domain: str, spec: ArtifactSpec, expected_digests: set[str]
     ) -> set[str]:
         """Returns the digests of an artifact's uploads that this replica can serve to the artifact's domain."""
-        blobs = {blob.digest: blob for blob in referenced_blobs(spec)}
-        reader_domains = self.state.authority.subtree_of(domain)
+        blobs = {blob.digest: blob for blob in get_referenced_blobs(spec)}
+        reader_domains = self.state.authority.list_subtree(domain)
         stored_digests = set()
-        for digest in referenced_digests(spec):
+        for digest in get_referenced_digests(spec):
             if digest in blobs:
                 # Only the master-of-record needs blobs, for verification. Other controllers merely cache them.
                 is_tracked = self.has_authority(domain) or digest in expected_digests

@@ -10,11 +10,11 @@ from controller.features.supply.sboms.purls import MAX_PURL_BYTES, read_purl
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPES
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
-from controller.fleet.supply.content_access import referenced_blobs
+from controller.fleet.supply.content_access import get_referenced_blobs
 from controller.fleet.supply.platforms import (
     build_platform_list,
     format_platform,
-    required_payloads,
+    get_required_payloads,
 )
 from controller.fleet.supply.trust import BadAnchor, read_signer
 from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
@@ -123,7 +123,7 @@ def _check_platforms(spec: artifact_pb2.ArtifactSpec) -> None:
             raise InvalidField(f"{field}.platform", f"duplicates platform {names[index]}")
         if bool(content.image_id) != bool(spec.platforms[0].image_id):
             raise InvalidField(f"{field}.image_id", "must be set for all platforms or for none")
-        if content.image_id and spec.digest not in required_payloads(content):
+        if content.image_id and spec.digest not in get_required_payloads(content):
             raise InvalidField(f"{field}.payloads", "must include the artifact's digest")
     platform_list = build_platform_list(spec)
     if platform_list and spec.digest != (digest := sha256_digest(platform_list.encode())):
@@ -170,7 +170,7 @@ def check_envelopes(spec: artifact_pb2.ArtifactSpec) -> None:
             f"{MAX_EVIDENCE_BYTES} per artifact; remove evidence that no policy requires",
             field="spec.envelopes",
         )
-    size = sum(blob.size_bytes for blob in referenced_blobs(spec))
+    size = sum(blob.size_bytes for blob in get_referenced_blobs(spec))
     if size > MAX_BLOBS_BYTES:
         raise InvalidField(
             "spec", f"references {size} bytes of blobs; at most {MAX_BLOBS_BYTES} are allowed"

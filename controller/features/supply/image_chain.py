@@ -10,7 +10,7 @@ import asyncio
 from contextlib import aclosing
 from typing import Final
 
-from controller.fleet.supply.platforms import format_platform, required_payloads
+from controller.fleet.supply.platforms import format_platform, get_required_payloads
 from controller.replica.replica import Replica
 from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.content.replicated_payloads import ReplicatedPayloads
@@ -74,7 +74,7 @@ class ImageChainVerifier:
         table = self._replica.state.authority
         if not table.is_within(self._replica.config.controller.domain, domain):
             await self._payload_authorizer.require_access(
-                {domain, *table.subtree_of(domain)}, digest
+                {domain, *table.list_subtree(domain)}, digest
             )
         data = bytearray()
         async with aclosing(self._payloads.read(digest, 0)) as chunks:
@@ -99,6 +99,6 @@ def _describe_mismatch(
     actual_digests = (image.manifest.digest, image.id, {blob.digest for blob in image.blobs})
     return (
         ""
-        if actual_digests == (content.digest, content.image_id, set(required_payloads(content)))
+        if actual_digests == (content.digest, content.image_id, set(get_required_payloads(content)))
         else message
     )

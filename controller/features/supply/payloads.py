@@ -180,7 +180,7 @@ class PayloadMethods(ServicePart):
         with self._translate_not_found(request.digest):
             await self._authorize_download(request.digest, caller)
         readers = self._reader_domains(caller)
-        domains = readers or self._state.authority.subtree_of(self._own_domain)
+        domains = readers or self._state.authority.list_subtree(self._own_domain)
         valid_bases = find_delta_base_digests(self._state, domains, request.digest)
         bases = [
             base
@@ -195,7 +195,7 @@ class PayloadMethods(ServicePart):
 
     def _try_consume_delta_token(self, caller: Caller) -> bool:
         """Consumes a delta token, if available. A child's subtree shares one bucket, so new domains add no quota."""
-        path = self._state.authority.path_of(caller.issued_by) or ()
+        path = self._state.authority.get_path(caller.issued_by) or ()
         branch = next((child for parent, child in pairwise(path) if parent == self._own_domain), "")
         now_s = time.monotonic()
         new_bucket = TokenBucket(1 / DELTA_INTERVAL_S, DELTA_BURST, now_s)
@@ -228,7 +228,7 @@ class PayloadMethods(ServicePart):
             return set()
         self._require_caller_in_subtree(caller)
         if kind == "controller":
-            return {domain, *table.subtree_of(domain)}
+            return {domain, *table.list_subtree(domain)}
         # A domain without its own controller uses certificates issued by an ancestor.
         if kind == "relay":
             served_domains = set(

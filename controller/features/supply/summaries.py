@@ -46,7 +46,7 @@ class VerificationSummary:
     policy_digest: str
 
 
-def resource_uri(spec: artifact_pb2.ArtifactSpec) -> str:
+def get_resource_uri(spec: artifact_pb2.ArtifactSpec) -> str:
     """Returns a summary's `resourceUri`: the artifact's package URL, or a `souverix:` URI if it has none."""
     return spec.purl or _release_uri(spec)
 
@@ -74,7 +74,7 @@ def sign_summary(
     predicate: dict[str, Any] = {
         "verifier": {"id": f"souverix:controllers/{verdict.verifier}"},
         "timeVerified": verdict.verify_time.ToJsonString(),
-        "resourceUri": resource_uri(spec),
+        "resourceUri": get_resource_uri(spec),
         "policy": {"uri": policy_uri, "digest": {"sha256": verdict.trust_digest.partition(":")[2]}},
         "verificationResult": "PASSED",
         "verifiedLevels": levels,
@@ -108,9 +108,10 @@ def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Verif
         raise BadDocument(
             "STATEMENT_MALFORMED", f"verifiedLevels must be a list of at most {MAX_LEVELS} entries"
         )
-    if predicate.get("resourceUri") not in (resource_uri(spec), spec.purl or None):
+    if predicate.get("resourceUri") not in (get_resource_uri(spec), spec.purl or None):
         raise BadDocument(
-            "RESOURCE_MISMATCH", f"the summary's resourceUri does not match {resource_uri(spec)}"
+            "RESOURCE_MISMATCH",
+            f"the summary's resourceUri does not match {get_resource_uri(spec)}",
         )
     level = max(_parse_build_levels(levels), default=0)
     met_requirements = {

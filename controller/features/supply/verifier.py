@@ -23,14 +23,14 @@ from controller.fleet.supply.admission_policy import (
     VERSION_NOT_PROVED,
     build_verdict,
     collect_summary_trust,
+    get_policy_name,
     is_same_verdict,
     is_stale,
-    policy_name,
     recorded_verdict,
     spec_digest,
     unsigned_version_reason,
 )
-from controller.fleet.supply.content_access import can_access_content, referenced_blobs
+from controller.fleet.supply.content_access import can_access_content, get_referenced_blobs
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import load_supply_trust
 from controller.fleet.supply.verification import Verification
@@ -71,13 +71,13 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         self.queue.scan(self._artifacts)
 
     def _artifacts(self) -> Iterator[tuple[str, str]]:
-        return self.state.subjects_in_all_domains("artifacts")
+        return self.state.iter_subjects_in_all_domains("artifacts")
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Enqueues changed artifacts, or all artifacts if the trust settings may have changed."""
-        for key in applied.keys_for(ARTIFACT, ARTIFACT_CONTENT):
+        for key in applied.select_keys(ARTIFACT, ARTIFACT_CONTENT):
             self.queue.add((key.domain, key.subject))
-        if applied.keys_for(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
+        if applied.select_keys(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
             self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
@@ -132,7 +132,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         trust = load_supply_trust(self.state, trust_domain)
         blobs = {
             blob.digest: document
-            for blob in referenced_blobs(spec)
+            for blob in get_referenced_blobs(spec)
             if (document := await self._read_blob(domain, blob)) is not None
         }
         summary_trust = collect_summary_trust(self.state, trust_domain)
@@ -173,7 +173,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         if previous_verdict is not None and is_same_verdict(previous_verdict, verdict):
             return MAX_RECHECK_INTERVAL_S
         if verdict.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
-            uri = f"souverix:{policy_name(domain)}"
+            uri = f"souverix:{get_policy_name(domain)}"
             verdict.summary = sign_summary(spec, verdict, uri, self.replica.signer)
         return partial(self._write, domain=domain, subject=subject, verdict=verdict)
 
@@ -192,9 +192,9 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """Reads an artifact's blob, or returns None if it is not stored locally or the domain may not access it."""
         table, own_domain = self.state.authority, self.replica.config.controller.domain
         if not table.is_within(own_domain, domain):
-            owners = await self._blobs.owners.uploaded.owning_domains(reference.digest)
+            owners = await self._blobs.owners.uploaded.find_owning_domains(reference.digest)
             if not can_access_content(
-                self.state, own_domain, table.subtree_of(domain), reference.digest, owners
+                self.state, own_domain, table.list_subtree(domain), reference.digest, owners
             ):
                 return None
         with contextlib.suppress(BlobStoreError):

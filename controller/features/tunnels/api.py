@@ -152,7 +152,7 @@ class TunnelService(ServicePart):
             node = first_request.node.removeprefix("nodes/")
             request = TunnelRequest(
                 node=node,
-                domain=self._routes.domain_of(node),
+                domain=self._routes.find_domain(node),
                 principal=caller.principal,
                 issued_by=caller.issued_by,
                 groups=caller.groups,

@@ -45,7 +45,7 @@ class TunnelRouter:
         self._host, self._state = host, host.replica.state
         self._controller = host.config.controller
 
-    def domain_of(self, node: str) -> str:
+    def find_domain(self, node: str) -> str:
         """Returns a node's domain, or `UNKNOWN_DOMAIN` if the node does not exist."""
         placement = find_node_placement(self._state, f"nodes/{node}")
         if placement is None or not exists(self._state, placement.domain, f"nodes/{node}"):
@@ -68,14 +68,16 @@ class TunnelRouter:
         if not table.is_within(domain, self._controller.domain):
             message = f"node {node} not found in the subtree of {self._controller.id}"
             raise TunnelError(message, StatusCode.NOT_FOUND)
-        if self.domain_of(node) != domain:
+        if self.find_domain(node) != domain:
             raise TunnelError(
                 f"node {node} is not in domain {domain} according to {self._controller.id}"
             )
         self._check_data_policy(request, caller)
         if delivering_controller(table, domain) == self._controller.id:
             return self._route_to_node(request)
-        route = [delivering_controller(table, ancestor) for ancestor in table.path_of(domain) or ()]
+        route = [
+            delivering_controller(table, ancestor) for ancestor in table.get_path(domain) or ()
+        ]
         downstream = (
             controller
             for controller in route[route.index(self._controller.id) :]
@@ -89,7 +91,8 @@ class TunnelRouter:
         Streamed logs are restricted like collected logs, which are blobs. A port can carry both blobs and payloads.
         """
         transit_domains = [
-            self._state.authority.domain_served_by(controller) or "" for controller in caller.via
+            self._state.authority.find_domain_served_by(controller) or ""
+            for controller in caller.via
         ]
         for kind in (BLOBS,) if request.HasField("logs") else (BLOBS, PAYLOADS):
             for reader_domain in (

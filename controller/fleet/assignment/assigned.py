@@ -26,13 +26,13 @@ from controller.fleet.desired.effective import (
     NodeDeclaration,
     PolicyAtRevision,
     get_declared_versions,
+    get_policies_at_revisions,
     list_declared_fields,
-    node_declaration,
-    policies_at_revisions,
+    read_node_declaration,
 )
 from controller.fleet.desired.software import describe_exposed_purge
-from controller.fleet.desired.sources import winning_contributions
-from controller.fleet.documents import value_at
+from controller.fleet.desired.sources import find_winning_contributions
+from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import effective_drift_correction, path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
 from controller.fleet.revisions.history import (
@@ -105,7 +105,7 @@ class Assignments:
         The result is shared between nodes and must not be modified.
         """
         if (pins_key := frozenset(pins.items())) not in self._policies:
-            self._policies[pins_key] = policies_at_revisions(
+            self._policies[pins_key] = get_policies_at_revisions(
                 (history, self.revision(name, pins[name]) if name in pins else history.current)
                 for name, history in self.histories.items()
             )
@@ -133,7 +133,7 @@ class AssignedNode:
     @cached_property
     def declaration(self) -> NodeDeclaration:
         """The node's tags and override."""
-        return node_declaration(self.facts, self.domain, self.subject)
+        return read_node_declaration(self.facts, self.domain, self.subject)
 
     @cached_property
     def report(self) -> LatestReport:
@@ -224,7 +224,7 @@ class AssignedNode:
             if (pin := self.pinned_revision(policy)) and self.assignments.revision(
                 policy, pin
             ) is None:
-                return _missing_revision_message(policy, pin)
+                return _build_missing_revision_message(policy, pin)
         return self._describe_replication_wait()
 
     def releases(self) -> set[tuple[str, str]]:
@@ -262,7 +262,7 @@ class AssignedNode:
             return "the node has moved, and its assignment has not been replicated yet"
         for policy, revision in sorted((*record.pins.items(), *record.required_revisions.items())):
             if self.assignments.is_awaiting_replication(policy, revision):
-                return _missing_revision_message(policy, revision)
+                return _build_missing_revision_message(policy, revision)
         return ""
 
     # Steps.
@@ -283,7 +283,7 @@ class AssignedNode:
         """Returns whether a component's reported state matches `expected`, including the release's content digest."""
         if not self.report.matches_all([expected]):
             return False
-        installed = to_installed_component(self.report.component_state(expected.name))
+        installed = to_installed_component(self.report.get_component_state(expected.name))
         if not (expected.version and installed.digest):
             return True
         content = compare_content(self.assignments.supply_policy, self.domain, installed)
@@ -297,7 +297,7 @@ class AssignedNode:
         )
         return {name for name, spec in new_specs.items() if old_specs.get(name) != spec}
 
-    def components_to_update(
+    def find_components_to_update(
         self, policy: str, revision: str, in_flight: Iterable[str] = ()
     ) -> list[StepComponent]:
         """Returns the components that must be updated to move the node to `revision`.
@@ -305,7 +305,7 @@ class AssignedNode:
         A component whose reported state already matches is skipped, unless the report is unreliable because the
         component is broken or is being updated. `in_flight` lists the components that are being updated.
         """
-        names = self.differing_components(policy, revision) | self._components_to_retry(
+        names = self.differing_components(policy, revision) | self._find_components_to_retry(
             policy, revision
         )
         if revision != id_or_empty(self.assignments.histories[policy].baseline):
@@ -359,7 +359,7 @@ class AssignedNode:
             for name in selected_policy.spec.components
         }
 
-    def why_blocked(self, policy: str, revision: str) -> str:
+    def explain_blocked_update(self, policy: str, revision: str) -> str:
         """Returns the reason why the node cannot be updated to `revision`, or an empty string if it can."""
         if reason := self._describe_replication_wait():
             return reason
@@ -398,7 +398,7 @@ class AssignedNode:
                 }
         return failures
 
-    def _components_to_retry(self, policy: str, revision: str) -> set[str]:
+    def _find_components_to_retry(self, policy: str, revision: str) -> set[str]:
         """Returns the components to redeliver because the rollout was retried or the node's pinned revision
         was lost.
         """
@@ -427,7 +427,7 @@ class AssignedNode:
             if field.component
             and any(
                 contribution.source == policy
-                for contribution in (values[-1], *winning_contributions(values).values())
+                for contribution in (values[-1], *find_winning_contributions(values).values())
             )
         }
         # For the same reason, skip components that would be updated to a version from an overriding source.
@@ -437,7 +437,10 @@ class AssignedNode:
             for field, version in get_declared_versions(new_state.desired).items()
             if field in declared_versions
             and version
-            not in (declared_versions[field], self.report.component_state(field.component).version)
+            not in (
+                declared_versions[field],
+                self.report.get_component_state(field.component).version,
+            )
         }
         return failed_names | (affected_names - overridden_names)
 
@@ -459,11 +462,11 @@ class AssignedNode:
             )
             if any(self.is_selected_by(policy, revision) for revision in revisions):
                 policy_statuses.policies[policy].CopyFrom(
-                    self._policy_status(policy, assigned_merge, failed_components)
+                    self._build_policy_status(policy, assigned_merge, failed_components)
                 )
         return policy_statuses.SerializeToString(deterministic=True)
 
-    def _policy_status(
+    def _build_policy_status(
         self, policy: str, assigned_merge: _MergeResult, failed_names: Iterable[str]
     ) -> NodePolicyStatus:
         """Builds the node's rollout status for one staged policy."""
@@ -476,11 +479,11 @@ class AssignedNode:
             pinned=pinned_id, target=target, holds_target=self.is_at_revision(policy, target)
         )
         if not status.holds_target:
-            status.changes = bool(self.components_to_update(policy, target))
-            status.blocker = self.why_blocked(policy, target)
+            status.changes = bool(self.find_components_to_update(policy, target))
+            status.blocker = self.explain_blocked_update(policy, target)
         if pinned_revision is not None and pinned_revision.is_aborted:
             status.stable_changes = bool(
-                self.components_to_update(policy, id_or_empty(history.stable))
+                self.find_components_to_update(policy, id_or_empty(history.stable))
             )
         if history.target is not None and self.is_selected_by(policy, target):
             target_result, declared_components = assigned_merge, history.target.spec.components
@@ -508,7 +511,7 @@ class _MergeResult:
         self._effective, self.guarded = effective, guarded
         self._specs = {policy.name: policy.spec for policy in effective.policies}
         self._winners = cache(
-            lambda field, keys: winning_contributions(effective.contributions[field], keys)
+            lambda field, keys: find_winning_contributions(effective.contributions[field], keys)
         )
 
     def overriding_source(self, policy: str) -> str:
@@ -537,8 +540,8 @@ class _MergeResult:
                 or policy_contribution.value == merged_value
             ):
                 continue
-            for keys in policy_contribution.key_paths():
-                if not keys or value_at(merged_value, keys) != value_at(
+            for keys in policy_contribution.get_key_paths():
+                if not keys or get_value(merged_value, keys) != get_value(
                     policy_contribution.value, keys
                 ):
                     sources: set[str] = {
@@ -549,7 +552,7 @@ class _MergeResult:
         return ""
 
 
-def _missing_revision_message(policy: str, revision: str) -> str:
+def _build_missing_revision_message(policy: str, revision: str) -> str:
     return (
         f"this controller has not received revision {revision} of {policy}; if the revision was lost "
         "in a restore or a revocation, edit or retry the policy until it reaches revision number "

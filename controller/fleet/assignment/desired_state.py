@@ -16,17 +16,17 @@ from controller.fleet.assignment.record import Step, open_steps
 from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.assignment.tracking import comparable_specs, limits_for
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.assignment.tracking import comparable_specs, get_limits
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.change_rules import (
     ChangeVerdict,
     ConstraintLevel,
     check_change_allowed,
     check_levels,
-    inherited_constraints,
-    inherited_freezes,
+    get_inherited_constraints,
+    get_inherited_freezes,
 )
-from controller.fleet.desired.effective import policy_to_follow
+from controller.fleet.desired.effective import get_policy_to_follow
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.state_view import StateView
@@ -118,7 +118,7 @@ class DesiredStates:
         still completes an update in progress.
         """
         assigned_node = self._read_node(domain, node)
-        names = self._components_to_maintain(assigned_node)
+        names = self._find_components_to_maintain(assigned_node)
         if names is None or assigned_node.blocker:
             return MaintainedState(_EMPTY_CONFIG)
         steps = open_steps(assigned_node.record)
@@ -162,7 +162,7 @@ class DesiredStates:
         subject, upcoming_config = f"nodes/{node}", action_pb2.ResolvedConfig()
         report = read_latest_report(self._state_view, domain, subject)
         for name, version in versions.items():
-            if version in ("", report.component_state(name).version):
+            if version in ("", report.get_component_state(name).version):
                 continue
             release = self._resolve_release(domain, subject, name, version)
             is_admitted = self._supply_policy.admits(domain, version, name)
@@ -208,7 +208,7 @@ class DesiredStates:
             if component.HasField("document"):
                 # The node rejects a document that is not valid JSON.
                 with contextlib.suppress(InvalidWrite):
-                    update.config_hash = configuration_hash(component.document)
+                    update.config_hash = compute_configuration_hash(component.document)
             yield update
 
     def _get_domain_cache(self, domain: str) -> _DomainCache:
@@ -217,14 +217,14 @@ class DesiredStates:
                 Assignments(self._state_view, domain, self._supply_policy),
                 effective_drift_correction(self._state_view, domain)
                 == domain_pb2.DRIFT_CORRECTION_CORRECT,
-                inherited_constraints(self._state_view, domain),
+                get_inherited_constraints(self._state_view, domain),
             )
         return self._domains[domain]
 
     def _read_node(self, domain: str, node: str) -> AssignedNode:
         return self._get_domain_cache(domain).assignments.read_node(f"nodes/{node}")
 
-    def _components_to_maintain(self, node: AssignedNode) -> set[str] | None:
+    def _find_components_to_maintain(self, node: AssignedNode) -> set[str] | None:
         """Returns the names of the components to deliver to a node.
 
         An empty set means that only the policy name is delivered. None means that nothing is delivered.
@@ -243,7 +243,7 @@ class DesiredStates:
             return set(node.effective.desired.components)
         names, policy = (
             updating_names.union(record.pending_components),
-            policy_to_follow(node.effective),
+            get_policy_to_follow(node.effective),
         )
         return names if names or (policy and policy.name in node.assignments.staged) else None
 
@@ -275,7 +275,7 @@ class DesiredStates:
         if revision is None or revision.emergency is None:
             return None
         return check_levels(
-            inherited_freezes(self._state_view, node.domain, revision.emergency.domain), now_ms
+            get_inherited_freezes(self._state_view, node.domain, revision.emergency.domain), now_ms
         )
 
     def _waiting_state(
@@ -329,9 +329,9 @@ class DesiredStates:
                 if component.name in config.components
             ]:
                 config.terms.attempt = step.id
-                config.terms.soak_time.FromMilliseconds(limits_for(step, node.assignments).soak_ms)
+                config.terms.soak_time.FromMilliseconds(get_limits(step, node.assignments).soak_ms)
                 config.terms.components.extend(step_component_names)
-        if (policy := policy_to_follow(node.effective)) is not None:
+        if (policy := get_policy_to_follow(node.effective)) is not None:
             config.policy, config.policy_version = policy.policy, policy.spec.version
         return config
 

@@ -62,7 +62,9 @@ def observe(
     """
     is_soaking = step.state == StepPhase.SOAKING.value
     update_states = {
-        update.state for _, update in _updates_for(step, report) if not is_replaced_soak(update)
+        update.state
+        for _, update in _iter_step_updates(step, report)
+        if not is_replaced_soak(update)
     }
     if update_states.isdisjoint(_IN_PROGRESS_STATES) and (
         update_states or _is_report_current(step, report, now_ms, live_since_ms)
@@ -170,7 +172,7 @@ def is_idle(step: Step, report: LatestReport, now_ms: int, live_since_ms: int | 
     )
     # The agent can still roll back while it soaks the step's target.
     is_soaking = report.matches_all(step.components) and any(
-        update.state in _AGENT_SOAKING for _, update in _updates_for(step, report)
+        update.state in _AGENT_SOAKING for _, update in _iter_step_updates(step, report)
     )
     return is_report_current and not (
         is_soaking or is_changing(report) or _is_worse_than_before(step, report)
@@ -193,21 +195,21 @@ def has_rolled_back(component: node_pb2.ComponentState) -> bool:
 
 def is_down(report: LatestReport, name: str) -> bool:
     """Returns whether a component has failed. If its health is unknown, the node's health is used instead."""
-    health = report.component_state(name).health
+    health = report.get_component_state(name).health
     effective_health = health if health in _KNOWN_HEALTH_VALUES else report.actual.runtime.health
     return effective_health == node_pb2.RUNTIME_HEALTH_FAILED
 
 
 def has_failed(step: Step, report: LatestReport) -> bool:
     """Returns whether any of a step's components has failed. If none has a known health, the node's health is used."""
-    healths = (report.component_state(component.name).health for component in step.components)
+    healths = (report.get_component_state(component.name).health for component in step.components)
     known_healths = [health for health in healths if health in _KNOWN_HEALTH_VALUES]
     return node_pb2.RUNTIME_HEALTH_FAILED in (known_healths or [report.actual.runtime.health])
 
 
-def reported_reason(step: Step, report: LatestReport) -> str:
+def get_reported_reason(step: Step, report: LatestReport) -> str:
     """Returns the node's explanation of a waiting or failed update, or an empty string."""
-    updates = [(name, update) for name, update in _updates_for(step, report) if update.reason]
+    updates = [(name, update) for name, update in _iter_step_updates(step, report) if update.reason]
     if len(step.components) > 1 and updates:
         return "; ".join(f"{name}: {update.reason}" for name, update in updates)
     return updates[0][1].reason if updates else report.actual.runtime.health_reason
@@ -222,13 +224,13 @@ def _classify_failure(
     return StepObservation.ALREADY_FAILED if is_preexisting else observation
 
 
-def _updates_for(
+def _iter_step_updates(
     step: Step, report: LatestReport
 ) -> Iterator[tuple[str, node_pb2.ComponentUpdate]]:
     """Yields the name of each component in a step, with the latest update that the node reported for that step."""
     previous_report_time = _time_key(step.known_report_time)
     for expected in step.components:
-        for update in report.component_state(expected.name).updates:
+        for update in report.get_component_state(expected.name).updates:
             if update.attempt:
                 is_for_step = update.attempt == step.id
             else:
@@ -266,7 +268,7 @@ def _is_worse_than_before(step: Step, report: LatestReport) -> bool:
         health not in _KNOWN_HEALTH_VALUES
         or _health_rank(health) > _health_rank(step.known_health)
         or any(
-            _health_rank(report.component_state(component.name).health)
+            _health_rank(report.get_component_state(component.name).health)
             > _health_rank(component.known_health)
             for component in step.components
         )

@@ -61,10 +61,10 @@ def reassign_on_change(
         return is_new or _selection_flags(node, policy, old_node) != selection[policy]
 
     changed_policies = list(filter(needs_stable, assignments.staged))
-    previous_components = set() if is_new else _declared_components(old_node, changed_policies)
+    previous_components = set() if is_new else _get_declared_components(old_node, changed_policies)
     pin_stable(node, changed_policies)
     _add_pending_components(
-        node, previous_components | _declared_components(node, changed_policies)
+        node, previous_components | _get_declared_components(node, changed_policies)
     )
     if node.record != drafted_record and exists(proposal, domain, subject):
         write_assignment(proposal, domain, subject, node.record, principal, unconfirmed=unconfirmed)
@@ -83,11 +83,11 @@ def move_assigned_node(
 
     See `move_node` for `options`, the return value and the exceptions.
     """
-    assignment = _assignment_after_move(proposal, subject, old_domain, new_domain)
+    assignment = _get_assignment_after_move(proposal, subject, old_domain, new_domain)
     return move_node(proposal, subject, old_domain, new_domain, assignment=assignment, **options)
 
 
-def assignment_after_reparenting(
+def get_assignment_after_reparenting(
     state_view: StateView, subject: str, source: str, successor: str
 ) -> Assignment | None:
     """Returns a node's assignment after its domain is moved to a new parent, or None if the assignment is unchanged.
@@ -98,10 +98,10 @@ def assignment_after_reparenting(
         source: The node's current domain.
         successor: The domain that replaces `source` under the new parent.
     """
-    return _assignment_after_move(state_view, subject, source, successor, is_successor=True)
+    return _get_assignment_after_move(state_view, subject, source, successor, is_successor=True)
 
 
-def _assignment_after_move(
+def _get_assignment_after_move(
     state_view: StateView,
     subject: str,
     old_domain: str,
@@ -138,8 +138,8 @@ def _assignment_after_move(
     pin_stable(node, added_policies)
     _add_pending_components(
         node,
-        _declared_components(old_node, removed_policies)
-        | _declared_components(node, added_policies),
+        _get_declared_components(old_node, removed_policies)
+        | _get_declared_components(node, added_policies),
     )
     record.required_revisions.clear()
     for policy, history in old_node.assignments.histories.items():
@@ -188,7 +188,7 @@ def _selection_flags(node: AssignedNode, policy: str, old_node: AssignedNode) ->
     ]
 
 
-def _declared_components(node: AssignedNode, policies: Iterable[str]) -> set[str]:
+def _get_declared_components(node: AssignedNode, policies: Iterable[str]) -> set[str]:
     """Returns the components that the pinned revisions of `policies` declare for the node."""
     return {
         name

@@ -109,7 +109,7 @@ def drop_steps(record: Assignment, is_obsolete: Callable[[Step], bool]) -> None:
             del record.steps[index]
 
 
-def step_in_progress(record: Assignment) -> Step | None:
+def find_step_in_progress(record: Assignment) -> Step | None:
     """Returns the step that the node is applying or soaking, or None."""
     return next((step for step in reversed(record.steps) if step.state in IN_PROGRESS), None)
 
@@ -150,7 +150,7 @@ def describe_steps(state_view: StateView, domain: str, subject: str) -> Iterator
             yield message
 
 
-def assignment_cache_key(record: Assignment) -> bytes:
+def get_assignment_cache_key(record: Assignment) -> bytes:
     """Returns a cache key for the parts of a record that determine the node's assigned state and policy status."""
     inputs = Assignment(pins=record.pins, required_revisions=record.required_revisions)
     for step in record.steps:
@@ -182,7 +182,7 @@ def serialize_outline(record: Assignment) -> bytes:
 def has_only_progressed(old_bytes: bytes, new_bytes: bytes) -> bool:
     """Returns whether two results of `serialize_outline` differ only in steps that advanced without failing.
 
-    Such a change does not affect `assignment_cache_key`.
+    Such a change does not affect `get_assignment_cache_key`.
     """
     old, new = map(Assignment.FromString, (old_bytes, new_bytes))
     for old_step, new_step in zip(old.steps, new.steps, strict=False):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.applications import reported_updater
+from controller.fleet.supply.applications import get_reported_updater
 from federation.events.aspects import ACTUAL_STATE
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.settings.applications import REMOVALS, is_updater_satisfied
@@ -28,7 +28,7 @@ class LatestReport(NamedTuple):
                 return state
         return None
 
-    def component_state(self, name: str) -> node_pb2.ComponentState:
+    def get_component_state(self, name: str) -> node_pb2.ComponentState:
         """Like `component`, but returns an empty state for a component that is not reported."""
         return self.component(name) or _UNREPORTED
 
@@ -45,11 +45,11 @@ class LatestReport(NamedTuple):
         """Returns the component state expected after applying `spec`, or None if the node cannot apply the spec."""
         expected = StepComponent(name=name, version=spec.target_version, updater=spec.updater)
         if spec.HasField("configuration"):
-            expected.config_hash = configuration_hash(spec.configuration)
+            expected.config_hash = compute_configuration_hash(spec.configuration)
         if spec.updater or not self.is_missing(name):
             return expected
         stores_configuration = (
-            self.actual.stores_documents or self.component_state(name).is_unmanaged
+            self.actual.stores_documents or self.get_component_state(name).is_unmanaged
         )
         is_configuration_only = expected.config_hash and not expected.version
         return expected if stores_configuration and is_configuration_only else None
@@ -57,11 +57,11 @@ class LatestReport(NamedTuple):
     def matches_all(self, expected: Iterable[StepComponent]) -> bool:
         """Returns whether the node reports all of the expected versions, configurations and updaters."""
         for component in expected:
-            state = self.component_state(component.name)
+            state = self.get_component_state(component.name)
             if not matches(component, state.version, state.config_hash):
                 return False
             if component.updater and not is_updater_satisfied(
-                component.updater, reported_updater(self.actual, component.name)
+                component.updater, get_reported_updater(self.actual, component.name)
             ):
                 return False
         return True

@@ -14,8 +14,8 @@ from controller.fleet.assignment.record import (
     Step,
     drop_steps,
     find_step,
+    find_step_in_progress,
     read_assignment,
-    step_in_progress,
 )
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL_PHASES
@@ -63,14 +63,14 @@ def start_step(
     if (
         _is_busy(node, policy)
         or node.is_at_revision(policy, revision)
-        or node.why_blocked(policy, revision)
+        or node.explain_blocked_update(policy, revision)
     ):
         return StartResult.NOTHING
     last_step = find_step(node.record, policy) or Step()
     in_flight = [
         component.name for component in last_step.components if last_step.state in IN_PROGRESS
     ]
-    components = node.components_to_update(policy, revision, in_flight)
+    components = node.find_components_to_update(policy, revision, in_flight)
     if not components:
         node.pin(policy, revision)
         if in_flight and node.expected_components(node.rendered, in_flight):
@@ -133,14 +133,14 @@ def start_job_step(
 
     last_step = find_step(node.record, job)
     if (
-        step_in_progress(node.record)
+        find_step_in_progress(node.record)
         or node.blocker
         or (last_step is not None and is_done(last_step))
     ):
         return StartResult.NOTHING
     if (
         last_step is None
-        and (former_step := _step_in_former_domain(node, job))
+        and (former_step := _find_step_in_former_domain(node, job))
         and is_done(former_step)
     ):
         node.record.steps.append(former_step)
@@ -194,7 +194,7 @@ def _record_health(
     }
     failure_sources = node.failed_components()
     for component in components:
-        state = node.report.component_state(component.name)
+        state = node.report.get_component_state(component.name)
         if previous := previous_components.get(component.name):
             component.known_health, component.had_failed = (
                 previous.known_health,
@@ -220,7 +220,7 @@ def _sort_components(
     )
 
 
-def _step_in_former_domain(node: AssignedNode, job: str) -> Step | None:
+def _find_step_in_former_domain(node: AssignedNode, job: str) -> Step | None:
     """Returns a step that the node's former domain started before it learned of the move."""
     placement = PLACEMENT.read(node.facts, node.domain, node.subject)
     former_domain = placement.moved_from_domain if placement else ""

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, cast
 
 from controller.fleet.assignment import evidence
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.record import Assignment, Step, step_in_progress
+from controller.fleet.assignment.record import Assignment, Step, find_step_in_progress
 from controller.fleet.assignment.states import (
     TRANSITIONS,
     UNAVAILABLE,
@@ -16,11 +16,11 @@ from controller.fleet.assignment.states import (
     StepPhase,
 )
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import command_facts, get_delivery
+from controller.fleet.commands.messages import get_delivery, iter_command_facts
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.runs import DomainRun
-from controller.fleet.rollouts.strategy import StepLimits, step_limits
+from controller.fleet.rollouts.strategy import StepLimits, get_step_limits
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
@@ -83,12 +83,12 @@ def needs_tracking(outline: bytes, assignments: Assignments) -> bool:
     )
 
 
-def limits_for(step: Step, assignments: Assignments) -> StepLimits:
+def get_limits(step: Step, assignments: Assignments) -> StepLimits:
     """Returns the soak time and timeout of a step. The defaults apply if its policy or job is unknown."""
     if history := assignments.histories.get(step.source):
-        return step_limits(history.strategy)
+        return get_step_limits(history.strategy)
     job = read_job(assignments.state_view, step.source) if step.command_id else None
-    return step_limits(job.spec.strategy if job else rollout_pb2.RolloutStrategy())
+    return get_step_limits(job.spec.strategy if job else rollout_pb2.RolloutStrategy())
 
 
 def _is_active(step: Step, assignments: Assignments) -> bool:
@@ -165,7 +165,7 @@ class _StepTracker:
             step.has_succeeded = True
             step.ClearField("reason")
         elif transition.to in UNSUCCESSFUL_PHASES and (
-            details := self._failure_details(step, observation)
+            details := self._describe_failure(step, observation)
         ):
             step.reason += f": {details[:MAX_DETAIL_LENGTH]}"
 
@@ -212,7 +212,7 @@ class _StepTracker:
         """Evaluates a step against the node's latest report, and schedules the next evaluation."""
         report, now_ms = self._report, self._now_ms
         limits, has_content_mismatch = (
-            limits_for(step, self._node.assignments),
+            get_limits(step, self._node.assignments),
             self._has_content_mismatch(step),
         )
         if link.HasField("sync_interval"):
@@ -239,7 +239,7 @@ class _StepTracker:
     ) -> StepObservation | None:
         """Checks the delivery of a job's command. If the node has moved, the command is still in its former domain."""
         node = self._node
-        domains = [domain for domain, _ in command_facts(node.facts, step.command_id)]
+        domains = [domain for domain, _ in iter_command_facts(node.facts, step.command_id)]
         domain = node.domain if node.domain in domains or not domains else domains[0]
         target = DeliveryTarget(domain, step.command_id, node.subject.partition("/")[2])
         delivery = get_delivery(node.facts, target)
@@ -250,7 +250,7 @@ class _StepTracker:
         )
         if is_awaiting_result and is_live and node.domain not in domains:
             result_deadline_ms = (
-                step.start_time.ToMilliseconds() + limits_for(step, node.assignments).timeout_ms
+                step.start_time.ToMilliseconds() + get_limits(step, node.assignments).timeout_ms
             )
             if self._now_ms >= result_deadline_ms:
                 return StepObservation.RESULT_LOST
@@ -266,13 +266,13 @@ class _StepTracker:
             return StepObservation.RECOVERED  # The node's health now reflects a later step.
         if (
             evidence.is_changing(report)
-            or step_in_progress(record)
+            or find_step_in_progress(record)
             or not self._is_health_known(step)
         ):
             return None
         if not report.matches_all(step.components):
             expected_states = self._node.expected_components(
-                self._node.rendered, _component_names(step)
+                self._node.rendered, _get_component_names(step)
             )
             if comparable_specs(expected_states) == comparable_specs(step.components):
                 return StepObservation.TARGET_LOST
@@ -294,7 +294,9 @@ class _StepTracker:
         """Checks whether a failed step has since been repaired, for example by an override of the bad value."""
         node = self._node
         is_repaired = all(
-            map(node.is_running, node.expected_components(node.rendered, _component_names(step)))
+            map(
+                node.is_running, node.expected_components(node.rendered, _get_component_names(step))
+            )
         )
         if not is_repaired or evidence.is_changing(self._report) or self._describe_file_drift(step):
             return None
@@ -307,7 +309,7 @@ class _StepTracker:
         node unhealthy, because a recovery with different values must not count as a success for the revision.
         """
         node = self._node
-        expected_states = node.expected_components(node.rendered, _component_names(step))
+        expected_states = node.expected_components(node.rendered, _get_component_names(step))
         if comparable_specs(expected_states) == comparable_specs(step.components) or node.blocker:
             return True
         if step.state == StepPhase.STUCK.value or not (expected_states and self._has_effect(step)):
@@ -332,11 +334,13 @@ class _StepTracker:
         new_specs = node.rendered.components
         return any(
             name in new_specs and new_specs[name] != old_specs.get(name)
-            for name in _component_names(step)
+            for name in _get_component_names(step)
         )
 
     def _is_health_known(self, step: Step) -> bool:
-        healths = [self._report.component_state(name).health for name in _component_names(step)]
+        healths = [
+            self._report.get_component_state(name).health for name in _get_component_names(step)
+        ]
         reported_healths = [health for health in healths if health] or [
             self._report.actual.runtime.health
         ]
@@ -352,7 +356,7 @@ class _StepTracker:
         """Describes configuration files that differ from the target, ignoring differences caused by changed node
         labels.
         """
-        node, names = self._node, _component_names(step)
+        node, names = self._node, _get_component_names(step)
         if not (names and self._report.matches_all(step.components)):
             return ""
         supply_policy, desired = node.assignments.supply_policy, node.effective.desired
@@ -363,17 +367,19 @@ class _StepTracker:
             if name in names and drift.impact != OTHER_LABELS
         )
 
-    def _failure_details(self, step: Step, observation: StepObservation) -> str:
+    def _describe_failure(self, step: Step, observation: StepObservation) -> str:
         if observation is not StepObservation.TARGET_LOST:
-            return evidence.reported_reason(step, self._report) or self._describe_file_drift(step)
+            return evidence.get_reported_reason(step, self._report) or self._describe_file_drift(
+                step
+            )
         for component in step.components:
-            version = self._report.component_state(component.name).version
+            version = self._report.get_component_state(component.name).version
             if component.version not in ("", version):
                 return f"{component.name} runs {version or 'no version'}"
         return self._describe_file_drift(step) or "see the node's drift for details"
 
 
-def _component_names(step: Step) -> list[str]:
+def _get_component_names(step: Step) -> list[str]:
     return [component.name for component in step.components]
 
 

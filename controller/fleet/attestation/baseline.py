@@ -66,14 +66,14 @@ class Baseline:
 
         The two can differ because an operator accepts only the register value, not the per-component digests.
         """
-        return self.registers.get(CONFIGURATION) == configuration_value(self.configurations)
+        return self.registers.get(CONFIGURATION) == compute_configuration_value(self.configurations)
 
     @property
     def pending_updates(self) -> list[Update]:
         """The updates that were sent to the node but have not been accepted into the baseline yet."""
         return [update for update in self.updates if not update.HasField("accept_time")]
 
-    def component_updates(self, component: str) -> list[Update]:
+    def get_component_updates(self, component: str) -> list[Update]:
         """Returns the updates of a component, oldest first."""
         return [update for update in self.updates if update.component == component]
 
@@ -82,7 +82,7 @@ class Baseline:
         return next((update for update in self.previous if update.component == component), Update())
 
 
-def configuration_value(config_hashes: Mapping[str, str]) -> str:
+def compute_configuration_value(config_hashes: Mapping[str, str]) -> str:
     """Computes the "configuration" register value from the configuration hash of each component."""
     return _compute_register_value(digest for _, digest in sorted(config_hashes.items()))
 
@@ -95,7 +95,7 @@ def uninspected_components(measurements: Measurements) -> set[str]:
 
 def add_planned_update(baseline: Baseline, update: Update) -> Baseline:
     """Returns the baseline with a planned update added, or the same baseline if the update adds nothing."""
-    updates = baseline.component_updates(update.component)
+    updates = baseline.get_component_updates(update.component)
     previous = baseline.previous_version(update.component)
     if not any(_update_target(update)):
         return baseline
@@ -133,7 +133,7 @@ def _accept_component_updates(
     component: str, baseline: Baseline, actual_state: node_pb2.ActualState, now_ms: int
 ) -> Baseline:
     """Returns the baseline after accepting the measurements of one component's installed updates."""
-    updates = baseline.component_updates(component)
+    updates = baseline.get_component_updates(component)
     installed_indexes = [
         index for index, update in enumerate(updates) if _is_installed(update, actual_state)
     ]
@@ -156,7 +156,7 @@ def _accept_component_updates(
         registers[FILES] = _compute_register_value(files.values())
     configurations = {name: digest for name, digest in configurations.items() if digest}
     if baseline.knows_configurations:
-        registers[CONFIGURATION] = configuration_value(configurations)
+        registers[CONFIGURATION] = compute_configuration_value(configurations)
     newest_update = Update()
     newest_update.CopyFrom(updates[installed_indexes[-1]])
     newest_update.accept_time.CopyFrom(timestamp(now_ms))
@@ -241,7 +241,7 @@ def _record_previous_version(
             previous_update.measurements.registers.add(register=name, value=value)
     if not previous_update.HasField("measurements"):
         return baseline.previous
-    installed_version, _ = _reported_version_and_hash(component, actual_state)
+    installed_version, _ = _get_reported_version_and_hash(component, actual_state)
     latest_updates = (
         item.updates[0]
         for item in actual_state.components
@@ -285,13 +285,13 @@ def _fill_missing_measurements(
 
 
 def _is_installed(update: Update, actual_state: node_pb2.ActualState) -> bool:
-    version, config_hash = _reported_version_and_hash(update.component, actual_state)
+    version, config_hash = _get_reported_version_and_hash(update.component, actual_state)
     if update.is_removal:
         return not (version or config_hash)
     return update.version in ("", version) and update.config_hash in ("", config_hash)
 
 
-def _reported_version_and_hash(
+def _get_reported_version_and_hash(
     component: str, actual_state: node_pb2.ActualState
 ) -> tuple[str, str]:
     """Returns the reported version and configuration hash of a component."""

@@ -107,18 +107,18 @@ def appraise_boot(
     if not rules:
         return BootVerdict()
     if boot is None:
-        return _failure_verdict(
+        return _build_failure_verdict(
             min(rules),
             _MISSING,
             "measured boot cannot be verified because the node's keys are not in a TPM",
         )
     if boot.log_state != attestation_pb2.BOOT_LOG_STATE_MATCHES:
-        return _invalid_log_verdict(boot)
+        return _build_invalid_log_verdict(boot)
     # The kernel rule also requires secure boot. Without it, GRUB can start kernels that are not measured into PCR 4.
     if boot.secure_boot == attestation_pb2.SECURE_BOOT_STATE_OFF:
-        return _failure_verdict(SECURE_BOOT, _NOT_ALLOWED, "secure boot is off")
+        return _build_failure_verdict(SECURE_BOOT, _NOT_ALLOWED, "secure boot is off")
     if boot.secure_boot != attestation_pb2.SECURE_BOOT_STATE_ON:
-        return _failure_verdict(
+        return _build_failure_verdict(
             SECURE_BOOT, _MISSING, "the firmware did not measure the secure boot state"
         )
     if KERNEL not in rules:
@@ -136,13 +136,15 @@ def check_boot_log(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[Register
     if boot.digest == accepted_digest:
         return ()
     return tuple(
-        finding for finding in _invalid_log_verdict(boot).findings if finding.reason == _NOT_ALLOWED
+        finding
+        for finding in _build_invalid_log_verdict(boot).findings
+        if finding.reason == _NOT_ALLOWED
     )
 
 
-def _invalid_log_verdict(boot: MeasuredBoot) -> BootVerdict:
+def _build_invalid_log_verdict(boot: MeasuredBoot) -> BootVerdict:
     reason, problem = _LOG_PROBLEMS.get(boot.log_state, (_MISSING, "cannot be checked"))
-    return _failure_verdict(BOOT_LOG, reason, f"the boot log {problem}: {boot.message}")
+    return _build_failure_verdict(BOOT_LOG, reason, f"the boot log {problem}: {boot.message}")
 
 
 def _appraise_programs(
@@ -160,11 +162,11 @@ def _appraise_programs(
         else:
             continue
         message = f"EFI program {number} of {len(boot.programs)} does not belong to a verified release: {reason}"
-        return _failure_verdict(KERNEL, _NOT_ALLOWED, message, digest)
+        return _build_failure_verdict(KERNEL, _NOT_ALLOWED, message, digest)
     programs = [declared_programs[digest] for digest in boot.programs]
     kernel = next((program for program in programs if program.is_kernel), None)
     if kernel is None:
-        return _failure_verdict(
+        return _build_failure_verdict(
             KERNEL, _MISSING, "none of the booted EFI programs is declared as a kernel"
         )
     if not all(program.coverage.is_verified for program in programs):
@@ -177,7 +179,7 @@ def _rank(program: EfiProgram) -> tuple[bool, bool, bool]:
     return program.coverage.is_verified, not program.coverage.state, program.is_kernel
 
 
-def _failure_verdict(
+def _build_failure_verdict(
     name: str, reason: attestation_pb2.FindingReason, message: str, measured: str = ""
 ) -> BootVerdict:
     finding = RegisterFinding(register=name, reason=reason, message=message, measured=measured)

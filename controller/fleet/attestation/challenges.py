@@ -85,11 +85,11 @@ class Challenges:
         """
         challenge = self._outstanding.get(node)
         if challenge is None or challenge.nonce != nonce or challenge.link != link:
-            raise self._rejection_error(nonce)
+            raise self._build_rejection_error(nonce)
         del self._outstanding[node]
-        if now_s > self._expiry_s(challenge):
+        if now_s > self._get_expiry_s(challenge):
             self._record_closed(nonce, "LATE")
-            raise self._rejection_error(nonce)
+            raise self._build_rejection_error(nonce)
         self._record_closed(nonce, "REPLAYED")
         return challenge
 
@@ -109,7 +109,7 @@ class Challenges:
         expired_nodes = []
         while self._outstanding:
             node, oldest_challenge = next(iter(self._outstanding.items()))
-            if now_s <= self._expiry_s(oldest_challenge):
+            if now_s <= self._get_expiry_s(oldest_challenge):
                 break
             age_s = now_s - oldest_challenge.created_s
             if age_s + self._ttl_s <= MAX_CHALLENGE_AGE_S and is_delayed(oldest_challenge):
@@ -124,17 +124,17 @@ class Challenges:
         """Returns when the oldest challenge expires, or None if there is none."""
         if not self._outstanding:
             return None
-        return self._expiry_s(next(iter(self._outstanding.values())))
+        return self._get_expiry_s(next(iter(self._outstanding.values())))
 
     def clear(self) -> None:
         """Discards all challenges. Called when a new leadership term starts."""
         self._outstanding.clear()
         self._closed_reasons.clear()
 
-    def _expiry_s(self, challenge: Challenge) -> float:
+    def _get_expiry_s(self, challenge: Challenge) -> float:
         return challenge.created_s + challenge.extension_s + self._ttl_s
 
-    def _rejection_error(self, nonce: bytes) -> StatementRejected:
+    def _build_rejection_error(self, nonce: bytes) -> StatementRejected:
         reason = self._closed_reasons.get(nonce, "UNSOLICITED")
         detail = {
             "REPLAYED": "the challenge has already been answered and cannot be reused",

@@ -62,7 +62,7 @@ class EffectiveAttestationPolicy:
 
 def resolve_attestation_policy(state_view: StateView, domain: str) -> EffectiveAttestationPolicy:
     """Returns the effective attestation policy for the nodes in a domain."""
-    path = committed_state(state_view).authority.path_of(domain) or (domain,)
+    path = committed_state(state_view).authority.get_path(domain) or (domain,)
     winners = (
         state_view.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY))
         for ancestor in path
@@ -73,7 +73,7 @@ def resolve_attestation_policy(state_view: StateView, domain: str) -> EffectiveA
     )
 
 
-def effective_policy_spec(
+def get_effective_policy_spec(
     state_view: StateView, domain: str
 ) -> attestation_pb2.AttestationPolicySpec:
     """Returns a domain's effective attestation policy as a protobuf message."""
@@ -181,7 +181,7 @@ def appraise(
         for name in expected.pinned
         if name not in baseline.registers
     }
-    files = baseline.files or _pinned_file_digests(
+    files = baseline.files or _get_pinned_file_digests(
         measurements, expected, {**baseline.registers, **first_use_values}
     )
     new_baseline = replace(
@@ -201,7 +201,7 @@ def appraise(
     )
 
 
-def _pinned_file_digests(
+def _get_pinned_file_digests(
     measurements: Measurements, expected: EffectiveAttestationPolicy, accepted: Mapping[str, str]
 ) -> dict[str, str]:
     """Returns the digests of the measured files, if their register is pinned and has its accepted value."""

@@ -62,16 +62,18 @@ EXIT_CONDITION: Final = (
 _STATES: Final[frozenset[int]] = frozenset(Integrity)
 
 
-def recorded_integrity(entry: attestation_pb2.NodeAttestation) -> Integrity:
+def get_recorded_integrity(entry: attestation_pb2.NodeAttestation) -> Integrity:
     """Returns the recorded attestation state, or UNKNOWN if the value is not recognised."""
     return Integrity(entry.state) if entry.state in _STATES else Integrity.UNKNOWN
 
 
-def integrity_at(attestation: attestation_pb2.NodeAttestation | None, now_ms: int) -> Integrity:
+def evaluate_integrity(
+    attestation: attestation_pb2.NodeAttestation | None, now_ms: int
+) -> Integrity:
     """Returns the attestation state at `now_ms`, taking expiry into account."""
     if attestation is None:
         return Integrity.NEVER_ATTESTED
-    state = recorded_integrity(attestation)
+    state = get_recorded_integrity(attestation)
     if state is Integrity.VERIFIED and now_ms >= attestation.expire_time.ToMilliseconds():
         return next_integrity_state(state, AttestationEvidence.AGED)
     return state
@@ -79,7 +81,7 @@ def integrity_at(attestation: attestation_pb2.NodeAttestation | None, now_ms: in
 
 def verified_ms(attestation: attestation_pb2.NodeAttestation | None, now_ms: int) -> int | None:
     """Returns when a node was last verified, or None if the verification is no longer valid."""
-    if attestation is None or integrity_at(attestation, now_ms) is not Integrity.VERIFIED:
+    if attestation is None or evaluate_integrity(attestation, now_ms) is not Integrity.VERIFIED:
         return None
     return attestation.last_verified_time.ToMilliseconds()
 
@@ -104,7 +106,7 @@ def build_next_record(
         verifier: The controller that performed the appraisal.
         trigger_ms: The time of the operator request that the statement answers, if any.
     """
-    old_state = integrity_at(stored_record, now_ms)
+    old_state = evaluate_integrity(stored_record, now_ms)
     if verdict.evidence is AttestationEvidence.AGED and old_state is not Integrity.EXPIRED:
         return None
     new_state = next_integrity_state(old_state, verdict.evidence)
@@ -126,7 +128,7 @@ def build_next_record(
     # An expiry is a state change too, even if it was never recorded.
     has_transitioned = (
         new_state is not old_state
-        or new_state is not recorded_integrity(old_entry)
+        or new_state is not get_recorded_integrity(old_entry)
         or bool(verdict.updated_registers)
     )
     has_changed = has_transitioned or _comparable_findings(entry) != _comparable_findings(old_entry)
@@ -134,7 +136,7 @@ def build_next_record(
     if has_changed:
         if has_transitioned:
             entry.previous_state = int(
-                old_state if new_state is not old_state else recorded_integrity(old_entry)
+                old_state if new_state is not old_state else get_recorded_integrity(old_entry)
             )  # type: ignore[assignment]
             entry.transition_time.FromMilliseconds(now_ms)
         entry.state = int(new_state)  # type: ignore[assignment]
@@ -173,7 +175,7 @@ def build_quarantine_request(
             operator's override.
         principal: The principal recorded as having decided on the quarantine.
     """
-    if not is_fresh or recorded_integrity(entry) is not Integrity.FAILED:
+    if not is_fresh or get_recorded_integrity(entry) is not Integrity.FAILED:
         return None
     if policy.on_failure < attestation_pb2.FAILURE_ACTION_QUARANTINE:
         return None
@@ -335,7 +337,7 @@ class AttestationDecision:
         """Whether the new attestation record has the state FAILED."""
         return (
             self.attestation is not None
-            and recorded_integrity(self.attestation) is Integrity.FAILED
+            and get_recorded_integrity(self.attestation) is Integrity.FAILED
         )
 
 
@@ -409,7 +411,7 @@ def _appraise(
     """
     domain, subject, tpm_quote = submission.domain, submission.subject, measurements.tpm
     stored_baseline = read_baseline(state_view, domain, subject)
-    updated_baseline = installed_baseline(state_view, domain, subject, now_ms)
+    updated_baseline = get_installed_baseline(state_view, domain, subject, now_ms)
     boot = appraise_boot(
         tpm_quote.boot if tpm_quote else None, policy.boot_rules, domain, released_programs
     )
@@ -451,7 +453,9 @@ def _appraise(
     )
 
 
-def installed_baseline(state_view: StateView, domain: str, subject: str, now_ms: int) -> Baseline:
+def get_installed_baseline(
+    state_view: StateView, domain: str, subject: str, now_ms: int
+) -> Baseline:
     """Returns a node's baseline after accepting the updates that the node reports as installed.
 
     Args:
@@ -486,7 +490,7 @@ def read_baseline(state_view: StateView, domain: str, subject: str) -> Baseline:
     )
 
 
-def pending_trigger_ms(state_view: StateView, domain: str, subject: str) -> int | None:
+def find_pending_trigger_ms(state_view: StateView, domain: str, subject: str) -> int | None:
     """Returns the time of an operator's attestation request that is still unanswered, or None."""
     trigger: attestation_pb2.AttestationTrigger | None = ATTESTATION_TRIGGER.read(
         state_view, domain, subject

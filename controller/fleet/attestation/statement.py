@@ -107,7 +107,7 @@ def extract_measurements(
         statement.scheme,
         statement.public_key,
         attester.run,
-        _node_ms(statement),
+        _get_node_ms(statement),
         lambda name: _measured_parts(statement, name),
         tpm,
     )
@@ -185,7 +185,7 @@ def _measured_parts(
     ]
 
 
-def _node_ms(statement: nodelink_pb2.AttestationStatement) -> int | None:
+def _get_node_ms(statement: nodelink_pb2.AttestationStatement) -> int | None:
     try:
         return statement.time.ToMilliseconds() if statement.HasField("time") else None
     except ValueError:

@@ -310,7 +310,7 @@ class Deliverer:
         self, command: CommandForNodes, record: RecordedDelivery | None
     ) -> bool:
         """Returns whether a rollback of the event log may have lost records of this delivery."""
-        if self._rewound_ms is None or command.stamp_ms >= self._rewound_ms:
+        if self._rewound_ms is None or command.timestamp_ms >= self._rewound_ms:
             return False
         return record is None or not record.by_this_incarnation
 

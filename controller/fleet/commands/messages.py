@@ -19,10 +19,10 @@ from controller.fleet.commands.delivery import (
 from controller.fleet.state_view import (
     StateView,
     committed_state,
+    get_subject_domains,
     is_retired,
     optional_ms,
     set_time,
-    subject_domains,
     timestamp,
 )
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
@@ -56,7 +56,7 @@ class CommandForNodes:
     nodes: tuple[str, ...]
     expire_ms: int
     #: Timestamp of the event, in milliseconds since the epoch.
-    stamp_ms: int
+    timestamp_ms: int
     #: The trace context of the command; empty if there is none.
     traceparent: str = ""
     #: For an emergency command, the topmost domain whose freezes it overrides. None for other commands.
@@ -79,17 +79,19 @@ def changes_node(action: command_pb2.Action) -> bool:
     return action.WhichOneof("action") not in ("ping", "refresh_inventory", "collect_logs")
 
 
-def command_subject(command_id: str) -> str:
+def get_command_subject(command_id: str) -> str:
     """Returns the event subject under which a command and its cancellation are stored."""
     return f"commands/{command_id}"
 
 
-def delivery_key(target: DeliveryTarget) -> Key[command_pb2.Delivery]:
+def get_delivery_key(target: DeliveryTarget) -> Key[command_pb2.Delivery]:
     """Returns the key of a delivery record."""
     return Key(target.domain, f"commands/{target.command_id}/{target.node}", DELIVERY)
 
 
-def command_from_fact(domain: str, fact: facts_pb2.CommandFact, stamp_ms: int) -> CommandForNodes:
+def command_from_fact(
+    domain: str, fact: facts_pb2.CommandFact, timestamp_ms: int
+) -> CommandForNodes:
     """Converts a domain's command record to the form that the deliverer uses."""
     semantics = (
         Semantics.AT_MOST_ONCE
@@ -103,7 +105,7 @@ def command_from_fact(domain: str, fact: facts_pb2.CommandFact, stamp_ms: int) -
         semantics,
         tuple(fact.nodes),
         fact.expire_time.ToMilliseconds(),
-        stamp_ms,
+        timestamp_ms,
         fact.traceparent,
         fact.override_domain if fact.override_constraints else None,
     )
@@ -183,15 +185,15 @@ _OUTCOMES = frozenset(map(int, ANSWER_TRIGGERS))
 _KNOWN_STATES = frozenset(map(int, DeliveryState))
 
 
-def command_facts(
+def iter_command_facts(
     state_view: StateView, command_id: str, also_in: Iterable[str] = ()
 ) -> Iterator[tuple[str, Write[facts_pb2.CommandFact]]]:
     """Yields (domain, write) for every locally known record of a command.
 
     `also_in` lists additional domains to search, in which the command is proposed but not yet committed.
     """
-    subject = command_subject(command_id)
-    for domain in sorted({*subject_domains(state_view, subject), *also_in}):
+    subject = get_command_subject(command_id)
+    for domain in sorted({*get_subject_domains(state_view, subject), *also_in}):
         write = state_view.winner(Key(domain, subject, COMMAND))
         if write is not None:
             yield domain, write
@@ -203,12 +205,12 @@ def list_targets(
     """Returns the locally known targets of a command, or an empty list if the command is unknown."""
     return [
         DeliveryTarget(domain, command_id, node)
-        for domain, write in command_facts(state_view, command_id, also_in)
+        for domain, write in iter_command_facts(state_view, command_id, also_in)
         for node in write.body().nodes
     ]
 
 
-def delivery_record(
+def get_delivery_record(
     state_view: StateView, key: Key[command_pb2.Delivery]
 ) -> Write[command_pb2.Delivery] | None:
     """Returns the effective record of a delivery, or None if there is no record.
@@ -230,7 +232,7 @@ def get_delivery(state_view: StateView, target: DeliveryTarget) -> command_pb2.D
 
     A delivery with no local record is PENDING. An unfinished delivery in a retired domain is INDETERMINATE.
     """
-    record = delivery_record(state_view, delivery_key(target))
+    record = get_delivery_record(state_view, get_delivery_key(target))
     delivery = (
         record.body()
         if record
@@ -250,7 +252,7 @@ def get_delivery_state(
     state_view: StateView, key: Key[command_pb2.Delivery]
 ) -> command_pb2.DeliveryState:
     """Returns a delivery's state without validating its output. Unrecognized states are reported as PENDING."""
-    write = delivery_record(state_view, key)
+    write = get_delivery_record(state_view, key)
     state = write.event().delivery.state if write else None
     if state not in FINISHED and is_retired(state_view, key.domain):
         return command_pb2.DELIVERY_STATE_INDETERMINATE
@@ -275,7 +277,7 @@ def build_command_view(
         also_in: Additional domains in which the command is proposed but not yet committed.
         can_read: Returns whether the caller may read a domain.
     """
-    domain_writes = list(command_facts(state_view, command_id, also_in))
+    domain_writes = list(iter_command_facts(state_view, command_id, also_in))
     visible_write = next((write for domain, write in domain_writes if can_read(domain)), None)
     if visible_write is None:
         return None
@@ -285,14 +287,14 @@ def build_command_view(
         for domain, candidate in domain_writes
         if candidate.request_digest == visible_write.request_digest
     ]
-    subject = command_subject(command_id)
+    subject = get_command_subject(command_id)
     fact, principal = visible_write.body(), visible_write.principal
     cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in matching_writes]
     cancels = [
         write for key in cancel_keys if can_read(key.domain) and (write := state_view.winner(key))
     ]
     delivery_keys = [
-        delivery_key(DeliveryTarget(domain, command_id, node))
+        get_delivery_key(DeliveryTarget(domain, command_id, node))
         for domain, write in matching_writes
         for node in write.body().nodes
     ]
@@ -337,17 +339,20 @@ def list_command_ids(
         for domain_id, kind in state.table.subjects
         if kind == "commands" and domain_filter(domain_id)
     ]
-    latest_stamps: dict[str, int] = {}
+    latest_timestamps: dict[str, int] = {}
     for domain in domains:
-        for subject in state.subjects_of(domain, "commands"):
+        for subject in state.iter_subjects(domain, "commands"):
             if subject.count("/") != 1:
                 continue
             write = state_view.winner(Key(domain, subject, COMMAND))
             if write is not None:
                 command_id = subject.partition("/")[2]
-                latest_stamps[command_id] = max(latest_stamps.get(command_id, 0), write.stamp)
+                latest_timestamps[command_id] = max(
+                    latest_timestamps.get(command_id, 0), write.stamp
+                )
     return sorted(
-        ((timestamp, command_id) for command_id, timestamp in latest_stamps.items()), reverse=True
+        ((timestamp, command_id) for command_id, timestamp in latest_timestamps.items()),
+        reverse=True,
     )
 
 

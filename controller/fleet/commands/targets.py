@@ -21,7 +21,7 @@ MAX_IDS_IN_ERROR = 10
 
 def delivering_controller(table: AuthorityTable, domain: str) -> str | None:
     """Returns the controller of a domain or, failing that, of its nearest ancestor. Returns None if none is known."""
-    for ancestor in reversed(table.path_of(domain) or (domain,)):
+    for ancestor in reversed(table.get_path(domain) or (domain,)):
         record = table.records.get(ancestor)
         if record is not None and record.controller:
             return record.controller
@@ -124,15 +124,15 @@ def _resolve_domain(
         )
     nodes_by_domain = {}
     scan = StateScan(state)
-    for subdomain in state.authority.subtree_of(domain) if include_subtree else [domain]:
+    for subdomain in state.authority.list_subtree(domain) if include_subtree else [domain]:
         nodes = sorted(
             subject.partition("/")[2]
-            for subject in state.subjects_of(subdomain, "nodes")
-            if _is_home_domain(scan, subdomain, subject)
+            for subject in state.iter_subjects(subdomain, "nodes")
+            if _is_current_domain(scan, subdomain, subject)
         )
         if nodes:
             nodes_by_domain[subdomain] = tuple(nodes)
-    if not nodes_by_domain and not include_subtree and state.authority.children_of(domain):
+    if not nodes_by_domain and not include_subtree and state.authority.list_children(domain):
         raise NotFound(
             f"domain {domain} has no nodes of its own",
             domain=domain,
@@ -143,7 +143,7 @@ def _resolve_domain(
     return nodes_by_domain
 
 
-def _is_home_domain(scan: StateScan, domain: str, subject: str) -> bool:
+def _is_current_domain(scan: StateScan, domain: str, subject: str) -> bool:
     """Returns whether a node exists and currently belongs to `domain`."""
     flags = scan.state.table.mark(domain, subject)
     if flags is not None:

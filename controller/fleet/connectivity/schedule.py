@@ -64,7 +64,7 @@ class Schedule(NamedTuple):
         return self.next_ms + interval_count * self.interval_ms
 
 
-def node_schedule(link: connectivity_pb2.LinkState) -> Schedule | None:
+def get_node_schedule(link: connectivity_pb2.LinkState) -> Schedule | None:
     """Returns a node's schedule if it is between scheduled connections and not overdue, otherwise None."""
     if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED or not link.HasField(
         "return_time"

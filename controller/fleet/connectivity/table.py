@@ -477,7 +477,7 @@ class ConnectivityTable:
             replayed_count / elapsed_s if replayed_count and elapsed_s > 0 else None,
         )
 
-    def backlog_by_domain(self) -> dict[str, int]:
+    def get_backlog_by_domain(self) -> dict[str, int]:
         """Returns the total number of buffered reports per domain, as last reported by the nodes."""
         backlog = self._columns["backlog"]
         rows = np.flatnonzero(backlog)

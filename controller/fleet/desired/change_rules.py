@@ -60,7 +60,7 @@ class ChangeVerdict(NamedTuple):
     until_ms: int | None
 
 
-def inherited_constraints(state_view: StateView, domain: str) -> list[ConstraintLevel]:
+def get_inherited_constraints(state_view: StateView, domain: str) -> list[ConstraintLevel]:
     """Returns the constraints and freezes of a domain and its ancestors, from the root down."""
     levels = []
     for ancestor in path_to(state_view, domain):
@@ -70,7 +70,7 @@ def inherited_constraints(state_view: StateView, domain: str) -> list[Constraint
     return levels
 
 
-def inherited_freezes(
+def get_inherited_freezes(
     state_view: StateView, domain: str, override_domain: str | None = None
 ) -> list[ConstraintLevel]:
     """Returns the change freezes of a domain and its ancestors, without their other constraints.
@@ -102,7 +102,7 @@ def without_windows(levels: Iterable[ConstraintLevel]) -> list[ConstraintLevel]:
 
 def check_levels(levels: Iterable[ConstraintLevel], now_ms: int) -> ChangeVerdict:
     """Checks whether `levels` allow changes at `now_ms`, ignoring node conditions and update duration."""
-    spans = [period for level in levels for period in _allowed_periods(level, now_ms)]
+    spans = [period for level in levels for period in _iter_allowed_periods(level, now_ms)]
     reasons = tuple(reason for span, reason in spans if span.start_ms > now_ms)
     boundaries_ms = (span.start_ms if span.start_ms > now_ms else span.end_ms for span, _ in spans)
     until_ms = min(boundaries_ms, default=_NEVER_MS)
@@ -128,7 +128,7 @@ def check_change_allowed(
         subject: The node's subject, "nodes/{id}".
         effective: The node's effective state, which provides its own constraints.
         now_ms: The current time, in milliseconds since the epoch.
-        domain_levels: The domain constraints to apply. Defaults to `inherited_constraints`.
+        domain_levels: The domain constraints to apply. Defaults to `get_inherited_constraints`.
         has_started: Whether the change is already in progress, in which case it may continue until the window closes.
         obeys_windows: If false, maintenance windows are ignored.
     """
@@ -136,7 +136,11 @@ def check_change_allowed(
         effective.decided_by.get("constraints", ""), effective.desired.constraints
     )
     levels = [
-        *(inherited_constraints(state_view, domain) if domain_levels is None else domain_levels),
+        *(
+            get_inherited_constraints(state_view, domain)
+            if domain_levels is None
+            else domain_levels
+        ),
         node_level,
     ]
     levels = levels if obeys_windows else without_windows(levels)
@@ -145,7 +149,7 @@ def check_change_allowed(
     reasons = [
         reason
         for level in levels
-        for period, reason in _allowed_periods(level, now_ms)
+        for period, reason in _iter_allowed_periods(level, now_ms)
         if period.start_ms > now_ms
     ]
     next_period = find_allowed_period(levels, now_ms, update_duration_s * 1000)
@@ -173,7 +177,7 @@ def find_allowed_period(
     """
     search_end_ms = at_ms + MAX_AHEAD_MS
     for _ in range(MAX_SEARCH_STEPS):
-        periods = [period for level in levels for period, _ in _allowed_periods(level, at_ms)]
+        periods = [period for level in levels for period, _ in _iter_allowed_periods(level, at_ms)]
         start_ms = max([at_ms, *(period.start_ms for period in periods)])
         end_ms = min([_NEVER_MS, *(period.end_ms for period in periods)])
         if end_ms - start_ms >= needed_ms:
@@ -184,7 +188,7 @@ def find_allowed_period(
     return None
 
 
-def required_battery_pct(levels: Iterable[ConstraintLevel]) -> int:
+def get_required_battery_pct(levels: Iterable[ConstraintLevel]) -> int:
     """Returns the minimum battery charge required for a change."""
     return max((level.constraints.min_battery_pct for level in levels), default=0)
 
@@ -208,7 +212,9 @@ def _without_window(constraints: node_pb2.Constraints) -> node_pb2.Constraints:
     return other_constraints
 
 
-def _allowed_periods(level: ConstraintLevel, at_ms: int) -> Iterator[tuple[AllowedPeriod, str]]:
+def _iter_allowed_periods(
+    level: ConstraintLevel, at_ms: int
+) -> Iterator[tuple[AllowedPeriod, str]]:
     """Yields the current or next allowed period for each of a level's windows and freezes.
 
     Each period is paired with a message that explains why a change must wait for it.
@@ -241,7 +247,7 @@ def _unmet_conditions(
     mode: connectivity_pb2.ConnectivityMode,
 ) -> Iterator[str]:
     """Yields a message for each battery or connectivity constraint that the node does not meet."""
-    min_pct = required_battery_pct(levels)
+    min_pct = get_required_battery_pct(levels)
     if runtime.HasField("battery_pct") and runtime.battery_pct < min_pct:
         yield f"the battery is at {runtime.battery_pct}%, but a change requires {min_pct}%"
     is_live = mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE

@@ -110,7 +110,7 @@ class Contribution(NamedTuple):
     #: Whether `value` is a merge patch rather than a replacement for the lower-precedence document.
     is_patch: bool = False
 
-    def key_paths(self) -> list[Keys]:
+    def get_key_paths(self) -> list[Keys]:
         """Returns the key paths that this contribution sets. The empty path stands for the whole field."""
         return list(leaf_paths(self.value)) if self.is_patch else [()]
 
@@ -175,21 +175,21 @@ class NodeDeclaration(NamedTuple):
         return merged_state
 
 
-def node_declaration(state_view: StateView, domain: str, subject: str) -> NodeDeclaration:
+def read_node_declaration(state_view: StateView, domain: str, subject: str) -> NodeDeclaration:
     """Reads the tags and the override of a node ("nodes/{id}")."""
     spec = NODE_SPEC.read(state_view, domain, subject)
     override = DESIRED_STATE.read(state_view, domain, subject) or node_pb2.DesiredState()
     return NodeDeclaration(domain, subject, frozenset(spec.tags if spec else ()), override)
 
 
-def policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
+def get_policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
     """Returns the current revisions of the policies of a domain and its ancestors, ordered by `sort_by_precedence`."""
-    return policies_at_revisions(
+    return get_policies_at_revisions(
         (history, history.current) for history in histories_on_path(state_view, domain)
     )
 
 
-def policies_at_revisions(
+def get_policies_at_revisions(
     revisions: Iterable[tuple[PolicyHistory, Revision | None]],
 ) -> list[PolicyAtRevision]:
     """Returns the policies at the given revisions, ordered by `sort_by_precedence`. Deleted policies are omitted."""
@@ -197,7 +197,7 @@ def policies_at_revisions(
         PolicyAtRevision(
             history.owner,
             history.policy,
-            history.effective_spec(revision),
+            history.get_effective_spec(revision),
             revision.id,
             revision.time_ms,
         )
@@ -228,7 +228,7 @@ def list_domain_policies(
     """Returns the subject, winning write and spec of each of a domain's policies, including unapproved changes."""
     writes = {
         subject.partition("/")[2]: write
-        for subject in committed_state(state_view).subjects_of(domain, "policies")
+        for subject in committed_state(state_view).iter_subjects(domain, "policies")
         if (write := state_view.winner(Key(domain, subject, POLICY)))
         and exists(state_view, domain, subject)
     }
@@ -244,12 +244,15 @@ def select_node_policies(
     subject: str,
     candidates: Collection[PolicyAtRevision] | None = None,
 ) -> list[PolicyAtRevision]:
-    """Returns the policies that apply to a node, from the root down. `candidates` defaults to `policies_on_path`."""
-    candidates = policies_on_path(state_view, domain) if candidates is None else candidates
-    return node_declaration(state_view, domain, subject).select(candidates)
+    """Returns the policies that apply to a node, from the root down.
+
+    `candidates` defaults to `get_policies_on_path`.
+    """
+    candidates = get_policies_on_path(state_view, domain) if candidates is None else candidates
+    return read_node_declaration(state_view, domain, subject).select(candidates)
 
 
-def referenced_policy_id(state_view: StateView, domain: str, subject: str) -> str:
+def get_referenced_policy_id(state_view: StateView, domain: str, subject: str) -> str:
     """Returns the ID of the policy that a node's override references, or an empty string."""
     override = DESIRED_STATE.read(state_view, domain, subject)
     return override.policy if override else ""
@@ -268,13 +271,13 @@ def effective_state(
         state_view: The replicated state.
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
-        candidates: The policies to select from. Defaults to `policies_on_path`.
+        candidates: The policies to select from. Defaults to `get_policies_on_path`.
         supply_policy: Decides which versions are admitted; other versions are skipped. By default, an expired verdict
             remains valid until the artifact is verified again.
     """
-    node = node_declaration(state_view, domain, subject)
+    node = read_node_declaration(state_view, domain, subject)
     policies = node.select(
-        policies_on_path(state_view, domain) if candidates is None else candidates
+        get_policies_on_path(state_view, domain) if candidates is None else candidates
     )
     return node.merge(policies, supply_policy or AdmissionPolicy(state_view, 0))
 
@@ -289,7 +292,7 @@ def merge_policies(policies: Sequence[PolicyAtRevision]) -> EffectiveState:
     return _merge(_order_sources(policies), policies, {})
 
 
-def policy_to_follow(effective: EffectiveState) -> PolicyAtRevision | None:
+def get_policy_to_follow(effective: EffectiveState) -> PolicyAtRevision | None:
     """Returns the policy that a node should report: its referenced policy, or else the nearest policy that applies.
 
     Policies that contain only drift rules or value limits are skipped, because they are not sent to nodes.

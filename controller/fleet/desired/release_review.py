@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 from controller.fleet.desired.effective import (
     StateDeclaration,
     get_declared_versions,
-    policies_on_path,
+    get_policies_on_path,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.v1 import artifact_pb2, command_pb2, node_pb2, plan_pb2
@@ -70,7 +70,7 @@ def requested_versions(
         return {(name, part.target_version) for name, part in parts if part.target_version}
     declarations: list[StateDeclaration] = [value]
     if isinstance(value, node_pb2.DesiredState) and value.policy:
-        policies = policies_on_path(supply_policy.state_view, domain)
+        policies = get_policies_on_path(supply_policy.state_view, domain)
         declarations[:0] = [policy.spec for policy in policies if policy.policy == value.policy][
             -1:
         ]

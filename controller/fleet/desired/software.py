@@ -14,10 +14,10 @@ from controller.fleet.desired.effective import (
     PolicyAtRevision,
     StateDeclaration,
     get_declared_versions,
+    get_policies_at_revisions,
+    get_policies_on_path,
     list_domain_policies,
-    node_declaration,
-    policies_at_revisions,
-    policies_on_path,
+    read_node_declaration,
 )
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
@@ -51,7 +51,7 @@ class _PolicySoftware(NamedTuple):
     enforced: bool
 
 
-def declared_releases(declaration: StateDeclaration) -> frozenset[DeclaredRelease]:
+def get_declared_releases(declaration: StateDeclaration) -> frozenset[DeclaredRelease]:
     """Returns the software that an override or a policy declares."""
     versions = (
         DeclaredRelease(field.component, version)
@@ -66,14 +66,14 @@ def declared_releases(declaration: StateDeclaration) -> frozenset[DeclaredReleas
 
 
 def stable_policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
-    """Like `policies_on_path`, but returns the stable revisions, which new, retagged and moved nodes get."""
-    return policies_at_revisions(
+    """Like `get_policies_on_path`, but returns the stable revisions, which new, retagged and moved nodes get."""
+    return get_policies_at_revisions(
         (history, history.stable) for history in histories_on_path(state_view, domain)
     )
 
 
 def written_policies_on_path(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
-    """Like `policies_on_path`, but returns the policies as written, whether or not they are approved."""
+    """Like `get_policies_on_path`, but returns the policies as written, whether or not they are approved."""
     return [
         PolicyAtRevision(owner, subject.partition("/")[2], spec)
         for owner in path_to(state_view, domain)
@@ -89,13 +89,13 @@ def added_releases(
     `source_domain` and `target_domain` are the node's domain before and after the write.
     """
     old_declaration, new_declaration = (
-        node_declaration(old_view, source_domain, subject),
-        node_declaration(new_view, target_domain, subject),
+        read_node_declaration(old_view, source_domain, subject),
+        read_node_declaration(new_view, target_domain, subject),
     )
     added: set[DeclaredRelease] = set()
-    for load_policies in (policies_on_path, stable_policies_on_path):
+    for load_policies in (get_policies_on_path, stable_policies_on_path):
         old_releases, new_releases = (
-            declared_releases(
+            get_declared_releases(
                 node.merge(node.select(load_policies(new_view, node.domain)), None).desired
             )
             for node in (old_declaration, new_declaration)
@@ -162,7 +162,7 @@ def _collect_policy_software(policies: Sequence[PolicyAtRevision]) -> list[_Poli
     """Returns the policies that declare software, plus any policy that shadows such a policy by reusing its ID."""
     entries: list[_PolicySoftware] = []
     for policy in policies:
-        spec, releases = policy.spec, declared_releases(policy.spec)
+        spec, releases = policy.spec, get_declared_releases(policy.spec)
         if releases or any(entry.policy == policy.policy for entry in entries):
             entries.append(
                 _PolicySoftware(

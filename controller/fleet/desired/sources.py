@@ -24,7 +24,7 @@ def contributions_by_key(contributions: Sequence[Contribution]) -> dict[Keys, Co
     return dict(_flatten(tree, ()))
 
 
-def winning_contributions(
+def find_winning_contributions(
     contributions: Sequence[Contribution], keys: Keys = ()
 ) -> dict[Keys, Contribution]:
     """Returns the winning contribution for each key path under `keys`.

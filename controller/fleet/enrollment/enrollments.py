@@ -11,20 +11,20 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.attestation.bindings import read_active_binding
-from controller.fleet.domain_rules import domain_requiring_hardware_keys
+from controller.fleet.domain_rules import find_domain_requiring_hardware_keys
 from controller.fleet.enrollment import hardware, tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
 from controller.fleet.enrollment.stages import (
     EnrollmentStage,
     EnrollmentStep,
     advance_stage,
-    stage_at,
+    evaluate_stage,
 )
 from controller.fleet.state_view import (
     StateView,
     find_node_placement,
-    resource_name,
-    subject_domains,
+    get_resource_name,
+    get_subject_domains,
     timestamp,
 )
 from federation.errors import WrongState
@@ -184,7 +184,7 @@ def admit(
         if not existing_record.certificate:
             _check_software_key_allowed(state_view, token, applicant)
             # An operator or another machine may have created the node while this machine waited.
-            if not token.spec.node and subject_domains(state_view, f"nodes/{applicant.node}"):
+            if not token.spec.node and get_subject_domains(state_view, f"nodes/{applicant.node}"):
                 raise name_taken_error(applicant.node)
         return _admit_repeated(existing_record, applicant, now_ms, issue_certificate)
     if tokens.is_used_up(token):
@@ -203,7 +203,7 @@ def admit(
     record = Record(
         kind=token.spec.kind,
         token=presented_token.id,
-        node_spec=tokens.token_node_spec(token),
+        node_spec=tokens.build_token_node_spec(token),
         key_hash=applicant.key_hash,
         source=applicant.source,
         request_time=timestamp(now_ms),
@@ -233,7 +233,7 @@ def _check_software_key_allowed(
         and read_active_binding(state_view, domain, applicant.node) is None
     ):
         return
-    if requiring_domain := domain_requiring_hardware_keys(state_view, domain):
+    if requiring_domain := find_domain_requiring_hardware_keys(state_view, domain):
         raise EnrollmentRejected(
             "HARDWARE_KEYS_REQUIRED",
             f"domain {requiring_domain} requires hardware keys, but {applicant.node} stores its key in a "
@@ -253,8 +253,8 @@ def _admit_repeated(
     Raises:
         EnrollmentRejected: If the original enrollment was rejected or has expired.
     """
-    stage = stage_at(existing_record, now_ms)
-    subject = resource_name(applicant.token.domain, applicant.subject)
+    stage = evaluate_stage(existing_record, now_ms)
+    subject = get_resource_name(applicant.token.domain, applicant.subject)
     if stage is EnrollmentStage.REJECTED:
         raise EnrollmentRejected(
             "ENROLLMENT_REJECTED",
@@ -285,11 +285,13 @@ def _check_name_is_free(
     domain's certificates are also valid.
     """
     node = f"nodes/{applicant.node}"
-    is_in_progress = existing_record is not None and stage_at(existing_record, now_ms) not in (
+    is_in_progress = existing_record is not None and evaluate_stage(
+        existing_record, now_ms
+    ) not in (
         EnrollmentStage.REJECTED,
         EnrollmentStage.EXPIRED,
     )
-    if is_in_progress or subject_domains(state_view, node):
+    if is_in_progress or get_subject_domains(state_view, node):
         raise name_taken_error(applicant.node)
 
 
@@ -319,7 +321,7 @@ def apply_decision(
     Raises:
         WrongState: If the enrollment's stage does not allow the decision, or the decision would approve a clone.
     """
-    stage = stage_at(record, now_ms)
+    stage = evaluate_stage(record, now_ms)
     next_stage = advance_stage(stage, step)
     if next_stage is None:
         raise WrongState(
@@ -362,16 +364,16 @@ class EnrollmentIndex:
         self._queues: dict[Key, ApprovalQueue] = {}
         #: The endorsement key entries that refer, or once referred, to each node. Built on first use.
         self._entries: dict[str, set[Key]] | None = None
-        for domain, subject in state.subjects_in_all_domains(tokens.COLLECTION):
+        for domain, subject in state.iter_subjects_in_all_domains(tokens.COLLECTION):
             self._update_counts(Key(domain, subject, JOIN_TOKEN))
-        for domain, subject in state.subjects_in_all_domains(COLLECTION):
+        for domain, subject in state.iter_subjects_in_all_domains(COLLECTION):
             self._update_counts(Key(domain, subject, ENROLLMENT))
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Updates the index after a commit."""
-        for key in applied.keys_for(JOIN_TOKEN, ENROLLMENT):
+        for key in applied.select_keys(JOIN_TOKEN, ENROLLMENT):
             self._update_counts(key)
-        for key in applied.keys_for(ENDORSEMENT_KEY):
+        for key in applied.select_keys(ENDORSEMENT_KEY):
             self._index_entry(key)
 
     def is_listed(self, own_domain: str, node: str) -> bool:
@@ -379,7 +381,7 @@ class EnrollmentIndex:
         state = self._state
         if self._entries is None:
             self._entries = {}
-            for domain, subject in state.subjects_in_all_domains(hardware.ENTRIES):
+            for domain, subject in state.iter_subjects_in_all_domains(hardware.ENTRIES):
                 self._index_entry(Key(domain, subject, ENDORSEMENT_KEY))
         keys = (
             entry_key

@@ -14,13 +14,13 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
-from controller.fleet.domain_rules import domain_requiring_hardware_keys, path_to
+from controller.fleet.domain_rules import find_domain_requiring_hardware_keys, path_to
 from controller.fleet.state_view import (
     StateView,
     committed_state,
     exists,
     get_authority_table,
-    subject_domains,
+    get_subject_domains,
 )
 from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import (
@@ -67,7 +67,7 @@ class Manufacturer(NamedTuple):
     root: str
 
 
-def entry_subject(fingerprint: str) -> str:
+def get_entry_subject(fingerprint: str) -> str:
     """Returns the subject under which an endorsement key's allowlist entry is stored."""
     return f"{ENTRIES}/{fingerprint[:ID_DIGITS]}"
 
@@ -81,22 +81,22 @@ def read_key_entry(state_view: StateView, domain: str, subject: str) -> Endorsem
     )
 
 
-def entry_node_spec(entry: EndorsementKeySpec) -> NodeSpec:
+def build_entry_node_spec(entry: EndorsementKeySpec) -> NodeSpec:
     """Returns the spec for a node that is created from an allowlist entry."""
     return NodeSpec(tags=entry.tags, labels=entry.labels)
 
 
 def iter_listings(state_view: StateView, fingerprint: str) -> Iterator[TpmListing]:
     """Yields an endorsement key's allowlist entries from all known domains."""
-    subject = entry_subject(fingerprint)
-    for domain in subject_domains(state_view, subject):
+    subject = get_entry_subject(fingerprint)
+    for domain in get_subject_domains(state_view, subject):
         entry = read_key_entry(state_view, domain, subject)
         if (
             entry is not None
             and entry.fingerprint == fingerprint
             and is_known_domain(state_view, domain)
         ):
-            yield TpmListing(domain, entry.node, entry_node_spec(entry))
+            yield TpmListing(domain, entry.node, build_entry_node_spec(entry))
 
 
 def find_listing(state_view: StateView, own_domain: str, fingerprint: str) -> TpmListing | None:
@@ -138,10 +138,10 @@ def admits_tpms(state_view: StateView, own_domain: str) -> bool:
     """
     return any(_iter_trusted_manufacturers(state_view, own_domain)) or any(
         exists(state_view, domain, subject)
-        for domain in get_authority_table(state_view).subtree_of(own_domain)
+        for domain in get_authority_table(state_view).list_subtree(own_domain)
         if enrolling_domain(state_view, domain) == own_domain
         and is_known_domain(state_view, domain)
-        for subject in committed_state(state_view).subjects_of(domain, ENTRIES)
+        for subject in committed_state(state_view).iter_subjects(domain, ENTRIES)
     )
 
 
@@ -151,7 +151,7 @@ def expects_tpms(state_view: StateView, domain: str) -> bool:
     This is the case if the domain or an ancestor requires hardware keys, or has ever had an allowlisted endorsement key
     or a trusted manufacturer.
     """
-    return bool(domain_requiring_hardware_keys(state_view, domain)) or any(
+    return bool(find_domain_requiring_hardware_keys(state_view, domain)) or any(
         state_view.winner(Key(ancestor, subject, EXISTENCE))
         for ancestor in path_to(state_view, domain)
         for subject in _tpm_config_subjects(committed_state(state_view), ancestor)
@@ -165,14 +165,14 @@ def domain_keys(state: FederationState, domain: str) -> Iterator[Key]:
         yield from (Key(domain, subject, aspect) for aspect in state.table.peek(domain, subject))
 
 
-def entry_keys(state: FederationState, node_subject: str) -> Iterator[Key]:
+def iter_entry_keys(state: FederationState, node_subject: str) -> Iterator[Key]:
     """Yields the state keys of the allowlist entries for a node's current and former TPMs."""
-    for home in subject_domains(state, node_subject):
-        if binding := TPM_BINDING.read(state, home, node_subject):
+    for node_domain in get_subject_domains(state, node_subject):
+        if binding := TPM_BINDING.read(state, node_domain, node_subject):
             for subject in map(
-                entry_subject, (binding.endorsement_key, *binding.former_endorsement_keys)
+                get_entry_subject, (binding.endorsement_key, *binding.former_endorsement_keys)
             ):
-                for domain in subject_domains(state, subject):
+                for domain in get_subject_domains(state, subject):
                     yield from (
                         Key(domain, subject, EXISTENCE),
                         Key(domain, subject, ENDORSEMENT_KEY),
@@ -189,7 +189,7 @@ def listing_domain(state_view: StateView, domain: str, node: str, fingerprint: s
         if listing.node == node and (
             listing.domain in path_to(state_view, domain)
             or (
-                listing.domain in subject_domains(state_view, f"nodes/{node}")
+                listing.domain in get_subject_domains(state_view, f"nodes/{node}")
                 and enrolling_domain(state_view, listing.domain)
                 == enrolling_domain(state_view, domain)
             )
@@ -198,7 +198,7 @@ def listing_domain(state_view: StateView, domain: str, node: str, fingerprint: s
     return ""
 
 
-def current_tpm_evidence(
+def get_current_tpm_evidence(
     state_view: StateView, domain: str, node: str, binding: tpm_pb2.TpmBinding
 ) -> tpm_pb2.TpmEvidence:
     """Returns the evidence that a node's TPM is genuine, according to the current key lists and trusted manufacturers.
@@ -246,8 +246,8 @@ def _tpm_config_subjects(state: FederationState, domain: str) -> list[str]:
     One entry is enough to tell that the domain has an allowlist.
     """
     return [
-        *state.subjects_of(domain, MANUFACTURERS),
-        *islice(state.subjects_of(domain, ENTRIES), 1),
+        *state.iter_subjects(domain, MANUFACTURERS),
+        *islice(state.iter_subjects(domain, ENTRIES), 1),
     ]
 
 
@@ -255,7 +255,7 @@ def _iter_trusted_manufacturers(
     state_view: StateView, domain: str
 ) -> Iterator[tuple[str, ManufacturerCas]]:
     for ancestor in path_to(state_view, domain):
-        for subject in sorted(committed_state(state_view).subjects_of(ancestor, MANUFACTURERS)):
+        for subject in sorted(committed_state(state_view).iter_subjects(ancestor, MANUFACTURERS)):
             if cas := read_manufacturer_cas(state_view, ancestor, subject):
                 yield subject.partition("/")[2], cas
 

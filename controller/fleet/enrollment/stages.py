@@ -63,7 +63,7 @@ def advance_stage(stage: EnrollmentStage, step: EnrollmentStep) -> EnrollmentSta
     return transition.to if transition is not None else None
 
 
-def stage_at(record: facts_pb2.EnrollmentRecord, now_ms: int) -> EnrollmentStage:
+def evaluate_stage(record: facts_pb2.EnrollmentRecord, now_ms: int) -> EnrollmentStage:
     """Returns an enrollment's stage at `now_ms`, taking expiry into account."""
     stage = EnrollmentStage(record.stage)
     if now_ms >= record.expire_time.ToMilliseconds():

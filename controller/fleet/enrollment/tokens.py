@@ -13,7 +13,7 @@ from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.enrollment.errors import EnrollmentRejected
-from controller.fleet.state_view import StateView, resource_name, timestamp
+from controller.fleet.state_view import StateView, get_resource_name, timestamp
 from controller.fleet.trust import was_compromised_at
 from federation.events.aspects import JOIN_TOKEN
 from souverix.formatting import enum_field_name
@@ -99,12 +99,12 @@ def record_use(record: Record, name: str, now_ms: int) -> Record:
     return updated_record
 
 
-def token_node_spec(record: Record) -> node_pb2.NodeSpec | None:
+def build_token_node_spec(record: Record) -> node_pb2.NodeSpec | None:
     """Returns the spec that a token assigns to new nodes, if any."""
     return record.spec.node_spec if record.spec.HasField("node_spec") else None
 
 
-def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
+def evaluate_state(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
     """Returns a token's state at `now_ms`."""
     if record.revoked:
         return enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
@@ -163,7 +163,7 @@ def authenticate_token(
             "JOIN_TOKEN_REVOKED",
             "the token was created while a CA was compromised; request a new token after the CA "
             "rotation has finished",
-            subject=resource_name(token.domain, token.subject),
+            subject=get_resource_name(token.domain, token.subject),
         )
     return record
 
@@ -204,14 +204,14 @@ def used_up_error(record: Record, token: PresentedToken) -> EnrollmentRejected:
         f"the token has reached its limit of {count} uses (last used {last_use}); request a new token"
         if count > 1
         else f"the token was already used {last_use}; if this machine did not use it, the token has leaked",
-        subject=resource_name(token.domain, token.subject),
+        subject=get_resource_name(token.domain, token.subject),
     )
 
 
 def check_active(record: Record, token: PresentedToken, now_ms: int) -> None:
     """Raises `EnrollmentRejected` if a token is revoked or expired. Does not check for remaining uses."""
-    subject = resource_name(token.domain, token.subject)
-    match state_at(record, now_ms):
+    subject = get_resource_name(token.domain, token.subject)
+    match evaluate_state(record, now_ms):
         case enrollment_pb2.JOIN_TOKEN_STATE_REVOKED:
             raise EnrollmentRejected(
                 "JOIN_TOKEN_REVOKED",

@@ -17,7 +17,7 @@ from controller.fleet.attestation.bindings import (
     read_binding_record,
 )
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.domain_rules import domain_requiring_hardware_keys
+from controller.fleet.domain_rules import find_domain_requiring_hardware_keys
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import (
     COLLECTION,
@@ -35,8 +35,8 @@ from controller.fleet.enrollment.hardware import (
     find_listing,
     trusts_root,
 )
-from controller.fleet.enrollment.stages import EnrollmentStage, stage_at
-from controller.fleet.enrollment.trust_chain import latest_bound_quote
+from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
+from controller.fleet.enrollment.trust_chain import get_latest_bound_quote
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.revocation.nodes import certificate_owner, is_node_revoked
 from controller.fleet.state_view import (
@@ -44,7 +44,7 @@ from controller.fleet.state_view import (
     exists,
     find_node_placement,
     get_authority_table,
-    subject_domains,
+    get_subject_domains,
     timestamp,
 )
 from federation.events.aspects import (
@@ -320,7 +320,10 @@ class TpmAdmission:
         return tpm_pb2.TPM_CASE_OTHER_MACHINE if had_keys else tpm_pb2.TPM_CASE_NEW
 
     def _is_unfinished(self, record: Record) -> bool:
-        return stage_at(record, self._now_ms) in (EnrollmentStage.PENDING, EnrollmentStage.APPROVED)
+        return evaluate_stage(record, self._now_ms) in (
+            EnrollmentStage.PENDING,
+            EnrollmentStage.APPROVED,
+        )
 
     def _find_unfinished_request(self) -> Record | None:
         """Returns this TPM's unfinished enrollment request, or None if there is none.
@@ -379,7 +382,7 @@ class TpmAdmission:
             table, self._context.domain
         ):
             problem = f"belongs to domain {domain}; point the machine at that domain's controller"
-        elif subject_domains(state_view, self._subject) and not exists(
+        elif get_subject_domains(state_view, self._subject) and not exists(
             state_view, domain, self._subject
         ):
             problem = (
@@ -483,7 +486,7 @@ class TpmAdmission:
         if binding is not None and case in SAME_TPM:
             # New keys reset counter tracking, so a clone could re-enroll to hide the regression and lock out the real
             # node.
-            quote = latest_bound_quote(
+            quote = get_latest_bound_quote(
                 binding, ATTESTATION.read(self._state_view, self._domain, self._subject)
             )
             if quote is not None and quote.HasField("counter_regression"):
@@ -530,7 +533,9 @@ class TpmAdmission:
         """Returns why approval is needed if the domain requires hardware keys and the TPM is unverified, or an
         empty string.
         """
-        if self._evidence("") or not domain_requiring_hardware_keys(self._state_view, self._domain):
+        if self._evidence("") or not find_domain_requiring_hardware_keys(
+            self._state_view, self._domain
+        ):
             return ""
         return (
             f"{self._domain} requires hardware keys, but this TPM is neither registered nor certified "
@@ -594,7 +599,7 @@ class TpmAdmission:
         return Record(
             kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
             token=applicant.token.id if applicant.token is not None else earlier_token,
-            node_spec=tokens.token_node_spec(self._token) if self._token else None,
+            node_spec=tokens.build_token_node_spec(self._token) if self._token else None,
             source=applicant.source,
             request_time=timestamp(self._now_ms),
             expire_time=timestamp(self._now_ms + ENROLLMENT_TTL_MS),
@@ -610,7 +615,7 @@ class TpmAdmission:
             ),
         )
 
-    def _effective_approver(self, approver: str) -> str:
+    def _get_effective_approver(self, approver: str) -> str:
         """Returns `approver` if set, or else the user who approved the current binding to the same TPM.
 
         An approval also covers new keys in the same TPM.
@@ -625,7 +630,7 @@ class TpmAdmission:
             return tpm_pb2.TPM_EVIDENCE_LISTED
         if self._manufacturer.id:
             return tpm_pb2.TPM_EVIDENCE_MANUFACTURER
-        if self._effective_approver(approver):
+        if self._get_effective_approver(approver):
             return tpm_pb2.TPM_EVIDENCE_APPROVED
         return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
 
@@ -642,7 +647,7 @@ class TpmAdmission:
             evidence=self._evidence(approver),
             manufacturer=self._manufacturer.id,
             manufacturer_root=self._manufacturer.root,
-            approve_principal=self._effective_approver(approver),
+            approve_principal=self._get_effective_approver(approver),
             attestation_key=applicant.attestation_key,
             tls_key=applicant.tls_key,
             secrets_key=applicant.secrets_key,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.attestation.boot_rules import BOOT_LOG, BOOT_RULES
-from controller.fleet.domain_rules import domain_requiring_hardware_keys
+from controller.fleet.domain_rules import find_domain_requiring_hardware_keys
 from controller.fleet.enrollment import hardware
 from controller.fleet.state_view import StateView
 from federation.events.aspects import ATTESTATION, TRUST_CHAIN
@@ -35,7 +35,7 @@ _SECURE_BOOT = {
 }
 
 
-def latest_bound_quote(
+def get_latest_bound_quote(
     binding: TpmBinding, attestation: attestation_pb2.NodeAttestation | None
 ) -> attestation_pb2.TpmAttestation | None:
     """Returns the TPM data from the last attestation, if that was a quote signed by the currently bound key."""
@@ -54,7 +54,7 @@ def fill_trust_chain(node: node_pb2.Node, state_view: StateView, now_ms: int) ->
         trust.tpm.CopyFrom(binding)
         steps = list(_steps_with_tpm(node, state_view, now_ms))
     elif trust.key_storage:
-        requiring_domain = domain_requiring_hardware_keys(state_view, node.domain)
+        requiring_domain = find_domain_requiring_hardware_keys(state_view, node.domain)
         requirement_note = requiring_domain and f"; {requiring_domain} requires hardware keys"
         steps = [
             (
@@ -80,7 +80,7 @@ def _steps_with_tpm(
     """Yields the chain-of-trust steps for a node that is bound to a TPM."""
     binding = node.trust.tpm
     attestation = ATTESTATION.read(state_view, node.domain, node.name)
-    quote = latest_bound_quote(binding, attestation)
+    quote = get_latest_bound_quote(binding, attestation)
     is_genuine = node.trust.key_storage == KEY_STORAGE_HARDWARE
     origin = "; ".join(_describe_origin(node, state_view))
     origin_basis = TRUST_BASIS_DECLARED if is_genuine else TRUST_BASIS_NONE

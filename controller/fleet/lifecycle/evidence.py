@@ -101,7 +101,7 @@ class LifecycleEvidence:
     recorded: lifecycle_pb2.LifecycleState
     recorded_stamp: int
     #: When the node was last registered, or its hardware was last replaced. Only used for an ENROLLED node.
-    provisioned_stamp: int
+    provisioned_timestamp: int
     link: connectivity_pb2.LinkState
     link_stamp: int
     report: node_pb2.ActualState
@@ -127,32 +127,32 @@ def read_lifecycle_evidence(
     """
     effective_stamp = committed_state(state_view).effective_stamp
 
-    def read_with_stamp(aspect: Aspect, empty: M) -> tuple[M, int]:
+    def read_with_timestamp(aspect: Aspect, empty: M) -> tuple[M, int]:
         key = Key(domain, subject, aspect)
         write = state_view.winner(key)
         return (write.body(), effective_stamp(key, write)) if write is not None else (empty, 0)
 
-    lifecycle = read_with_stamp(LIFECYCLE, lifecycle_pb2.LifecycleState())
+    lifecycle = read_with_timestamp(LIFECYCLE, lifecycle_pb2.LifecycleState())
     stage = get_lifecycle_stage(lifecycle[0])
     if stage not in AUTOMATIC_STAGES:
         return None
-    link = read_with_stamp(LINK_STATE, connectivity_pb2.LinkState())
-    report = read_with_stamp(ACTUAL_STATE, node_pb2.ActualState())
+    link = read_with_timestamp(LINK_STATE, connectivity_pb2.LinkState())
+    report = read_with_timestamp(ACTUAL_STATE, node_pb2.ActualState())
     cutoff_ms = now_ms - REPORTED_WITHIN_MS
     if report[1] and link[0].mode in LINKED_MODES and link[0].since.ToMilliseconds() <= cutoff_ms:
         report = report[0], max(report[1], ms_to_hlc(cutoff_ms))
     if report[1] and link[0].reason == VISIT_COMPLETE:
         # The scheduled connection completed, so the report was still current when the node disconnected.
         report = report[0], max(report[1], ms_to_hlc(link[0].last_seen_time.ToMilliseconds()))
-    provisioned_stamps = [0]
+    provisioned_timestamps = [0]
     if stage is LifecycleStage.ENROLLED and report[1]:
         key = Key(domain, subject, LIFECYCLE)
-        provisioned_stamps += [
+        provisioned_timestamps += [
             effective_stamp(key, write)
             for write in read_history(subject, LIFECYCLE)
             if get_lifecycle_stage(write.body()) is LifecycleStage.PROVISIONING
         ]
-    return LifecycleEvidence(*lifecycle, max(provisioned_stamps), *link, *report)
+    return LifecycleEvidence(*lifecycle, max(provisioned_timestamps), *link, *report)
 
 
 def is_stable(lifecycle: lifecycle_pb2.LifecycleState, report: node_pb2.ActualState) -> bool:
@@ -177,10 +177,10 @@ def immediate_transitions(
     """Returns the enrollment and activation transitions that are due now, in that order."""
     requests: list[TransitionRequest] = []
     stage, link = get_lifecycle_stage(evidence.recorded), evidence.link
-    provisioned_stamp = evidence.provisioned_stamp
+    provisioned_timestamp = evidence.provisioned_timestamp
     if stage is LifecycleStage.PROVISIONING:
-        provisioned_stamp = evidence.recorded_stamp
-        is_admitted = evidence.link_stamp > provisioned_stamp and link.mode in ADMITTED_MODES
+        provisioned_timestamp = evidence.recorded_stamp
+        is_admitted = evidence.link_stamp > provisioned_timestamp and link.mode in ADMITTED_MODES
         if automation.enrollment != AUTOMATIC or not is_admitted:
             return requests
         reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[
@@ -191,7 +191,7 @@ def immediate_transitions(
     if (
         stage is LifecycleStage.ENROLLED
         and automation.activation == AUTOMATIC
-        and has_current_report(evidence, provisioned_stamp)
+        and has_current_report(evidence, provisioned_timestamp)
         and evidence.report.runtime.health in _ACTIVATION_HEALTH
     ):
         versions = (
@@ -205,7 +205,7 @@ def immediate_transitions(
     return requests
 
 
-def pending_transition(
+def find_pending_transition(
     evidence: LifecycleEvidence, automation: Automation
 ) -> PendingTransition | None:
     """Returns the lifecycle transition that the node's reported health should trigger, or None.

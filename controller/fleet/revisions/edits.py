@@ -100,9 +100,9 @@ def draft_revision(
         cause: Describes a retry or an undo. If set, a revision is created even if the content is unchanged.
         skip_waves: Whether all waves of the new revision are open from the start.
     """
-    domain_histories, latest = domain_views(state_view, history), history.latest
-    revision_ids = _retained_ids(domain_histories)
-    snapshot = _revision_content(history, spec)
+    domain_histories, latest = get_domain_views(state_view, history), history.latest
+    revision_ids = _get_retained_ids(domain_histories)
+    snapshot = _get_revision_content(history, spec)
     is_unchanged = (
         latest is not None
         and latest.is_deletion == (spec is None)
@@ -125,7 +125,9 @@ def draft_revision(
         rollout = RolloutId(
             history.owner, history.policy, _generate_revision_id(state_view, history, record)
         )
-        record.inherited_revisions.extend(_inherited_revisions(state_view, history.owner, snapshot))
+        record.inherited_revisions.extend(
+            _get_inherited_revisions(state_view, history.owner, snapshot)
+        )
         write(history.owner, rollout.subject, POLICY_REVISION, record)
         revision_ids.insert(0, rollout.revision)
     authors = [] if _is_reviewed(domain_histories) else list(history.index.authors)
@@ -166,7 +168,7 @@ def release_digests(state_view: StateView, owner: str, spec: PolicySpec) -> dict
     }
 
 
-def domain_views(state_view: StateView, history: PolicyHistory) -> list[PolicyHistory]:
+def get_domain_views(state_view: StateView, history: PolicyHistory) -> list[PolicyHistory]:
     """Returns `history`, followed by the same history as seen by each downstream domain that requires approval."""
     upstream_domains = path_to(state_view, history.domain)
     downstream_domains = (
@@ -183,7 +185,7 @@ def domain_views(state_view: StateView, history: PolicyHistory) -> list[PolicyHi
     ]
 
 
-def _revision_content(history: PolicyHistory, spec: PolicySpec | None) -> PolicySpec:
+def _get_revision_content(history: PolicyHistory, spec: PolicySpec | None) -> PolicySpec:
     """Returns the content of a new revision. A deletion has no content, but keeps the policy's last strategy."""
     snapshot, source = extract_snapshot(spec or PolicySpec()), spec or history.last_spec
     if source.HasField("strategy"):
@@ -191,7 +193,7 @@ def _revision_content(history: PolicyHistory, spec: PolicySpec | None) -> Policy
     return snapshot
 
 
-def _inherited_revisions(state_view: StateView, owner: str, spec: PolicySpec) -> list[str]:
+def _get_inherited_revisions(state_view: StateView, owner: str, spec: PolicySpec) -> list[str]:
     """Returns the stable revision IDs of the ancestor policies that set a version for a component that `spec` also
     versions.
     """
@@ -249,7 +251,7 @@ def _generate_revision_id(
     return f"{generation}-{digest.hexdigest()[:8]}"
 
 
-def _retained_ids(domain_histories: list[PolicyHistory]) -> list[str]:
+def _get_retained_ids(domain_histories: list[PolicyHistory]) -> list[str]:
     """Returns the revision IDs to retain.
 
     These are the stable revision, all newer revisions, up to `EARLIER_REVISIONS` older revisions, and any revision that

@@ -32,7 +32,7 @@ from controller.fleet.state_view import (
     committed_state,
     exists,
     get_authority_table,
-    resource_name,
+    get_resource_name,
 )
 from federation.events.aspects import (
     APPROVAL_REQUIREMENT,
@@ -201,7 +201,7 @@ class PolicyHistory:
     @cached_property
     def name(self) -> str:
         """The policy's resource name."""
-        return resource_name(self.owner, self.subject)
+        return get_resource_name(self.owner, self.subject)
 
     @property
     def spec(self) -> PolicySpec | None:
@@ -291,7 +291,7 @@ class PolicyHistory:
             return ids.index(revision.id) > ids.index(other.id)
         return (revision.generation, revision.id in ids) < (other.generation, other.id in ids)
 
-    def effective_spec(self, revision: Revision) -> PolicySpec:
+    def get_effective_spec(self, revision: Revision) -> PolicySpec:
         """Returns the content of `revision`, combined with the latest values of the policy fields that bypass
         rollouts.
         """
@@ -336,7 +336,7 @@ def read_policy_history(
 
 def histories_in(state_view: StateView, owner: str, domain: str = "") -> list[PolicyHistory]:
     """Returns the histories of the committed policies of `owner`, including deleted ones, ordered by ID."""
-    subjects = sorted(committed_state(state_view).subjects_of(owner, "policies"))
+    subjects = sorted(committed_state(state_view).iter_subjects(owner, "policies"))
     return [
         read_policy_history(state_view, owner, subject.partition("/")[2], domain)
         for subject in subjects
@@ -362,7 +362,7 @@ def read_revision(
     )
 
 
-def policy_for_key(key: Key) -> tuple[str, str] | None:
+def get_policy_for_key(key: Key) -> tuple[str, str] | None:
     """Returns the domain and ID of the policy or job that a state key belongs to, or None for unrelated keys."""
     kind, _, rest = key.subject.partition("/")
     if kind in ("policies", "revisions"):
@@ -373,7 +373,7 @@ def policy_for_key(key: Key) -> tuple[str, str] | None:
     return None
 
 
-def history_keys(state: FederationState, domain: str) -> list[Key]:
+def get_history_keys(state: FederationState, domain: str) -> list[Key]:
     """Returns the state keys that are needed to read a domain's policy histories."""
     keys: list[Key] = [
         Key(domain, f"domains/{domain}", aspect)
@@ -386,7 +386,7 @@ def history_keys(state: FederationState, domain: str) -> list[Key]:
     ):
         keys += (
             Key(domain, subject, aspect)
-            for subject in state.subjects_of(domain, kind)
+            for subject in state.iter_subjects(domain, kind)
             for aspect in aspects
         )
     return keys
@@ -520,7 +520,7 @@ class _HistoryInputs:
         return (
             list(map(state_view.siblings, self.siblings)) == list(self.siblings.values())
             and all(state_view.winner(key) == write for key, write in self.winners.items())
-            and (get_authority_table(state_view).path_of(self._domain) or ()) == self._path
+            and (get_authority_table(state_view).get_path(self._domain) or ()) == self._path
         )
 
 
@@ -529,7 +529,7 @@ class _ReadRecorder:
 
     def __init__(self, state_view: StateView, domain: str) -> None:
         self.state, self.authority = committed_state(state_view), get_authority_table(state_view)
-        self.inputs = _HistoryInputs(domain, self.authority.path_of(domain) or ())
+        self.inputs = _HistoryInputs(domain, self.authority.get_path(domain) or ())
         self._state_view = state_view
 
     def siblings(self, key: Key[B]) -> Siblings[B]:

@@ -21,7 +21,7 @@ from controller.fleet.revocation.targets import (
     is_revocation_subject,
     parse_fingerprint_subject,
 )
-from controller.fleet.state_view import StateView, effective_ms
+from controller.fleet.state_view import StateView, get_effective_ms
 from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.errors import InvalidWrite
 from federation.events.aspects import ADMISSION, REVOCATION
@@ -96,7 +96,7 @@ def _issued_before_s(state_view: StateView, key: Key, write: Write) -> int:
     corrected stay valid.
     """
     before_s = write.body_as(REVOCATION).certificates.identity.issued_before.seconds
-    effective_time_ms = effective_ms(state_view, key, write)
+    effective_time_ms = get_effective_ms(state_view, key, write)
     if effective_time_ms == hlc_to_ms(write.stamp):
         return before_s
     return min(before_s, (effective_time_ms + MAX_AHEAD_MS) // 1000)
@@ -128,10 +128,10 @@ class Revocations:
         """Updates the index after a commit."""
         if not self._is_loaded:
             return
-        if applied.keys_for(ADMISSION):
+        if applied.select_keys(ADMISSION):
             self._is_loaded = False  # The effective times of revocations may have changed.
             return
-        for key in applied.keys_for(REVOCATION):
+        for key in applied.select_keys(REVOCATION):
             self._index(key.domain, key.subject)
 
     def find(
@@ -155,7 +155,7 @@ class Revocations:
             include_expired: Whether to match expired revocations too. Needed where an expired certificate can still
                 prove an identity.
         """
-        get_entry = self._recorded_entry if include_expired else self._indexed_entry
+        get_entry = self._get_recorded_entry if include_expired else self._indexed_entry
         if not include_expired:
             self._refresh()
             if not self._entries:
@@ -216,7 +216,7 @@ class Revocations:
     def _indexed_entry(self, domain: str, subject: str) -> RevocationEntry | None:
         return self._entries.get((domain, subject))
 
-    def _recorded_entry(self, domain: str, subject: str) -> RevocationEntry | None:
+    def _get_recorded_entry(self, domain: str, subject: str) -> RevocationEntry | None:
         return read_revocation(self._state, domain, subject)
 
     def _refresh(self) -> None:
@@ -225,7 +225,7 @@ class Revocations:
         if not self._is_loaded or now_ms < self._last_expiry_ms:
             # If the clock went backwards, expired entries may be active again.
             self._is_loaded, self._last_expiry_ms = True, 0
-            for domain, subject in list(self._state.subjects_in_all_domains(COLLECTION)):
+            for domain, subject in list(self._state.iter_subjects_in_all_domains(COLLECTION)):
                 self._index(domain, subject)
         while (expired_key := self._expiries.pop_due(now_ms)) is not None:
             self._last_expiry_ms = max(

@@ -8,16 +8,16 @@ from controller.fleet.revocation.targets import (
     CertificateRef,
     RevocationRequest,
     build_revocation_spec,
-    certificate_refs,
     fingerprint_subject,
     identity_subject,
+    iter_certificate_refs,
 )
 from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from controller.fleet.trust import read_domain_trust, resolve_issuer_chain
 from federation.events.aspects import AGENT_KEY, NODE_SPEC, REVOCATION
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
-from souverix.trust.certificates import certificate_key_hash
+from souverix.trust.certificates import compute_certificate_key_hash
 from souverix.trust.errors import CertificateRejected, NameInvalid
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.lineage import MAX_RENEWED_FROM
@@ -67,7 +67,7 @@ def build_node_revocation(
     return key, build_revocation_spec(request, reason, now_ms)
 
 
-def node_certificate_issuer(
+def get_node_certificate_issuer(
     state_view: StateView, domain: str, subject: str, chain: facts_pb2.TrustChain | None
 ) -> str:
     """Returns the issuer of a node's latest certificate as "{domain}/{CA key hash}".
@@ -95,7 +95,7 @@ def is_node_revoked(
         subject: The node's subject, "nodes/{id}".
         chain: The certificate chain that the node last presented, if any.
     """
-    if not any(committed_state(state_view).subjects_of(issuer_domain, COLLECTION)):
+    if not any(committed_state(state_view).iter_subjects(issuer_domain, COLLECTION)):
         return False
     chain = chain or facts_pb2.TrustChain()
     revocation_subjects = [
@@ -131,7 +131,7 @@ def is_issuer_revoked(state_view: StateView, issuer: str) -> bool:
         (
             certificate
             for certificate in trust.certificates
-            if certificate_key_hash(certificate) == key_hash
+            if compute_certificate_key_hash(certificate) == key_hash
         ),
         None,
     )
@@ -139,7 +139,7 @@ def is_issuer_revoked(state_view: StateView, issuer: str) -> bool:
         return key_hash in trust.withdrawn
     try:
         chain = list(
-            certificate_refs(
+            iter_certificate_refs(
                 (ca_certificate, *resolve_issuer_chain(state_view, ca_certificate, ()))
             )
         )

@@ -64,7 +64,7 @@ class CertificateRef(NamedTuple):
         )
 
 
-def certificate_refs(chain: Iterable[x509.Certificate]) -> Iterator[CertificateRef]:
+def iter_certificate_refs(chain: Iterable[x509.Certificate]) -> Iterator[CertificateRef]:
     """Yields the identifiers of every certificate in a chain except the root."""
     for certificate, issuer in pairwise(chain):
         domain = certificate_identity(issuer).domain

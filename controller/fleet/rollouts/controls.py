@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import (
-    domain_views,
     draft_revision,
     draft_spec,
     extract_snapshot,
+    get_domain_views,
 )
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
 from controller.fleet.revisions.marks import MarksDraft, RolloutId, Writer
@@ -166,7 +166,7 @@ class _PolicyAction:
 
     def resume(self) -> str:
         """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
-        targets = (view.target for view in domain_views(self.state_view, self.history))
+        targets = (view.target for view in get_domain_views(self.state_view, self.history))
         paused_revision = _first(
             candidate for candidate in (*targets, self.latest) if candidate and candidate.is_paused
         )
@@ -234,7 +234,7 @@ class _PolicyAction:
         """Rewrites the spec to change its etag, so that an approval based on an earlier read of the policy is
         rejected.
         """
-        views = domain_views(self.state_view, self.history)
+        views = get_domain_views(self.state_view, self.history)
         if any(view.latest and view.latest.is_under_review for view in views):
             draft_spec(self.state_view, self.write, self.history, self.history.spec, self.now_ms)
 

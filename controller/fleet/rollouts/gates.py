@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
-    inherited_constraints,
-    inherited_freezes,
+    get_inherited_constraints,
+    get_inherited_freezes,
 )
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.edits import release_digests
 from controller.fleet.revisions.history import PolicyHistory, Revision
-from controller.fleet.state_view import StateView, resource_name
+from controller.fleet.state_view import StateView, get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.missing_content import (
     describe_missing,
@@ -24,21 +24,21 @@ from controller.fleet.supply.release_index import ReleaseIndex
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 
-def revision_constraints(
+def get_revision_constraints(
     state_view: StateView, revision: Revision, domain: str
 ) -> list[ConstraintLevel]:
     """Returns the freezes, constraints and blockers that delay a revision in a domain."""
     if revision.emergency is None:
-        levels = inherited_constraints(state_view, domain)
+        levels = get_inherited_constraints(state_view, domain)
     else:
-        levels = inherited_freezes(state_view, domain, revision.emergency.domain)
+        levels = get_inherited_freezes(state_view, domain, revision.emergency.domain)
     suspension_reason = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
     if (
         blocker := suspension_reason
         or why_release_changed(state_view, revision)
-        or why_release_missing(state_view, revision, domain)
+        or explain_missing_release(state_view, revision, domain)
     ):
-        name = resource_name(revision.owner, f"policies/{revision.policy}")
+        name = get_resource_name(revision.owner, f"policies/{revision.policy}")
         levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
     return levels
 
@@ -72,7 +72,7 @@ def describe_changed_release(state_view: StateView, revision: Revision) -> str:
     return ""
 
 
-def why_release_missing(state_view: StateView, revision: Revision, domain: str) -> str:
+def explain_missing_release(state_view: StateView, revision: Revision, domain: str) -> str:
     """Returns why a domain cannot deliver one of a revision's releases yet, or an empty string."""
     supply_policy = AdmissionPolicy(state_view, 0)
     for name, component in sorted(revision.spec.components.items()):
@@ -88,10 +88,10 @@ def why_release_missing(state_view: StateView, revision: Revision, domain: str) 
             coverage = supply_policy.coverage(domain, version, name)
             if not coverage.is_verified:
                 return coverage.message
-    return why_payload_lost(state_view, supply_policy.index, domain, revision.spec)
+    return describe_lost_payload(state_view, supply_policy.index, domain, revision.spec)
 
 
-def why_payload_lost(
+def describe_lost_payload(
     state_view: StateView, index: ReleaseIndex, domain: str, spec: policy_pb2.PolicySpec
 ) -> str:
     """Describes a lost payload that must be uploaded again, or returns an empty string.

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
-    inherited_constraints,
-    inherited_freezes,
+    get_inherited_constraints,
+    get_inherited_freezes,
 )
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
@@ -95,9 +95,9 @@ def job_constraints(state_view: StateView, job: Job, domain: str) -> list[Constr
     """Returns the constraints, freezes and missing approvals that can delay a job in a domain."""
     emergency = job.emergency
     levels = (
-        inherited_freezes(state_view, domain, emergency.domain)
+        get_inherited_freezes(state_view, domain, emergency.domain)
         if emergency
-        else inherited_constraints(state_view, domain)
+        else get_inherited_constraints(state_view, domain)
     )
     if reason := why_unapproved(state_view, job, domain):
         levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))

@@ -61,7 +61,7 @@ def parse_run_subject(domain: str, subject: str) -> DomainRun | None:
 
 def runs_in(state: FederationState, domain: str) -> Iterator[DomainRun]:
     """Yields a domain's run for each policy and job that it declares or inherits, including deleted ones."""
-    for owner in state.authority.path_of(domain) or ():
+    for owner in state.authority.get_path(domain) or ():
         for collection in RUN_COLLECTIONS:
-            for subject in state.subjects_of(owner, collection):
+            for subject in state.iter_subjects(owner, collection):
                 yield DomainRun(domain, owner, subject)

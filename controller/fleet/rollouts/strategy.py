@@ -23,7 +23,7 @@ def disruption_budget(strategy: RolloutStrategy) -> int:
     return strategy.max_unavailable or DEFAULT_BUDGET
 
 
-def step_limits(strategy: RolloutStrategy) -> StepLimits:
+def get_step_limits(strategy: RolloutStrategy) -> StepLimits:
     """Returns the declared soak time and timeout, or the defaults."""
     return StepLimits(
         strategy.soak_time.ToMilliseconds() if strategy.HasField("soak_time") else SOAK_MS,

@@ -29,7 +29,7 @@ VERSION_NOT_PROVED: Final = (
 )
 
 
-def policy_name(domain: str) -> str:
+def get_policy_name(domain: str) -> str:
     """Returns the resource name of a domain's supply policy."""
     return f"domains/{domain}/supply-policy"
 
@@ -117,9 +117,9 @@ def collect_summary_trust(
 
     Rotated keys are included so that earlier verification summaries stay valid. Revoked keys are excluded.
     """
-    path = state.authority.path_of(domain) or (domain,)
+    path = state.authority.get_path(domain) or (domain,)
     policies = {
-        f"souverix:{policy_name(ancestor)}": trust_digest(effective_policy(state, ancestor))
+        f"souverix:{get_policy_name(ancestor)}": trust_digest(effective_policy(state, ancestor))
         for ancestor in path
     }
     keys = []

@@ -22,13 +22,13 @@ def admission_rejection_reason(
 ) -> str:
     """Returns why a node in `domain` must not receive `config`, or an empty string if the config is allowed."""
     reasons = (
-        _component_rejection_reason(supply_policy, domain, *entry)
+        _get_component_rejection_reason(supply_policy, domain, *entry)
         for entry in sorted(config.components.items())
     )
     return next(filter(None, reasons), "")
 
 
-def _component_rejection_reason(
+def _get_component_rejection_reason(
     supply_policy: AdmissionPolicy,
     domain: str,
     component: str,

@@ -6,7 +6,7 @@ from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS, i
 from souverix.v1 import drift_pb2, node_pb2
 
 
-def reported_updater(actual: node_pb2.ActualState, name: str) -> str:
+def get_reported_updater(actual: node_pb2.ActualState, name: str) -> str:
     """Returns an application's reported updater, which can also be "removed" or "purged".
 
     Returns an empty string if the component is not an application or its status is unknown.
@@ -27,7 +27,11 @@ def find_application_blocker(actual: node_pb2.ActualState, name: str, updater: s
         return f"{name} is declared in the node's local configuration file"
     if updater not in (*REMOVALS, *actual.applications.updaters):
         return f"updater {updater} is not allowed in the [applications] section of the node's configuration"
-    if updater not in REMOVALS and reported_updater(actual, name) not in ("", updater, *REMOVALS):
+    if updater not in REMOVALS and get_reported_updater(actual, name) not in (
+        "",
+        updater,
+        *REMOVALS,
+    ):
         return "the application was installed by a different updater; remove it first"
     other_application_count = sum(
         other.is_application and other.name != name and other.updater != PURGED
@@ -52,7 +56,7 @@ def compare_updater(
 
     Returns False if the report does not contain enough information to compare them.
     """
-    actual_updater = reported_updater(actual, component.name)
+    actual_updater = get_reported_updater(actual, component.name)
     if is_updater_satisfied(drift.desired, actual_updater):
         return True
     blocker = find_application_blocker(actual, component.name, drift.desired)

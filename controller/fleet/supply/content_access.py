@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from controller.fleet.state_view import exists
-from controller.fleet.supply.platforms import required_payloads
+from controller.fleet.supply.platforms import get_required_payloads
 from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, observation_pb2
 
 
-def referenced_blobs(spec: artifact_pb2.ArtifactSpec) -> list[observation_pb2.BlobRef]:
+def get_referenced_blobs(spec: artifact_pb2.ArtifactSpec) -> list[observation_pb2.BlobRef]:
     """Returns the blobs that an artifact references: its SBOMs and large signature envelopes."""
     blobs = (
         spec.sbom,
@@ -31,10 +31,10 @@ def referenced_blobs(spec: artifact_pb2.ArtifactSpec) -> list[observation_pb2.Bl
 MAX_SBOM_BYTES = 8 * 1024 * 1024
 
 
-def referenced_digests(spec: artifact_pb2.ArtifactSpec) -> set[str]:
+def get_referenced_digests(spec: artifact_pb2.ArtifactSpec) -> set[str]:
     """Returns the digests of all content that an artifact references."""
-    payloads = (digest for content in spec.platforms for digest in required_payloads(content))
-    return {spec.digest, *payloads, *(blob.digest for blob in referenced_blobs(spec))} - {""}
+    payloads = (digest for content in spec.platforms for digest in get_required_payloads(content))
+    return {spec.digest, *payloads, *(blob.digest for blob in get_referenced_blobs(spec))} - {""}
 
 
 def can_access_content(
@@ -56,7 +56,7 @@ def can_access_content(
     if any(owner in readers for owner in owners):
         return True
     table = state.authority
-    ancestors = {ancestor for reader in readers for ancestor in table.path_of(reader) or (reader,)}
+    ancestors = {ancestor for reader in readers for ancestor in table.get_path(reader) or (reader,)}
     return any(
         any(table.is_within(holder, domain) for holder in (own_domain, *owners))
         and _has_artifact_with_digest(state, domain, digest)
@@ -66,13 +66,13 @@ def can_access_content(
 
 def _has_artifact_with_digest(state: FederationState, domain: str, digest: str) -> bool:
     needle = digest.encode()
-    for subject in state.subjects_of(domain, "artifacts"):
+    for subject in state.iter_subjects(domain, "artifacts"):
         winner = state.winner(Key(domain, subject, ARTIFACT))
         # The digest appears literally in the event, so only events that contain it need decoding.
         is_referenced = (
             winner is not None
             and needle in winner.raw
-            and digest in referenced_digests(winner.body())
+            and digest in get_referenced_digests(winner.body())
         )
         if is_referenced and exists(state, domain, subject):
             return True

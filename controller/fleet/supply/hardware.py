@@ -34,7 +34,7 @@ def preserve_first_hardware(
             setattr(inventory.first_hardware, field, value[:MAX_CHARACTERS])
 
 
-def effective_hardware(
+def get_effective_hardware(
     spec: node_pb2.NodeSpec, inventory: observation_pb2.Inventory
 ) -> supply_chain_pb2.HardwareIdentity:
     """Returns the registered hardware, with missing fields taken from the node's first report.

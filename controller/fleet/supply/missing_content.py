@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from controller.fleet.state_view import StateView, exists
-from controller.fleet.supply.content_access import referenced_blobs, referenced_digests
+from controller.fleet.supply.content_access import get_referenced_blobs, get_referenced_digests
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT
 from federation.events.identifiers import Key
 from souverix.v1.artifact_pb2 import MissingContent
@@ -27,10 +27,10 @@ def missing_content(state_view: StateView, domain: str, subject: str) -> list[Mi
     spec = ARTIFACT.read(state_view, domain, subject) if lost_by else None
     if spec is None or not exists(state_view, domain, subject):
         return []
-    blobs = {blob.digest for blob in referenced_blobs(spec)}
+    blobs = {blob.digest for blob in get_referenced_blobs(spec)}
     return [
         MissingContent(digest=digest, controller=lost_by[digest], payload=digest not in blobs)
-        for digest in sorted(referenced_digests(spec).intersection(lost_by) - stored_digests)
+        for digest in sorted(get_referenced_digests(spec).intersection(lost_by) - stored_digests)
     ]
 
 

@@ -20,7 +20,7 @@ def find_delta_base_digests(
     """
     table = state.authority
     domains = {
-        ancestor for reader in reader_domains for ancestor in table.path_of(reader) or (reader,)
+        ancestor for reader in reader_domains for ancestor in table.get_path(reader) or (reader,)
     }
     targets = {
         (component, platform)
@@ -43,7 +43,7 @@ def _iter_artifact_files(
     """Yields (component, platform, digest) for each file of the artifacts whose encoded event contains `text`."""
     needle = text.encode()
     for domain in domains:
-        for subject in state.subjects_of(domain, "artifacts"):
+        for subject in state.iter_subjects(domain, "artifacts"):
             winner = state.winner(Key(domain, subject, ARTIFACT))
             if winner is not None and needle in winner.raw and exists(state, domain, subject):
                 spec = winner.body()

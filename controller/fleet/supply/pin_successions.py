@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.trust import MERGE_CACHE_SIZE, policy_events_on_path
+from controller.fleet.supply.trust import MERGE_CACHE_SIZE, get_policy_events_on_path
 from souverix.internal.v1 import event_pb2
 from souverix.trust.documents import message_digest
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES
@@ -15,7 +15,7 @@ from souverix.v1.node_verification_pb2 import PinSuccessions
 
 def collect_pin_successions(state_view: StateView, domain: str) -> tuple[PinSuccessions, bytes]:
     """Returns the pin successions of a domain and its ancestors, and their digest. Do not modify the cached result."""
-    return _merge_successions(policy_events_on_path(state_view, domain))
+    return _merge_successions(get_policy_events_on_path(state_view, domain))
 
 
 @lru_cache(MERGE_CACHE_SIZE)

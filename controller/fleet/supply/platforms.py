@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.hardware import effective_hardware
+from controller.fleet.supply.hardware import get_effective_hardware
 from federation.events.aspects import INVENTORY, NODE_SPEC
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
@@ -17,7 +17,7 @@ def read_node_platform(state_view: StateView, domain: str, subject: str) -> rele
     spec = NODE_SPEC.read(state_view, domain, subject) or NODE_SPEC.message()
     return release_pb2.Platform(
         architecture=oci_architecture(inventory.architecture),
-        hardware_model=effective_hardware(spec, inventory).model,
+        hardware_model=get_effective_hardware(spec, inventory).model,
     )
 
 
@@ -51,7 +51,7 @@ def select_sbom(
     return content.sbom if content.HasField("sbom") else spec.sbom
 
 
-def required_payloads(content: release_pb2.PlatformContent) -> list[str]:
+def get_required_payloads(content: release_pb2.PlatformContent) -> list[str]:
     """Returns the digests of all payloads that a node needs to install `content`."""
     return [payload.digest for payload in content.payloads] or [content.digest]
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from controller.fleet.state_view import StateView, committed_state, exists, resource_name
+from controller.fleet.state_view import StateView, committed_state, exists, get_resource_name
 from federation.events.aspects import ARTIFACT, RELEASE_CLAIM
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -55,7 +55,7 @@ class DeclaredArtifact(NamedTuple):
     @property
     def name(self) -> str:
         """The resource name."""
-        return resource_name(self.claim.domain, self.subject)
+        return get_resource_name(self.claim.domain, self.subject)
 
 
 def claim_subject(component: str, version: str) -> str:
@@ -90,7 +90,7 @@ class ReleaseIndex:
 
     def path(self, domain: str) -> tuple[str, ...]:
         """Returns the domains from the root down to `domain`."""
-        return tuple(committed_state(self._state_view).authority.path_of(domain) or (domain,))
+        return tuple(committed_state(self._state_view).authority.get_path(domain) or (domain,))
 
     def claim(self, domain: str, version: str, component: str) -> VersionClaim | None:
         """Returns the claim that binds a version to a digest in `domain`.
@@ -103,7 +103,8 @@ class ReleaseIndex:
                 if matches_version(claim, version, component):
                     return claim
             if any(
-                artifact.exists for artifact in self._matching_artifacts(owner, version, component)
+                artifact.exists
+                for artifact in self._iter_matching_artifacts(owner, version, component)
             ):
                 return None
         return None
@@ -117,7 +118,7 @@ class ReleaseIndex:
     ) -> Iterator[DeclaredArtifact]:
         """Yields a version's artifacts from the root down to `domain`, including deleted artifacts."""
         for owner in self.path(domain):
-            yield from self._matching_artifacts(owner, version, component)
+            yield from self._iter_matching_artifacts(owner, version, component)
 
     def artifacts(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
         """Yields a version's existing artifacts that agree with the winning claim, from the root down."""
@@ -144,7 +145,7 @@ class ReleaseIndex:
                 if artifact.exists and artifact.claim.component == component
                 if (reason := artifact.write.body().irreversible_reason)
                 and not self.claim_conflict_reason(artifact.claim)
-                for alias in _version_aliases(artifact.claim)
+                for alias in _get_version_aliases(artifact.claim)
             }
         return self._irreversible_cache[domain, component]
 
@@ -203,7 +204,7 @@ class ReleaseIndex:
                     return "" if claim.version == spec.version else claim.version
         return ""
 
-    def _matching_artifacts(
+    def _iter_matching_artifacts(
         self, domain: str, version: str, component: str
     ) -> Iterator[DeclaredArtifact]:
         for artifact in self._load_artifacts(domain).get(version, ()):
@@ -217,7 +218,7 @@ class ReleaseIndex:
         if domain not in self._artifacts:
             by_version = self._artifacts[domain] = {}
             for subject in sorted(
-                committed_state(self._state_view).subjects_of(domain, "artifacts")
+                committed_state(self._state_view).iter_subjects(domain, "artifacts")
             ):
                 if (write := self._state_view.winner(Key(domain, subject, ARTIFACT))) is not None:
                     kind, *identity = _decode_artifact_identity(write.raw)
@@ -226,7 +227,7 @@ class ReleaseIndex:
                         exists(self._state_view, domain, subject),
                     )
                     artifact = DeclaredArtifact(claim, subject, write, kind, is_present)
-                    for alias in _version_aliases(claim):
+                    for alias in _get_version_aliases(claim):
                         by_version.setdefault(alias, []).append(artifact)
         return self._artifacts[domain]
 
@@ -239,7 +240,7 @@ class ReleaseIndex:
             state = committed_state(self._state_view)
             keys = (
                 Key(domain, subject, RELEASE_CLAIM)
-                for subject in state.subjects_of(domain, "releases")
+                for subject in state.iter_subjects(domain, "releases")
             )
             # A claim by the master-of-record takes precedence over a claim written on its behalf.
             ranked_claims = sorted(
@@ -251,12 +252,12 @@ class ReleaseIndex:
             for _, _, (component, version, digest, contents) in ranked_claims:
                 claim = VersionClaim(domain, component, version, digest)
                 self._content_digests[claim] = contents
-                for alias in ("", *_version_aliases(claim)):
+                for alias in ("", *_get_version_aliases(claim)):
                     by_version.setdefault(alias, []).append(claim)
         return self._claims[domain]
 
 
-def _version_aliases(claim: VersionClaim) -> tuple[str, str]:
+def _get_version_aliases(claim: VersionClaim) -> tuple[str, str]:
     return claim.version, f"{claim.component}-{claim.version}"
 
 

@@ -80,12 +80,12 @@ class SupplyTrust:
 
 def effective_policy(state_view: StateView, domain: str) -> artifact_pb2.SupplyPolicySpec:
     """Returns a domain's merged supply policy. The result is cached, so callers must not modify it."""
-    return _merge_policies(policy_events_on_path(state_view, domain))
+    return _merge_policies(get_policy_events_on_path(state_view, domain))
 
 
-def policy_events_on_path(state_view: StateView, domain: str) -> tuple[bytes, ...]:
+def get_policy_events_on_path(state_view: StateView, domain: str) -> tuple[bytes, ...]:
     """Returns the encoded supply policy events of a domain and its ancestors, from the root down."""
-    path = committed_state(state_view).authority.path_of(domain) or (domain,)
+    path = committed_state(state_view).authority.get_path(domain) or (domain,)
     winners = (
         state_view.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
     )

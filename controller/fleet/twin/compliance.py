@@ -11,11 +11,11 @@ from google.protobuf.struct_pb2 import Struct
 from controller.fleet.configuration_drift import (
     FieldDifference,
     Path,
-    configuration_hash,
+    compute_configuration_hash,
     flatten_document,
     format_path,
 )
-from controller.fleet.desired.effective import EffectiveState, GovernedField, policy_to_follow
+from controller.fleet.desired.effective import EffectiveState, GovernedField, get_policy_to_follow
 from controller.fleet.desired.sources import contributions_by_key
 from controller.fleet.drift_waivers import CONFIGURATION_FIELD, MEASURED_FIELD, VERSION_FIELD
 from controller.fleet.supply.config_files import FILES_FIELD
@@ -74,7 +74,7 @@ def find_drift_sources(
             case drift_pb2.ValueDrift(policy=policy):
                 return {policy}
             case drift_pb2.PolicyDrift():
-                expected_policy = policy_to_follow(effective)
+                expected_policy = get_policy_to_follow(effective)
                 return {expected_policy.name} if expected_policy else set()
             case FieldDifference(path=path) if path in by_key(difference.governed):
                 return {by_key(difference.governed)[path].source}
@@ -118,7 +118,7 @@ class ComplianceChecker:
             state = drift_pb2.COMPLIANCE_STATE_VIOLATING
             return Compliance(state, policies, checked_count, len(severities), max(severities))
         if checked_count < len(rules) or (
-            effective.desired.policy and not policy_to_follow(effective)
+            effective.desired.policy and not get_policy_to_follow(effective)
         ):
             return Compliance(drift_pb2.COMPLIANCE_STATE_UNKNOWN, policies)
         if not rules:
@@ -156,7 +156,7 @@ class ComplianceChecker:
             yield from ((f"{name}.{key}", is_known) for key in keys.values())
 
     def _document_paths(self, document: Struct) -> dict[Path, str]:
-        digest = configuration_hash(document)
+        digest = compute_configuration_hash(document)
         if digest not in self._names_by_hash:
             self._names_by_hash[digest] = {
                 path: format_path(path) for path in flatten_document(document)

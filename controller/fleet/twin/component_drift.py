@@ -12,7 +12,7 @@ from controller.fleet.configuration_drift import (
     FieldDifference,
     Leaf,
     compare_fields,
-    configuration_hash,
+    compute_configuration_hash,
     flatten_document,
 )
 from controller.fleet.desired.effective import GovernedField
@@ -124,7 +124,7 @@ class ComponentComparison:
         self, spec: node_pb2.ComponentSpec, state: node_pb2.ComponentState
     ) -> None:
         field = self._add_field(CONFIGURATION_FIELD, state)
-        desired_hash = configuration_hash(spec.configuration)
+        desired_hash = compute_configuration_hash(spec.configuration)
         if state.config_hash == desired_hash:
             return
         # The agent omits documents if its report would be too large.

@@ -6,7 +6,7 @@ known state, along with the time at which the controller became unreachable.
 
 from __future__ import annotations
 
-from controller.fleet.connectivity.schedule import node_schedule
+from controller.fleet.connectivity.schedule import get_node_schedule
 from controller.fleet.connectivity.table import LinkMeasurements
 from controller.fleet.state_view import StateView, Winners, set_duration, set_time
 from controller.fleet.twin.freshness import Freshness
@@ -50,7 +50,7 @@ def synced_ms(until_ms: int, domain: str, freshness: Freshness) -> int:
     return min(until_ms, freshness.now_ms)
 
 
-def reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshness) -> int:
+def get_reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshness) -> int:
     """Returns the time up to which this controller knows a node's state, in milliseconds since the epoch.
 
     `node.connectivity` must already be populated. `report_ms` is the effective time of the node's last report.
@@ -63,7 +63,7 @@ def reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshness)
     return synced_ms(unchanged_until_ms(link, report_ms), node.domain, freshness)
 
 
-def current_node_mode(
+def get_current_node_mode(
     state_view: StateView, domain: str, subject: str, freshness: Freshness
 ) -> connectivity_pb2.ConnectivityMode:
     """Returns a node's current connectivity mode.
@@ -190,7 +190,7 @@ def fill_current_mode(node: node_pb2.Node, freshness: Freshness) -> LinkMeasurem
     If the node's domain is unreachable, moves the recorded link state to `last_known` and returns None.
     """
     connectivity = node.connectivity
-    schedule = node_schedule(connectivity.link)
+    schedule = get_node_schedule(connectivity.link)
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
         connectivity.last_known.CopyFrom(connectivity.link)
@@ -202,7 +202,7 @@ def fill_current_mode(node: node_pb2.Node, freshness: Freshness) -> LinkMeasurem
         if (next_sync_ms := freshness.next_sync_ms(node.domain)) is not None:
             set_time(connectivity.next_sync_time, next_sync_ms)
         return None
-    measurements = freshness.link_measurements(node.id)
+    measurements = freshness.get_link_measurements(node.id)
     if measurements is not None and measurements.last_seen_s is not None:
         set_time(connectivity.last_seen_time, freshness.wall_ms(measurements.last_seen_s))
     if schedule is not None and not (measurements and measurements.linked):
@@ -222,7 +222,7 @@ def _fill_sync_debt(
     """Populates the sync debt: the last sync time, the backlog size and the estimated replay duration."""
     debt, now_ms, mode = connectivity.sync_debt, freshness.now_ms, link.mode
     set_time(debt.as_of_time, freshness.known_ms)
-    backlog = recorded_backlog(link) if measurements is None else measurements.backlog
+    backlog = get_recorded_backlog(link) if measurements is None else measurements.backlog
     in_sync = mode in _LINKED_MODES and not backlog
     synced_ms = _last_sync_ms(link, measurements, as_of_ms, freshness, in_sync=in_sync)
     if synced_ms is not None:
@@ -262,7 +262,7 @@ def _last_sync_ms(
     return None
 
 
-def recorded_backlog(link: connectivity_pb2.LinkState) -> int:
+def get_recorded_backlog(link: connectivity_pb2.LinkState) -> int:
     """Returns the number of messages queued on a node, according to its recorded link state.
 
     Returns 0 for a LIVE node, which drains its backlog right after connecting without updating the record.

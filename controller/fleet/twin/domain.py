@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.fleet.domain_rules import (
-    domain_requiring_hardware_keys,
     effective_drift_correction,
-    effective_quarantine_rules,
     find_approval_domain,
+    find_domain_requiring_hardware_keys,
+    get_effective_quarantine_rules,
 )
 from controller.fleet.node_flags import IS_HOME, may_have_flags
 from controller.fleet.state_view import (
     StateView,
     committed_state,
     compute_resource_etag,
-    effective_time,
     find_conflicted_aspects,
     get_authority_table,
+    get_effective_time,
+    get_siblings_by_key,
     is_retired,
     is_unconfirmed,
     set_time,
-    siblings_by_key,
 )
 from controller.fleet.twin.connectivity import controller_mode
 from controller.fleet.twin.freshness import Freshness
@@ -42,14 +42,14 @@ ETAG_ASPECTS = (DOMAIN_SPEC, EXISTENCE)
 DOMAIN_ASPECTS = (*ETAG_ASPECTS, AUTHORITY)
 
 
-def domain_etag(state_view: StateView, domain: str) -> str:
+def compute_domain_etag(state_view: StateView, domain: str) -> str:
     """Returns a domain's etag, which changes whenever its spec or existence is written."""
     return compute_resource_etag(
-        state_view, siblings_by_key(state_view, domain, f"domains/{domain}", ETAG_ASPECTS)
+        state_view, get_siblings_by_key(state_view, domain, f"domains/{domain}", ETAG_ASPECTS)
     )
 
 
-def authority_etag(state_view: StateView, domain: str) -> str:
+def compute_authority_etag(state_view: StateView, domain: str) -> str:
     """Returns an etag that changes with every authority record of a domain. The root's initial record is its
     genesis.
     """
@@ -77,7 +77,7 @@ def is_known_domain(state_view: StateView, domain: str) -> bool:
 
 def tree_sort_key(state: FederationState, domain: str) -> str:
     """Returns a sort key that puts parents before their children."""
-    return "\0".join(state.authority.path_of(domain) or (domain,))
+    return "\0".join(state.authority.get_path(domain) or (domain,))
 
 
 def check_domain(state_view: StateView, domain: str) -> None:
@@ -102,19 +102,19 @@ def nodes_in(state_view: StateView, domain: str) -> Iterator[LocatedNode]:
     """
     state = committed_state(state_view)
     reader: StateView = StateScan(state) if state_view is state else state_view
-    for subject in state.subjects_of(domain, "nodes"):
+    for subject in state.iter_subjects(domain, "nodes"):
         if not may_have_flags(state, domain, subject, IS_HOME):
             continue
         located_node = find_node(reader, subject, within=domain)
-        if located_node is not None and located_node.home.domain == domain:
+        if located_node is not None and located_node.placement.domain == domain:
             yield located_node
 
 
-def live_subtree(state_view: StateView, domain: str) -> list[str]:
+def get_live_subtree(state_view: StateView, domain: str) -> list[str]:
     """Returns the domains in a subtree that have not been deleted, parents first."""
     return [
         descendant
-        for descendant in committed_state(state_view).authority.subtree_of(domain)
+        for descendant in committed_state(state_view).authority.list_subtree(domain)
         if is_known_domain(state_view, descendant)
     ]
 
@@ -122,26 +122,26 @@ def live_subtree(state_view: StateView, domain: str) -> list[str]:
 def compose_domain(state_view: StateView, domain: str, freshness: Freshness) -> domain_pb2.Domain:
     """Builds a `Domain` resource without its node aggregates."""
     table, subject = get_authority_table(state_view), f"domains/{domain}"
-    record = authority_key(domain).read(state_view) or table.record_of(domain)
+    record = authority_key(domain).read(state_view) or table.get_record(domain)
     resource = domain_pb2.Domain(
         name=subject,
         id=domain,
-        etag=domain_etag(state_view, domain),
+        etag=compute_domain_etag(state_view, domain),
         parent=record.parent if record is not None else "",
-        path=table.path_of(domain),
+        path=table.get_path(domain),
         conflicted_aspects=find_conflicted_aspects(
-            state_view, siblings_by_key(state_view, domain, subject, DOMAIN_ASPECTS)
+            state_view, get_siblings_by_key(state_view, domain, subject, DOMAIN_ASPECTS)
         ),
         as_of_time=freshness.as_of(domain),
         effective_drift_correction=effective_drift_correction(state_view, domain),
-        effective_quarantine=effective_quarantine_rules(state_view, domain),
-        hardware_keys_domain=domain_requiring_hardware_keys(state_view, domain),
+        effective_quarantine=get_effective_quarantine_rules(state_view, domain),
+        hardware_keys_domain=find_domain_requiring_hardware_keys(state_view, domain),
         approval_domain=find_approval_domain(state_view, domain),
     )
     if record is not None:
         resource.authority.record.CopyFrom(record)
-        resource.authority.term_path.extend(table.term_of(domain))
-        resource.authority.etag = authority_etag(state_view, domain)
+        resource.authority.term_path.extend(table.get_term(domain))
+        resource.authority.etag = compute_authority_etag(state_view, domain)
     retirements = (retirement_key(ancestor).read(state_view) for ancestor in resource.path)
     if (retirement := next(filter(None, retirements), None)) is not None:
         resource.retirement.CopyFrom(retirement)
@@ -152,7 +152,7 @@ def compose_domain(state_view: StateView, domain: str, freshness: Freshness) -> 
     if spec is not None:
         resource.spec.CopyFrom(spec.body())
         resource.effective_conflict_strategy = effective_conflict_strategy(resource.spec)
-        resource.update_time.CopyFrom(effective_time(state_view, spec_key, spec))
+        resource.update_time.CopyFrom(get_effective_time(state_view, spec_key, spec))
         resource.unconfirmed = is_unconfirmed(state_view, domain, spec)
     existence = EXISTENCE.read(state_view, domain, subject)
     if existence is not None and existence.HasField("time"):

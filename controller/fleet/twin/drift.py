@@ -24,7 +24,7 @@ from controller.fleet.desired.effective import (
     EffectiveState,
     GovernedField,
     PolicyAtRevision,
-    policy_to_follow,
+    get_policy_to_follow,
 )
 from controller.fleet.drift_waivers import (
     MEASURED_FIELD,
@@ -32,7 +32,13 @@ from controller.fleet.drift_waivers import (
     VERSION_FIELD,
     Waivers,
 )
-from controller.fleet.state_view import StateView, effective_ms, set_duration, set_time, timestamp
+from controller.fleet.state_view import (
+    StateView,
+    get_effective_ms,
+    set_duration,
+    set_time,
+    timestamp,
+)
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker, is_policy
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
@@ -112,7 +118,7 @@ class NodeDrift:
     @property
     def severity(self) -> drift_pb2.DriftSeverity:
         """The highest severity among the differences from the node's assigned spec."""
-        return _highest_severity(difference.severity for difference in self.assigned_objects)
+        return _find_highest_severity(difference.severity for difference in self.assigned_objects)
 
     def to_message(self, *, details: bool, until_ms: int | None = None) -> drift_pb2.Drift:
         """Builds the `Drift` API message.
@@ -153,7 +159,7 @@ class NodeDrift:
         if differences:
             config = drift.config_drift
             config.objects = len(differences)
-            config.severity = _highest_severity(detail.severity for _, detail in differences)
+            config.severity = _find_highest_severity(detail.severity for _, detail in differences)
             config.details.extend(difference_message(*pair) for pair in differences[:MAX_DETAILS])
             config.last_sync_time.CopyFrom(drift.last_sync_time)
             config.stale_by.CopyFrom(drift.stale_by)
@@ -197,7 +203,7 @@ class DriftAnalyzer:
         """Computes a node's drift."""
         state_view, domain, subject = (
             self._state_view,
-            located_node.home.domain,
+            located_node.placement.domain,
             located_node.subject,
         )
         node = self.assignments(domain).read_node(subject)
@@ -215,12 +221,12 @@ class DriftAnalyzer:
         )
 
         components = compare(_applicable_components(desired, actual))
-        policy = self._policy_to_follow(desired, actual)
+        policy = self._build_policy_to_follow(desired, actual)
         differences = components.differences + _compare_policy(policy, actual)
         if differences and (rendered.guarded or node.outdated_policies()):
             assigned_differences = compare(rendered.components).differences
             assigned_differences += _compare_policy(
-                self._policy_to_follow(node.effective, actual), actual
+                self._build_policy_to_follow(node.effective, actual), actual
             )
             assigned_fields = {item.field for item in assigned_differences}
             differences = [
@@ -252,7 +258,7 @@ class DriftAnalyzer:
         }
         return NodeDrift(
             self.now_ms,
-            None if report is None else effective_ms(state_view, key, report),
+            None if report is None else get_effective_ms(state_view, key, report),
             tuple(unwaived_differences),
             tuple(waived_differences),
             tuple(unknown),
@@ -291,11 +297,11 @@ class DriftAnalyzer:
             violations.append(DriftObject(f"{MEASURED_FIELD}.{name}", value, drift))
         return violations, next_violation_ms
 
-    def _policy_to_follow(
+    def _build_policy_to_follow(
         self, effective: EffectiveState, actual: node_pb2.ActualState
     ) -> drift_pb2.PolicyDrift:
         """Builds a `PolicyDrift` message with the node's expected policy and its reported policy."""
-        nearest_policy = policy_to_follow(effective)
+        nearest_policy = get_policy_to_follow(effective)
         drift = drift_pb2.PolicyDrift(
             actual_version=actual.policy_version, actual_policy=actual.policy
         )
@@ -328,7 +334,9 @@ def _violations(
     return differences if is_overdue else due_differences
 
 
-def _highest_severity(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeverity:
+def _find_highest_severity(
+    severities: Iterable[drift_pb2.DriftSeverity],
+) -> drift_pb2.DriftSeverity:
     return max(severities, default=drift_pb2.DRIFT_SEVERITY_UNSPECIFIED)
 
 

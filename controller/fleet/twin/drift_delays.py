@@ -11,7 +11,7 @@ from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.desired.change_rules import check_change_allowed, check_levels
 from controller.fleet.revisions.history import Revision
-from controller.fleet.rollouts.gates import revision_constraints, why_release_changed
+from controller.fleet.rollouts.gates import get_revision_constraints, why_release_changed
 from controller.fleet.twin.compliance import find_drift_sources
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
@@ -21,13 +21,13 @@ from souverix.v1.drift_pb2 import DriftDelay
 
 def explain_delays(drift: NodeDrift) -> list[DriftDelay]:
     """Returns the reasons why desired changes have not been rolled out to a node yet."""
-    delays = [*_assignment_delays(drift), *_approval_delays(drift.node)]
+    delays = [*_iter_assignment_delays(drift), *_iter_approval_delays(drift.node)]
     for delay in delays:
         del delay.fields[MAX_DETAILS:]
     return delays
 
 
-def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
+def _iter_assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
     node, unassigned_drift = drift.node, [item for item in drift.objects if not item.is_assigned]
     if blocker := node.blocker:
         fields = [item.field for item in unassigned_drift]
@@ -85,9 +85,9 @@ def _explain_policy_lag(
         return drift_pb2.DELAY_REASON_APPROVAL, "awaits approval"
     if revision.is_paused or why_release_changed(state_view, revision):
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
-    blocker = node.why_blocked(policy, revision.id)
+    blocker = node.explain_blocked_update(policy, revision.id)
     if not blocker:
-        levels = revision_constraints(state_view, revision, domain)
+        levels = get_revision_constraints(state_view, revision, domain)
         if revision.emergency is not None:
             verdict = check_levels(levels, now_ms)
         else:
@@ -100,7 +100,7 @@ def _explain_policy_lag(
     return drift_pb2.DELAY_REASON_ROLLOUT, "has not been rolled out to this node yet"
 
 
-def _approval_delays(node: AssignedNode) -> Iterator[DriftDelay]:
+def _iter_approval_delays(node: AssignedNode) -> Iterator[DriftDelay]:
     for policy, history in node.assignments.histories.items():
         latest = history.latest
         if (

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.twin.value_limits import check_value_limits
 from federation.errors import InvalidWrite
 from federation.events.identifiers import is_valid_id
@@ -46,7 +46,7 @@ MAX_TEXT_BYTES = 1024
 ID_RULE = "1 to 63 lowercase letters, digits or '-', not starting or ending with '-'"
 
 
-def _invalid_field(field: str, detail: str) -> InvalidWrite:
+def _build_invalid_field(field: str, detail: str) -> InvalidWrite:
     """Builds the error for an invalid field."""
     return InvalidWrite(f"{field} {detail}", field=field)
 
@@ -55,7 +55,7 @@ def check_id(value: str, field: str) -> str:
     """Returns `value` if it is a valid ID, and raises `InvalidWrite` otherwise."""
     if not is_valid_id(value):
         problem = f"{value[:80]!r} is not a valid ID" if value else "is required"
-        raise _invalid_field(field, f"{problem}: {ID_RULE}")
+        raise _build_invalid_field(field, f"{problem}: {ID_RULE}")
     return value
 
 
@@ -72,14 +72,16 @@ def parse_resource_id(name: str, collection: str, field: str = "name") -> str:
     """Extracts the ID from a resource name such as "nodes/{id}". Raises `InvalidWrite` if the name is malformed."""
     kind, _, resource_id = name.partition("/")
     if kind != collection or not is_valid_id(resource_id):
-        raise _invalid_field(field, f'{name[:160]!r} is not of the form "{collection}/{{id}}"')
+        raise _build_invalid_field(
+            field, f'{name[:160]!r} is not of the form "{collection}/{{id}}"'
+        )
     return resource_id
 
 
 def check_text(value: str, field: str, limit: int = MAX_TEXT_BYTES) -> None:
     """Raises `InvalidWrite` if a string is longer than `limit` bytes."""
     if len(value) * 4 > limit and len(value.encode()) > limit:
-        raise _invalid_field(field, f"is longer than {limit} bytes")
+        raise _build_invalid_field(field, f"is longer than {limit} bytes")
 
 
 def check_node_spec(spec: node_pb2.NodeSpec, field: str = "spec") -> None:
@@ -105,7 +107,7 @@ def check_domain_spec(spec: domain_pb2.DomainSpec) -> None:
             _check_quarantine_after(getattr(rules, name), f"spec.quarantine.{name}")
     _check_constraints(spec.constraints, "spec")
     if len(spec.freezes) > MAX_FREEZES:
-        raise _invalid_field(
+        raise _build_invalid_field(
             "spec.freezes", f"has more than {MAX_FREEZES} freezes; remove past freezes"
         )
     for index, freeze in enumerate(spec.freezes):
@@ -115,14 +117,14 @@ def check_domain_spec(spec: domain_pb2.DomainSpec) -> None:
 
 def _check_child_limits(spec: domain_pb2.DomainSpec) -> None:
     if len(spec.child_limits) > MAX_CHILD_LIMITS:
-        raise _invalid_field("spec.child_limits", f"has more than {MAX_CHILD_LIMITS} limits")
+        raise _build_invalid_field("spec.child_limits", f"has more than {MAX_CHILD_LIMITS} limits")
     seen_domains = set()
     for index, limit in enumerate(spec.child_limits):
         field = f"spec.child_limits[{index}]"
         if limit.domain:
             check_id(limit.domain, f"{field}.domain")
         if limit.domain in seen_domains:
-            raise _invalid_field(
+            raise _build_invalid_field(
                 f"{field}.domain", f"duplicates the limit for {limit.domain or 'every child'}"
             )
         seen_domains.add(limit.domain)
@@ -131,15 +133,15 @@ def _check_child_limits(spec: domain_pb2.DomainSpec) -> None:
 def _check_freeze(freeze: domain_pb2.ChangeFreeze, field: str) -> None:
     check_text(freeze.reason, f"{field}.reason")
     if not freeze.reason:
-        raise _invalid_field(f"{field}.reason", "is required")
+        raise _build_invalid_field(f"{field}.reason", "is required")
     if freeze.end_time.ToMilliseconds() <= freeze.start_time.ToMilliseconds():
-        raise _invalid_field(f"{field}.end_time", "must be after start_time")
+        raise _build_invalid_field(f"{field}.end_time", "must be after start_time")
 
 
 def _check_quarantine_after(duration: Duration, field: str) -> None:
     if not 0 < duration.seconds + duration.nanos / 1e9 <= MAX_QUARANTINE_AFTER_S:
         max_days = MAX_QUARANTINE_AFTER_S // 86_400
-        raise _invalid_field(field, f"must be positive and at most {max_days} days")
+        raise _build_invalid_field(field, f"must be positive and at most {max_days} days")
 
 
 def check_desired_state(desired: node_pb2.DesiredState, field: str = "desired_state") -> None:
@@ -149,7 +151,7 @@ def check_desired_state(desired: node_pb2.DesiredState, field: str = "desired_st
         check_id(desired.policy, f"{field}.policy")
     if desired.target_version:
         detail = f"is read-only; set {field}.components.NAME.target_version instead"
-        raise _invalid_field(f"{field}.target_version", detail)
+        raise _build_invalid_field(f"{field}.target_version", detail)
     if desired.HasField("constraints"):
         _check_constraints(desired.constraints, field)
     check_components(desired.components, f"{field}.components")
@@ -172,25 +174,25 @@ def check_policy_spec(spec: policy_pb2.PolicySpec) -> None:
 def check_components(components: Mapping[str, node_pb2.ComponentSpec], field: str) -> None:
     """Validates component specs. Raises `InvalidWrite` for the first invalid field."""
     if len(components) > MAX_COMPONENTS:
-        raise _invalid_field(field, f"has more than {MAX_COMPONENTS} components")
+        raise _build_invalid_field(field, f"has more than {MAX_COMPONENTS} components")
     for name, spec in components.items():
         if not _COMPONENT_NAME.fullmatch(name):
             rule = "1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
-            raise _invalid_field(
+            raise _build_invalid_field(
                 field, f"contains invalid component name {name[:80]!r}: expected {rule}"
             )
         if not (spec.target_version or spec.updater or spec.HasField("configuration")):
             detail = "is empty: set target_version, configuration or updater, or omit the component"
-            raise _invalid_field(f"{field}.{name}", detail)
+            raise _build_invalid_field(f"{field}.{name}", detail)
         if spec.updater not in ("", *UPDATERS, *REMOVALS):
             detail = f"must be one of {', '.join((*UPDATERS, *REMOVALS))}"
-            raise _invalid_field(f"{field}.{name}.updater", detail)
+            raise _build_invalid_field(f"{field}.{name}.updater", detail)
         check_text(spec.target_version, f"{field}.{name}.target_version", MAX_WORD_BYTES)
-        configuration_hash(spec.configuration)
+        compute_configuration_hash(spec.configuration)
 
 
 def _check_drift_rules(rules: drift_pb2.DriftRules) -> None:
-    configuration_hash(rules.defaults)
+    compute_configuration_hash(rules.defaults)
     valid_severities = drift_pb2.DriftSeverity.values()
     for field, severity in rules.severities.items():
         if severity == drift_pb2.DRIFT_SEVERITY_UNSPECIFIED or severity not in valid_severities:
@@ -204,7 +206,7 @@ def _check_drift_rules(rules: drift_pb2.DriftRules) -> None:
 def _check_constraints(constraints: node_pb2.Constraints, field: str) -> None:
     window = constraints.maintenance_window
     if window and parse_windows(window) is None:
-        raise _invalid_field(
+        raise _build_invalid_field(
             f"{field}.constraints.maintenance_window",
             f'{window[:80]!r} is invalid; use a format such as "Sun 02:00-04:00, Mon-Fri 01:00-05:00 '
             'Europe/Berlin"',
@@ -212,7 +214,7 @@ def _check_constraints(constraints: node_pb2.Constraints, field: str) -> None:
     battery = constraints.min_battery_pct
     if battery > 100:
         detail = f"must be a percentage from 0 to 100, got {battery}"
-        raise _invalid_field(f"{field}.constraints.min_battery_pct", detail)
+        raise _build_invalid_field(f"{field}.constraints.min_battery_pct", detail)
 
 
 def check_size(value: Message, field: str) -> None:
@@ -220,7 +222,7 @@ def check_size(value: Message, field: str) -> None:
     size = value.ByteSize()
     if size > MAX_VALUE_BYTES:
         limit_text = f"limit {MAX_VALUE_BYTES}"
-        raise _invalid_field(
+        raise _build_invalid_field(
             field,
             f"is too large ({size} bytes, {limit_text}); store large data separately and reference it "
             "by digest",
@@ -244,7 +246,7 @@ def check_relationship(spec: graph_pb2.RelationshipSpec) -> None:
         )
     if not graph_pb2.EDGE_TYPE_SIGNALING <= spec.type <= graph_pb2.EDGE_TYPE_MEMBER:
         type_names = ", ".join(graph_pb2.EdgeType.keys()[1 : graph_pb2.EDGE_TYPE_MEMBER + 1])
-        raise _invalid_field("spec.type", f"must be one of {type_names}")
+        raise _build_invalid_field("spec.type", f"must be one of {type_names}")
     if spec.type == graph_pb2.EDGE_TYPE_MEMBER and not spec.to_domain:
         raise InvalidWrite(
             "the target of a MEMBER relationship must be a domain", field="spec.to_domain"
@@ -255,21 +257,21 @@ def check_relationship(spec: graph_pb2.RelationshipSpec) -> None:
 
 def _check_tags(tags: Sequence[str], field: str) -> None:
     if len(tags) > MAX_TAGS:
-        raise _invalid_field(f"{field}.tags", f"has more than {MAX_TAGS} tags")
+        raise _build_invalid_field(f"{field}.tags", f"has more than {MAX_TAGS} tags")
     for index, tag in enumerate(tags):
         if not tag or len(tag.encode()) > MAX_WORD_BYTES:
             detail = f"is empty or longer than {MAX_WORD_BYTES} bytes"
-            raise _invalid_field(f"{field}.tags[{index}]", detail)
+            raise _build_invalid_field(f"{field}.tags[{index}]", detail)
 
 
 def check_labels(labels: Mapping[str, str], field: str) -> None:
     """Validates the labels of the message at path `field`. Raises `InvalidWrite` if they exceed a limit."""
     field = f"{field}.labels"
     if len(labels) > MAX_LABELS:
-        raise _invalid_field(field, f"has more than {MAX_LABELS} labels")
+        raise _build_invalid_field(field, f"has more than {MAX_LABELS} labels")
     for name, value in labels.items():
         if not name or len(name.encode()) > MAX_WORD_BYTES:
-            raise _invalid_field(
+            raise _build_invalid_field(
                 field, f"has a name that is empty or longer than {MAX_WORD_BYTES} bytes"
             )
         if len(value.encode()) > MAX_LABEL_VALUE_BYTES:

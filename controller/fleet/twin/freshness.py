@@ -32,11 +32,11 @@ from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasureme
 from controller.fleet.state_view import StateView, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
+    get_recorded_down_since_ms,
     hops_between,
     is_continuous_link,
     is_manual,
     parse_link_schedule,
-    recorded_down_since_ms,
     recorded_link,
 )
 from federation.events.clock import hlc_to_ms
@@ -135,7 +135,7 @@ class Freshness:
             return time_ms
         return min(time_ms, self.as_of_ms(domain) or time_ms)
 
-    def oldest_as_of(self, domains: Iterable[str]) -> Timestamp | None:
+    def find_oldest_as_of_time(self, domains: Iterable[str]) -> Timestamp | None:
         """Returns the oldest as-of time among `domains`, or None if any of them has no as-of time."""
         domain_ids, oldest_ms = list(domains), self.known_ms
         if not domain_ids:
@@ -175,7 +175,7 @@ class Freshness:
 
         Unlike `unreachable_since_ms`, the result changes only with a sync session or a commit, never with time alone.
         """
-        return any(self.link_down_since_ms(hop) is not None for hop in self._hops_to(domain))
+        return any(self.get_link_down_since_ms(hop) is not None for hop in self._hops_to(domain))
 
     def explain_unreachable(self, domains: Sequence[str]) -> list[str]:
         """Returns a human-readable explanation for each unreachable domain."""
@@ -192,7 +192,7 @@ class Freshness:
         down_hops = [
             hop
             for position, hop in enumerate(hops, 1)
-            if self.link_down_since_ms(hop, hops[position:]) is not None
+            if self.get_link_down_since_ms(hop, hops[position:]) is not None
         ]
         return bool(down_hops) and not any(
             is_continuous_link(self._state.authority, hop)
@@ -217,7 +217,7 @@ class Freshness:
         """Returns when the nearest scheduled link towards a domain next syncs, or None if there is no such link."""
         return next((schedule.next_ms for schedule in self.schedules(domain)), None)
 
-    def link_schedule(self, hop: Hop) -> Schedule | None:
+    def get_link_schedule(self, hop: Hop) -> Schedule | None:
         """Returns the recorded schedule of a link that is closed until its next periodic sync, otherwise None."""
         return parse_link_schedule(recorded_link(self._historical_state or self._state, hop))
 
@@ -241,7 +241,7 @@ class Freshness:
         has_link_data = self._live_view is not None or self._historical_state is not None
         return True if has_link_data and self._hops_to(domain) else None
 
-    def link_measurements(self, node: str) -> LinkMeasurements | None:
+    def get_link_measurements(self, node: str) -> LinkMeasurements | None:
         """Returns live measurements of a node's connection, or None if this replica does not track the node."""
         if self._live_view is None:
             return None
@@ -252,14 +252,14 @@ class Freshness:
         now_s = self._live_view.now_s if self._live_view is not None else monotonic_s
         return self.now_ms - max(0, int((now_s - monotonic_s) * 1000))
 
-    def link_down_since_ms(self, hop: Hop, remaining_hops: Sequence[Hop] = ()) -> int | None:
+    def get_link_down_since_ms(self, hop: Hop, remaining_hops: Sequence[Hop] = ()) -> int | None:
         """Returns when a link between two controllers went down, or None if it is up or has no record.
 
         A link that has not been in sync for long enough is treated as down. If `remaining_hops` lists further hops on
         the route, the result is when the link stopped providing information about the route's last controller.
         """
         if self._historical_state is not None:
-            return recorded_down_since_ms(self._historical_state, hop)
+            return get_recorded_down_since_ms(self._historical_state, hop)
         report_delay_s = self._report_delay_s(len(remaining_hops))
         if self._live_view is not None and hop.near == self._state.controller:
             in_sync_since_s = self._live_view.reach.in_sync_since_s(hop.far)
@@ -272,15 +272,15 @@ class Freshness:
             if in_sync_since_s is None and self._live_view.reach.link_up(hop.far):
                 # The session is still delivering the outage backlog, so arrival times do not indicate fresh data.
                 last_contact_ms = min(
-                    last_contact_ms, recorded_down_since_ms(self._state, hop) or last_contact_ms
+                    last_contact_ms, get_recorded_down_since_ms(self._state, hop) or last_contact_ms
                 )
-            if not remaining_hops and (schedule := self.link_schedule(hop)) is not None:
+            if not remaining_hops and (schedule := self.get_link_schedule(hop)) is not None:
                 last_contact_ms = max(last_contact_ms, min(schedule.last_ms, self.known_ms))
             return max(
-                last_contact_ms, self._known_until_ms(self._live_view, hop.far, report_delay_s)
+                last_contact_ms, self._get_known_until_ms(self._live_view, hop.far, report_delay_s)
             )
         up_before_ms = self.now_ms - int(report_delay_s * 1000)
-        since_ms = recorded_down_since_ms(self._state, hop, up_before_ms)
+        since_ms = get_recorded_down_since_ms(self._state, hop, up_before_ms)
         return max(since_ms or 0, self._manual_sync_as_of_ms(hop)) or since_ms
 
     def _is_closed_manual_link(self, hop: Hop) -> bool:
@@ -321,7 +321,7 @@ class Freshness:
         since_times_ms += [
             since_ms
             for position, hop in enumerate(hops, 1)
-            if (since_ms := self.link_down_since_ms(hop, hops[position:])) is not None
+            if (since_ms := self.get_link_down_since_ms(hop, hops[position:])) is not None
         ]
         return min(since_times_ms, default=None)
 
@@ -346,7 +346,9 @@ class Freshness:
         is_own = hop.near == self._state.controller
         return is_own and live_view is not None and not live_view.reach.link_up(hop.far)
 
-    def _known_until_ms(self, live_view: LiveView, controller: str, report_delay_s: float) -> int:
+    def _get_known_until_ms(
+        self, live_view: LiveView, controller: str, report_delay_s: float
+    ) -> int:
         """Returns the time up to which the next hop towards a controller has delivered all events, or 0 if it never
         has.
         """
@@ -384,12 +386,12 @@ class Freshness:
             return last_contact_ms
         report_delay_s = self._report_delay_s(len(hops) - 1)
         return max(
-            last_contact_ms, self._known_until_ms(self._live_view, hops[0].far, report_delay_s)
+            last_contact_ms, self._get_known_until_ms(self._live_view, hops[0].far, report_delay_s)
         )
 
     def _remote_domains(self, domains: Sequence[str]) -> list[str]:
         """Returns the domains that another controller serves, excluding retired domains."""
-        local_domains = self._state.authority.domains_represented_by(self._state.controller)
+        local_domains = self._state.authority.find_domains_represented_by(self._state.controller)
         if local_domains.issuperset(domains):
             return []
         return [

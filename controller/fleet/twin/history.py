@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 
-from controller.fleet.state_view import subject_domains
+from controller.fleet.state_view import get_subject_domains
 from controller.fleet.twin.updates import is_installation
 from federation.events.aspects import ATTESTATION, LOCAL_EVENT
 from federation.events.codec import Write
@@ -90,7 +90,7 @@ class Histories:
 
     def _iter_transitions(self, subject: str) -> Iterable[tuple[str, Write]]:
         """Yields (domain, write) for every known transition of a subject."""
-        for domain in subject_domains(self._state, subject):
+        for domain in get_subject_domains(self._state, subject):
             history_key = (domain, subject)
             saved_writes = self._load_saved(*history_key) if self._load_saved is not None else []
             stored_ids = {(write.origin, write.sequence, write.aspect) for write in saved_writes}

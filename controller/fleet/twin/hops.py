@@ -10,7 +10,7 @@ import math
 from typing import Final, NamedTuple
 
 from controller.fleet.connectivity.schedule import Schedule
-from controller.fleet.state_view import StateView, arrived_ms, effective_ms
+from controller.fleet.state_view import StateView, arrived_ms, get_effective_ms
 from federation.events.aspects import PEER_LINK
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
@@ -30,9 +30,9 @@ class Hop(NamedTuple):
     domain: str
 
 
-def controller_chain(table: AuthorityTable, domain: str) -> list[tuple[str, str]]:
+def get_controller_chain(table: AuthorityTable, domain: str) -> list[tuple[str, str]]:
     """Returns (domain, controller) for each domain from the root down to `domain` that has its own controller."""
-    records = map(table.record_of, table.path_of(domain) or ())
+    records = map(table.get_record, table.get_path(domain) or ())
     return [
         (record.domain, record.controller) for record in records if record and record.controller
     ]
@@ -43,7 +43,10 @@ def hops_between(table: AuthorityTable, own_domain: str, domain: str) -> list[Ho
 
     The list is empty if the domains share a controller or the route is unknown.
     """
-    own_chain, target_chain = controller_chain(table, own_domain), controller_chain(table, domain)
+    own_chain, target_chain = (
+        get_controller_chain(table, own_domain),
+        get_controller_chain(table, domain),
+    )
     common_length = 0
     for own_entry, target_entry in zip(own_chain, target_chain, strict=False):
         if own_entry != target_entry:
@@ -74,14 +77,14 @@ def is_manual(table: AuthorityTable, hop: Hop) -> bool:
     return record is not None and record.sync.mode == authority_pb2.SYNC_MODE_MANUAL
 
 
-def link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:
+def get_link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:
     """Returns the key under which the nearer controller records a hop's state."""
     return Key(hop.domain, f"controllers/{hop.far}", PEER_LINK)
 
 
 def recorded_link(state_view: StateView, hop: Hop) -> facts_pb2.PeerLink:
     """Returns the nearer controller's record of a hop, or an empty message if there is none."""
-    write = state_view.winner(link_key(hop))
+    write = state_view.winner(get_link_key(hop))
     if write is None or write.origin.controller != hop.near:
         return facts_pb2.PeerLink()
     return write.body()
@@ -94,7 +97,7 @@ def parse_link_schedule(link: facts_pb2.PeerLink) -> Schedule | None:
     return Schedule.from_record(link.last_heard_time, link.next_sync_time, link.sync_interval)
 
 
-def recorded_down_since_ms(
+def get_recorded_down_since_ms(
     state_view: StateView, hop: Hop, up_before_ms: float = math.inf
 ) -> int | None:
     """Returns when a hop went down, in milliseconds since the epoch, or None if it is up or has no record.
@@ -103,7 +106,7 @@ def recorded_down_since_ms(
     result is the earliest of three times: the recorded last contact, the record's effective time minus the preceding
     silence, and the record's local arrival time.
     """
-    key = link_key(hop)
+    key = get_link_key(hop)
     write = state_view.winner(key)
     if write is None or write.origin.controller != hop.near:
         return None
@@ -114,7 +117,7 @@ def recorded_down_since_ms(
     silence_ms = link.time.ToMilliseconds() - link.last_heard_time.ToMilliseconds()
     bounds: list[int] = [
         link.last_heard_time.ToMilliseconds(),
-        effective_ms(state_view, key, write) - max(0, silence_ms),
+        get_effective_ms(state_view, key, write) - max(0, silence_ms),
     ]
     if received_ms is not None:
         bounds.append(received_ms)

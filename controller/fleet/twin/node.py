@@ -9,23 +9,23 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from controller.fleet.attestation.record import integrity_at, recorded_integrity
+from controller.fleet.attestation.record import evaluate_integrity, get_recorded_integrity
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.state_view import (
     NodePlacement,
     StateView,
     Winners,
     compute_resource_etag,
-    effective_ms,
     exists,
     find_conflicted_aspects,
     find_node_placement,
     get_authority_table,
+    get_effective_ms,
+    get_siblings_by_key,
     is_unconfirmed,
     select_winners,
     set_duration,
     set_time,
-    siblings_by_key,
     updated_ms,
 )
 from controller.fleet.supply.hardware import REPORTED_FIELDS
@@ -35,7 +35,7 @@ from controller.fleet.twin.component_views import (
 from controller.fleet.twin.connectivity import (
     fill_current_link,
     fill_recorded_link,
-    reported_until_ms,
+    get_reported_until_ms,
 )
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import (
@@ -75,15 +75,17 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
     if write is None:
         return
     stored_attestation: attestation_pb2.NodeAttestation = write.body()
-    state = integrity_at(stored_attestation, now_ms)
+    state = evaluate_integrity(stored_attestation, now_ms)
     attestation = node.trust.runtime_attestation
     attestation.integrity_state = int(state)  # type: ignore[assignment]
     attestation.reason = (
-        stored_attestation.reason if state is recorded_integrity(stored_attestation) else "TOO_OLD"
+        stored_attestation.reason
+        if state is get_recorded_integrity(stored_attestation)
+        else "TOO_OLD"
     )
     attestation.transition_time.CopyFrom(
         stored_attestation.transition_time
-        if state is recorded_integrity(stored_attestation)
+        if state is get_recorded_integrity(stored_attestation)
         else stored_attestation.expire_time
     )
     for field in ("initial_time", "last_verified_time", "expire_time"):
@@ -110,11 +112,12 @@ def fill_authority(
     view.master_of_record = record.master_of_record
     view.controller_ids.extend(table.controllers_on_path(domain))
     view.domain = domain
-    view.term.extend(table.term_of(domain))
+    view.term.extend(table.get_term(domain))
     if desired_state_write is not None and not desired_state_write.unconfirmed:
         key = Key(domain, desired_state_write.subject, desired_state_write.aspect)
         set_time(
-            view.last_authoritative_update_time, effective_ms(state_view, key, desired_state_write)
+            view.last_authoritative_update_time,
+            get_effective_ms(state_view, key, desired_state_write),
         )
 
 
@@ -183,7 +186,7 @@ class LocatedNode(NamedTuple):
     """An existing node and its home domain."""
 
     subject: str
-    home: NodePlacement
+    placement: NodePlacement
 
     @property
     def node_id(self) -> str:
@@ -202,10 +205,10 @@ def find_node(state_view: StateView, subject: str, within: str = "") -> LocatedN
     return LocatedNode(subject, placement)
 
 
-def node_etag(state_view: StateView, domain: str, subject: str) -> str:
+def compute_node_etag(state_view: StateView, domain: str, subject: str) -> str:
     """Returns a node's etag, which changes with every client write to the node."""
     return compute_resource_etag(
-        state_view, siblings_by_key(state_view, domain, subject, WRITABLE_ASPECTS)
+        state_view, get_siblings_by_key(state_view, domain, subject, WRITABLE_ASPECTS)
     )
 
 
@@ -222,8 +225,8 @@ def fill_node(
     node: node_pb2.Node, state_view: StateView, located_node: LocatedNode, freshness: Freshness
 ) -> None:
     """Fills the empty message `node` with the twin of `located_node`, using `freshness` for time-dependent fields."""
-    values = siblings_by_key(
-        state_view, located_node.home.domain, located_node.subject, NODE_ASPECTS
+    values = get_siblings_by_key(
+        state_view, located_node.placement.domain, located_node.subject, NODE_ASPECTS
     )
     winners = select_winners(state_view, values)
     fill_stored_fields(node, state_view, located_node, values, winners)
@@ -250,11 +253,11 @@ def fill_stored_fields(
     """
     node.name = located_node.subject
     node.id = located_node.node_id
-    node.domain = located_node.home.domain
+    node.domain = located_node.placement.domain
     node.etag = compute_resource_etag(state_view, values[: len(WRITABLE_ASPECTS)])
-    node.placement_epoch = located_node.home.epoch
+    node.placement_epoch = located_node.placement.epoch
     conflicted_aspects = find_conflicted_aspects(state_view, values)
-    if located_node.home.disputed and PLACEMENT not in conflicted_aspects:
+    if located_node.placement.disputed and PLACEMENT not in conflicted_aspects:
         conflicted_aspects.append(PLACEMENT)
     node.conflicted_aspects.extend(conflicted_aspects)
     _fill_declared(node, winners)
@@ -293,7 +296,7 @@ def _fill_last_contact(
     if report is None:
         return
     runtime = node.actual_state.runtime
-    report_ms = effective_ms(state_view, Key(node.domain, node.name, ACTUAL_STATE), report)
+    report_ms = get_effective_ms(state_view, Key(node.domain, node.name, ACTUAL_STATE), report)
     connectivity = node.connectivity
     link = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
     if connectivity.HasField("last_seen_time"):
@@ -301,7 +304,7 @@ def _fill_last_contact(
     elif link.last_seen_time.ToMilliseconds() > report_ms:
         runtime.last_heartbeat_time.CopyFrom(link.last_seen_time)
     contact_ms = runtime.last_heartbeat_time.ToMilliseconds()
-    until_ms = min(reported_until_ms(node, report_ms, freshness), contact_ms)
+    until_ms = min(get_reported_until_ms(node, report_ms, freshness), contact_ms)
     if runtime.HasField("uptime") and until_ms > report_ms:
         uptime_ms = max(0, runtime.uptime.ToMilliseconds()) + until_ms - report_ms
         set_duration(runtime.uptime, min(uptime_ms, MAX_DURATION_SECONDS * 1000))
@@ -365,7 +368,7 @@ def _fill_times(
     if winners:
         set_time(
             node.update_time,
-            updated_ms(state_view, located_node.home.domain, located_node.subject, winners),
+            updated_ms(state_view, located_node.placement.domain, located_node.subject, winners),
         )
 
 
@@ -403,7 +406,7 @@ class NodeCache:
         """Populates `node` like `fill_node`, reusing the cached fields if the node is unchanged in the committed
         `state`.
         """
-        aspects = state.table.get_if_hot(located_node.home.domain, located_node.subject)
+        aspects = state.table.get_if_hot(located_node.placement.domain, located_node.subject)
         cached_node = self._nodes.get(located_node.subject)
         if (
             cached_node is None
@@ -412,7 +415,7 @@ class NodeCache:
         ):
             if (
                 aspects is None
-                or located_node.home.disputed
+                or located_node.placement.disputed
                 or any(len(siblings) > 1 for siblings in aspects.values())
             ):
                 # The winner among concurrent values depends on the current authority records, so do not cache the
@@ -427,8 +430,8 @@ class NodeCache:
     def _compose(
         self, state: FederationState, located_node: LocatedNode, aspects: Aspects
     ) -> _CachedNode:
-        values = siblings_by_key(
-            state, located_node.home.domain, located_node.subject, NODE_ASPECTS
+        values = get_siblings_by_key(
+            state, located_node.placement.domain, located_node.subject, NODE_ASPECTS
         )
         winners, partial_node = select_winners(state, values), node_pb2.Node()
         fill_stored_fields(partial_node, state, located_node, values, winners)

@@ -12,7 +12,7 @@ from controller.fleet.supply.installed import (
     compare_content,
 )
 from souverix.v1 import drift_pb2
-from souverix.versions import version_difference
+from souverix.versions import get_version_difference
 
 #: The field reported as unknown when the version matches but the content cannot be checked.
 DIGEST_FIELD: Final = "digest"
@@ -35,7 +35,7 @@ def software_difference(
     supply_policy: AdmissionPolicy, domain: str, desired: str, installed: InstalledComponent
 ) -> SoftwareDifference:
     """Compares an installed component with the release that version `desired` resolves to in `domain`."""
-    if (difference := version_difference(desired, installed.version)) is not None:
+    if (difference := get_version_difference(desired, installed.version)) is not None:
         return SoftwareDifference(*difference, installed.version)
     match = compare_content(supply_policy, domain, installed._replace(version=desired)).match
     if match is not ContentMatch.OTHER:

@@ -9,7 +9,7 @@ from controller.fleet.supply.admission_policy import (
     AdmissionPolicy,
 )
 from controller.fleet.supply.certificates import describe_chain
-from controller.fleet.supply.hardware import effective_hardware
+from controller.fleet.supply.hardware import get_effective_hardware
 from controller.fleet.supply.installed import (
     CORRUPT_DIGEST,
     InstalledComponent,
@@ -41,7 +41,7 @@ def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     firmware = node.supply_chain.firmware
     firmware.version = version
     firmware.baseline_version = hardware.firmware_baseline
-    model = effective_hardware(node.spec, node.inventory).model
+    model = get_effective_hardware(node.spec, node.inventory).model
     artifact = supply_policy.firmware(node.domain, version, model) if version else None
     if artifact is None:
         return

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from controller.auth.client_identity import current_client
+from controller.auth.client_identity import get_current_client
 from controller.fleet.attestation.bindings import read_active_binding, tls_key_hash
 from controller.fleet.state_view import NodePlacement
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
@@ -20,11 +20,11 @@ from controller.nodelink.report_events import (
     NodeMoved,
     Reporter,
     draft_reports,
+    get_latest_snapshot_sequences,
     last_report_sequence,
-    latest_snapshot_sequences,
     sanitize_report,
 )
-from controller.nodelink.reports import LinkProtocolError, inventory_chunk_digests
+from controller.nodelink.reports import LinkProtocolError, get_inventory_chunk_digests
 from controller.nodelink.staging import BacklogViolation, StagedBacklog, build_backlog_evidence
 from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
@@ -62,7 +62,7 @@ class DepositHandler:
             )
         ack = relay_pb2.DepositAck(node=deposit.node, source=deposit.source)
         try:
-            placement = self._require_home(relay, deposit)
+            placement = self._require_placement(relay, deposit)
             key = self._require_agent_key(placement, deposit)
         except _DepositDeferred as error:
             ack.problem = str(error)
@@ -100,7 +100,7 @@ class DepositHandler:
                 backlog=build_backlog_evidence(progress, batch, key),
             )
             # A relay can claim any node ID, so attribute the incident to the caller, unless it is anonymous (no TLS).
-            if (caller := current_client()) is not None:
+            if (caller := get_current_client()) is not None:
                 await self._link_manager.record_caller_incident(caller.identity, incident, journal)
             else:
                 await self._link_manager.record_incident(
@@ -110,7 +110,7 @@ class DepositHandler:
         await self._commit(placement, staged_backlog, journal, ack)
         return ack
 
-    def _require_home(self, relay: str, deposit: relay_pb2.Deposit) -> NodePlacement:
+    def _require_placement(self, relay: str, deposit: relay_pb2.Deposit) -> NodePlacement:
         """Returns the node's location. Raises `_DepositDeferred` if this relay may not submit the node's
         reports now.
         """
@@ -173,7 +173,7 @@ class DepositHandler:
                 report = nodelink_pb2.Report.FromString(encoded_report)
                 chunks = (
                     ContentClaim(placement.domain, digest)
-                    for digest in inventory_chunk_digests(report.inventory)
+                    for digest in get_inventory_chunk_digests(report.inventory)
                 )
                 if await self._link_manager.blobs.missing_for_owners(chunks):
                     ack.problem = f"report {report.sequence} references blobs that the node must upload itself"
@@ -184,7 +184,7 @@ class DepositHandler:
                 draft_reports,
                 budgets=self._link_manager.budgets,
                 reporter=reporter,
-                newest=latest_snapshot_sequences(new_reports),
+                newest=get_latest_snapshot_sequences(new_reports),
             )
             while new_reports:
                 result = await commit(journal, partial(draft, reports=new_reports))

@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from datetime import timedelta
 
-from controller.auth.client_identity import current_client
+from controller.auth.client_identity import get_current_client
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
 from controller.fleet.state_view import NodePlacement
@@ -140,21 +140,21 @@ class AgentSession:
                 self._link_manager, journal, hello, self._peer, self._relay
             )
             async with _while_leading(journal):
-                home = await identification.check_hello()
-            await identification.wait_for_admission(home)
-            identification.check_unchanged(home)
+                placement = await identification.check_hello()
+            await identification.wait_for_admission(placement)
+            identification.check_unchanged(placement)
             nonce = secrets.token_bytes(NONCE_BYTES)
             challenged_s = idle_clock_s()
-            yield self._build_challenge(hello, home, nonce)
+            yield self._build_challenge(hello, placement, nonce)
             proof = await next_frame(self._requests, "proof")
             self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
             async with (
                 self._link_manager.admission.slots.acquire(ReconnectStage.PROOF),
                 _while_leading(journal),
             ):
-                identification.check_unchanged(home)
-                await identification.verify_proof(home, nonce, proof)
-                reconnect = await self._open_link(identification, home)
+                identification.check_unchanged(placement)
+                await identification.verify_proof(placement, nonce, proof)
+                reconnect = await self._open_link(identification, placement)
         except ConnectionRejected as rejection:
             is_busy = rejection.reason == nodelink_pb2.LINK_END_BUSY
             self._session.transition(
@@ -309,7 +309,7 @@ class AgentSession:
         link.supports_replicas = hello.supports_replicas
         link.supports_tunnels = hello.supports_tunnels
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
-        client = current_client()
+        client = get_current_client()
         if certificate_owner is not None and client is not None:
             is_direct = client.fingerprint == certificate_owner.fingerprint
             link.relayed_certificate = None if is_direct else certificate_owner

@@ -13,11 +13,11 @@ import time
 from typing import NoReturn
 
 from controller.auth.active_calls import ClientRejected
-from controller.auth.client_identity import CertificateAuthenticator, current_client
+from controller.auth.client_identity import CertificateAuthenticator, get_current_client
 from controller.auth.identities import ClientIdentity
 from controller.fleet.attestation.bindings import read_active_binding
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.domain_rules import domain_requiring_hardware_keys
+from controller.fleet.domain_rules import find_domain_requiring_hardware_keys
 from controller.fleet.enrollment.enrollments import read_issued_certificate
 from controller.fleet.state_view import NodePlacement, find_node_placement
 from controller.nodelink.agent_keys import pinned_key
@@ -32,12 +32,12 @@ from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import last_report_sequence
 from controller.replica.journal import Journal
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from federation.events.aspects import NODE_SPEC, TRUST_CHAIN
 from federation.events.chain import compute_key_id
 from souverix.agent.v1 import nodelink_pb2
 from souverix.formatting import enum_name
-from souverix.trust.agent_proofs import key_binding_message, proof_attachments, proof_message
+from souverix.trust.agent_proofs import build_key_binding_message, proof_attachments, proof_message
 from souverix.trust.certificates import parse_der, to_pem
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.identity import Identity, Kind
@@ -68,7 +68,7 @@ class Identification:
         self.is_known = True
         #: Whether the caller has presented the claimed node's certificate or pinned key. Always True without TLS, where
         #: there is no other identity to attribute an incident to.
-        self._has_node_credential = current_client() is None
+        self._has_node_credential = get_current_client() is None
         #: The identity in the certificate that the agent key is bound to, or None without TLS.
         self.certificate_owner: ClientIdentity | None = None
         #: The node's secret encryption key, or an empty message.
@@ -84,23 +84,23 @@ class Identification:
         await self._check_client()
         state_view = link_manager.replica.state
         try:
-            home = locate_served_node(state_view, link_manager.controller, hello.node)
+            placement = locate_served_node(state_view, link_manager.controller, hello.node)
         except ConnectionRejected as rejection:
             if rejection.reason == nodelink_pb2.LINK_END_MOVED:
                 await self._check_duplicate(now_s)
             raise
-        if home is None:
+        if placement is None:
             self.is_known = False
             return link_manager.enrollment.check(self.journal, hello, now_s)
         if link_manager.authenticator is None:
             # With TLS, the pinned key is checked later, once the key's certificate is known: a changed key with a valid
             # certificate can mean that the certificate was stolen.
-            await self._check_pinned_key(home, None)
-        return home
+            await self._check_pinned_key(placement, None)
+        return placement
 
     async def wait_for_admission(self, placement: NodePlacement) -> None:
         """Waits in the admission queue. Raises `ConnectionRejected` if the controller is full or too busy."""
-        link_manager, hello, client = self._link_manager, self.hello, current_client()
+        link_manager, hello, client = self._link_manager, self.hello, get_current_client()
         link_manager.check_capacity(hello.node)
         last_committed = last_report_sequence(
             link_manager.replica.state, placement.domain, hello.node, hello.source
@@ -163,7 +163,7 @@ class Identification:
         self._has_node_credential |= hello.public_key == pinned_key(
             self._link_manager.replica.state, placement.domain, hello.node
         )
-        message = key_binding_message(*fields, hello.public_key, nonce)
+        message = build_key_binding_message(*fields, hello.public_key, nonce)
         try:
             certificate_owner = check_key_binding(authenticator, binding, message)
         except KeyBindingRejected as rejection:
@@ -205,7 +205,11 @@ class Identification:
         if (
             binding is None
             and not pinned_key(state_view, placement.domain, node)
-            and (requiring_domain := domain_requiring_hardware_keys(state_view, placement.domain))
+            and (
+                requiring_domain := find_domain_requiring_hardware_keys(
+                    state_view, placement.domain
+                )
+            )
             and not self._may_have_key_files(placement, certificate_owner)
         ):
             raise ConnectionRejected(
@@ -264,7 +268,7 @@ class Identification:
                 f"; the new key is bound to certificate {certificate_owner.fingerprint[:16]} of "
                 f"{certificate_owner.identity.principal}"
             )
-            live_link = self._live_link()
+            live_link = self._get_live_link()
             if live_link is not None:
                 kind, reason = reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED, "ANOTHER_KEY"
                 connected_peer = live_link.peer
@@ -286,7 +290,7 @@ class Identification:
 
     async def _check_client(self) -> None:
         """Rejects an agent that uses another node's certificate. A relay may connect for any node in its subtree."""
-        client = current_client()
+        client = get_current_client()
         if client is None:
             return
         state_view, identity, hello = self._link_manager.replica.state, client.identity, self.hello
@@ -313,11 +317,11 @@ class Identification:
         """Records an incident if a node's certificate is presented to this controller while the node is connected
         elsewhere.
         """
-        link_manager, node, client = self._link_manager, self.hello.node, current_client()
+        link_manager, node, client = self._link_manager, self.hello.node, get_current_client()
         placement = find_node_placement(link_manager.replica.state, f"nodes/{node}")
         if client is None or placement is None or client.identity.kind is not Kind.NODE:
             return
-        if current_freshness(link_manager.replica).is_reachable(placement.domain) is not True:
+        if get_current_freshness(link_manager.replica).is_reachable(placement.domain) is not True:
             return
         state_view, run = link_manager.replica.state, self.hello.run
         if not link_manager.duplicate_agents.is_duplicate(
@@ -354,7 +358,7 @@ class Identification:
         if expected_key and expected_key != self.hello.public_key:
             await self.reject_key(placement, expected_key, certificate_owner)
 
-    def _live_link(self) -> Link | None:
+    def _get_live_link(self) -> Link | None:
         """Returns the node's existing link if it is still alive, otherwise None."""
         link = self._link_manager.links.get(self.hello.node)
         is_alive = link is not None and self._link_manager.links.is_alive(link, time.monotonic())
@@ -383,7 +387,7 @@ class Identification:
             linked_source=linked,
             certificate=certificate_owner.fingerprint if certificate_owner is not None else "",
         )
-        caller = certificate_owner or current_client()
+        caller = certificate_owner or get_current_client()
         if not self._has_node_credential and caller is not None:
             request = f"{caller.identity.principal} tried to connect as node {self.hello.node}"
             incident.evidence = f"{request}: {evidence}"

@@ -42,7 +42,7 @@ def answer_leave_request(
         is_repeated_request
         or link.awaits_desired_state
         or link.awaits_challenge
-        or link_manager.dispatcher.has_work_for(link)
+        or link_manager.dispatcher.has_pending_work(link)
     )
     reconnect_s = link.heard_s + _clamp_seconds(request.return_after, link.connect_interval_s)
     if is_granted:

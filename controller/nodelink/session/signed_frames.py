@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from controller.nodelink.reports import LinkProtocolError
 from federation.events.chain import Verifier
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import SIGNED_KINDS, signed_frame_message
+from souverix.trust.agent_proofs import SIGNED_KINDS, build_signed_frame_message
 
 
 class SignedFrameVerifier:
@@ -38,7 +38,7 @@ class SignedFrameVerifier:
         if kind != "signed":
             return request
         signed_frame = request.signed
-        message = signed_frame_message(self._token, signed_frame.number, signed_frame.frame)
+        message = build_signed_frame_message(self._token, signed_frame.number, signed_frame.frame)
         if not self._verifier.verify(self._public_key, message, signed_frame.signature):
             raise LinkProtocolError("a relayed frame has an invalid signature")
         if signed_frame.number <= self._count:

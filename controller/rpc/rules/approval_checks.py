@@ -10,17 +10,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.auth.roles import Role
-from controller.fleet.desired.software import added_releases, declared_releases
-from controller.fleet.domain_rules import domains_requiring_approval, find_approval_domain, path_to
+from controller.fleet.desired.software import added_releases, get_declared_releases
+from controller.fleet.domain_rules import (
+    find_approval_domain,
+    find_domains_requiring_approval,
+    path_to,
+)
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.rollouts.jobs import Job, read_job
-from controller.fleet.state_view import StateView, committed_state, exists, resource_name
+from controller.fleet.state_view import StateView, committed_state, exists, get_resource_name
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.filter import rollout_filter
+from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.node_summary import summarize_node
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.rpc.rules.change import RecordChange
@@ -36,14 +40,16 @@ def check_node(change: RecordChange) -> None:
     A new node may receive the versions that its policies specify.
     """
     domain, subject, aspect = change.key
-    approval_domain = _approval_domain(change, domain)
+    approval_domain = _get_approval_domain(change, domain)
     if not approval_domain or change.new is None:
         return
     if aspect == DESIRED_STATE:
         # This includes versions that an enforced policy currently overrides.
         current = change.key.read(change.before) or node_pb2.DesiredState()
-        if added := declared_releases(change.new) - declared_releases(current):
-            raise _approval_required_error(approval_domain, f"{subject} would receive {min(added)}")
+        if added := get_declared_releases(change.new) - get_declared_releases(current):
+            raise _build_approval_required_error(
+                approval_domain, f"{subject} would receive {min(added)}"
+            )
     if exists(change.before, domain, subject):
         _require_software_unchanged(change, domain, approval_domain)
 
@@ -60,20 +66,20 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     departed_domains = [
         domain for domain in path_to(change.after, source) if domain not in target_path
     ]
-    for ancestor in domains_requiring_approval(change.after, departed_domains):
+    for ancestor in find_domains_requiring_approval(change.after, departed_domains):
         change.require_role(
             Role.DOMAIN_ADMIN, ancestor, "moving a node out of a domain that requires approval"
         )
-    if approval_domain := _approval_domain(change, target):
+    if approval_domain := _get_approval_domain(change, target):
         _require_software_unchanged(change, target, approval_domain)
 
 
 def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
     """Raises `WrongState` if a command specifies a version, payload or updater in a domain that requires approval."""
     if specifies_software(change.new_value.action) and (
-        approval_domain := _approval_domain(change, change.key.domain)
+        approval_domain := _get_approval_domain(change, change.key.domain)
     ):
-        raise _approval_required_error(
+        raise _build_approval_required_error(
             approval_domain, "the command specifies a version, payload or updater"
         )
 
@@ -87,7 +93,9 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
         return
     for history in histories_on_path(change.before, change.key.domain):
         for revision in filter(None, (history.current, history.stable)):
-            is_protected = revision.is_under_review or _approval_domain(change, change.key.domain)
+            is_protected = revision.is_under_review or _get_approval_domain(
+                change, change.key.domain
+            )
             if is_protected and any(
                 matches_version(artifact, component.target_version, name)
                 and revision.record.release_digests.get(name) != artifact.digest
@@ -101,11 +109,11 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
                 )
 
 
-def _approval_domain(change: RecordChange, domain: str) -> str:
+def _get_approval_domain(change: RecordChange, domain: str) -> str:
     return change.memoize(("approval", domain), lambda: find_approval_domain(change.after, domain))
 
 
-def _approval_required_error(approval_domain: str, problem: str) -> WrongState:
+def _build_approval_required_error(approval_domain: str, problem: str) -> WrongState:
     return WrongState(
         f"domain {approval_domain} requires approval for software changes, and {problem}; declare the version in a "
         "policy, and have another user approve it",
@@ -124,7 +132,7 @@ def _require_software_unchanged(
     if new_releases := added_releases(
         change.before, change.after, subject, source_domain, target_domain
     ):
-        raise _approval_required_error(
+        raise _build_approval_required_error(
             approval_domain, f"{subject} would receive {min(new_releases)}"
         )
     now_ms = change.after.wall_ms
@@ -139,7 +147,7 @@ def _require_software_unchanged(
             change.after, job, target_domain, subject, now_ms
         )
         if is_selected and (not was_selected or (is_eligible and not was_eligible)):
-            raise _approval_required_error(
+            raise _build_approval_required_error(
                 approval_domain,
                 f"{subject} would join {job.name}, which was approved without this node",
             )
@@ -148,8 +156,8 @@ def _require_software_unchanged(
 def _approved_jobs(state_view: StateView, domain: str, now_ms: int) -> Iterator[Job]:
     """Yields the approved jobs that can still change the software of a domain's nodes."""
     for job_domain in path_to(state_view, domain):
-        for subject in committed_state(state_view).subjects_of(job_domain, "jobs"):
-            job = read_job(state_view, resource_name(job_domain, subject))
+        for subject in committed_state(state_view).iter_subjects(job_domain, "jobs"):
+            job = read_job(state_view, get_resource_name(job_domain, subject))
             if job is None or job.marks.has_abort or job.expire_ms <= now_ms:
                 continue
             if job.marks.approval is not None and specifies_software(job.spec.action):
@@ -170,7 +178,7 @@ def _evaluate_job_filters(
     )
     row = Snapshot(columns, now_ms, {})
     is_selected, is_eligible = (
-        bool(rollout_filter(expression, job_domain)(row, ALL_ROWS)[0])
+        bool(build_rollout_filter(expression, job_domain)(row, ALL_ROWS)[0])
         for expression in (job.spec.node_filter, job.spec.strategy.condition)
     )
     return is_selected, is_eligible

@@ -13,7 +13,7 @@ from typing import Final
 
 from controller.fleet.desired.software import (
     added_releases,
-    declared_releases,
+    get_declared_releases,
     may_change_versions,
     written_policies_on_path,
 )
@@ -76,7 +76,7 @@ def permissions_to_run(action: command_pb2.Action) -> Permissions:
 def permissions_to_roll_out(history: PolicyHistory) -> Permissions:
     """Returns the autonomy flags required to approve, resume, retry or otherwise advance a policy's rollout."""
     return POLICIES + _version_flag_if(
-        any(declared_releases(revision.spec) for revision in history.revisions)
+        any(get_declared_releases(revision.spec) for revision in history.revisions)
     )
 
 
@@ -85,8 +85,8 @@ def _version_flag_if(is_changed: bool) -> Permissions:
 
 
 def _sets_versions(change: RecordChange) -> bool:
-    old_releases = declared_releases(change.old) if change.old is not None else frozenset()
-    return change.new is not None and declared_releases(change.new) != old_releases
+    old_releases = get_declared_releases(change.old) if change.old is not None else frozenset()
+    return change.new is not None and get_declared_releases(change.new) != old_releases
 
 
 def _flags_for_policy(change: RecordChange[policy_pb2.PolicySpec]) -> Permissions:
@@ -100,9 +100,9 @@ def _flags_for_policy(change: RecordChange[policy_pb2.PolicySpec]) -> Permission
         for state_view in (change.before, change.after)
     )
     history = history_before(change)
-    stable_releases = declared_releases(history.stable.spec) if history.stable else frozenset()
+    stable_releases = get_declared_releases(history.stable.spec) if history.stable else frozenset()
     has_pending_releases = (
-        change.new is not None and not declared_releases(change.new) <= stable_releases
+        change.new is not None and not get_declared_releases(change.new) <= stable_releases
     )
     return POLICIES + _version_flag_if(
         _sets_versions(change)

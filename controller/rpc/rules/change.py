@@ -81,7 +81,7 @@ class RecordChange(NamedTuple, Generic[B]):
         return self.context.proposal
 
     @property
-    def former_home(self) -> NodePlacement | None:
+    def former_placement(self) -> NodePlacement | None:
         """The node's placement before the change, or None if the node has never been in `key.domain`.
 
         The domain disambiguates between nodes that have the same ID.

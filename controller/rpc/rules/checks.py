@@ -97,7 +97,7 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
 
     Raises `AccessDenied`, `NotFound`.
     """
-    placement = change.former_home
+    placement = change.former_placement
     for domain in (placement.domain, change.new_value.domain) if placement is not None else ():
         if domain != change.key.domain:
             change.authorizer.check_domain(
@@ -161,7 +161,7 @@ def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
 
 
 def _check_empty(state_view: StateView, domain: str) -> None:
-    all_children = committed_state(state_view).authority.children_of(domain)
+    all_children = committed_state(state_view).authority.list_children(domain)
     children = [child for child in all_children if is_known_domain(state_view, child)]
     if children:
         raise WrongState(
@@ -193,7 +193,10 @@ def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
         old = None
     if old is None:
         _check_endpoints(
-            state_view, change.key.domain, new, change.authorizer.visibility_for(change.caller)
+            state_view,
+            change.key.domain,
+            new,
+            change.authorizer.build_visibility_predicate(change.caller),
         )
     _check_membership(state_view, new)
 
@@ -203,7 +206,7 @@ def endpoint_domains(state_view: StateView, spec: graph_pb2.RelationshipSpec) ->
     domains = []
     for node, domain in ((spec.from_node, spec.from_domain), (spec.to_node, spec.to_domain)):
         if node:
-            domains.append(require_node(state_view, f"nodes/{node}").home.domain)
+            domains.append(require_node(state_view, f"nodes/{node}").placement.domain)
         else:
             check_domain(state_view, domain)
             domains.append(domain)

@@ -12,10 +12,10 @@ from controller.fleet.desired.effective import (
 from controller.fleet.revisions.approvals import related_domains
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.rollouts.jobs import read_job
-from controller.fleet.state_view import resource_name
-from controller.fleet.supply.platforms import release_contents, required_payloads
+from controller.fleet.state_view import get_resource_name
+from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim, matches_version
-from controller.fleet.twin.domain import live_subtree, nodes_in
+from controller.fleet.twin.domain import get_live_subtree, nodes_in
 from federation.events.aspects import (
     ACTUAL_STATE,
     DESIRED_STATE,
@@ -30,7 +30,7 @@ from souverix.v1 import command_pb2
 
 def find_release_use(state: FederationState, release: VersionClaim) -> str:
     """Returns a description of a policy revision, job or node that uses `release`, or "" if the release is unused."""
-    domains = live_subtree(state, release.domain)
+    domains = get_live_subtree(state, release.domain)
     uses = (
         find(state, domains, release)
         for find in (_uses_in_policies, _uses_in_jobs, _uses_in_nodes, _uses_in_assignments)
@@ -46,11 +46,11 @@ def find_payload_use(state: FederationState, own_domain: str, digest: str) -> st
     index, encoded_digest = ReleaseIndex(state), digest.encode()
     artifacts = [
         artifact
-        for domain in dict.fromkeys((*index.path(own_domain), *live_subtree(state, own_domain)))
+        for domain in dict.fromkeys((*index.path(own_domain), *get_live_subtree(state, own_domain)))
         for artifact in index.all_artifacts(domain)
         if encoded_digest in artifact.write.raw
         and any(
-            digest in required_payloads(content)
+            digest in get_required_payloads(content)
             for content in release_contents(artifact.write.body())
         )
     ]
@@ -80,8 +80,8 @@ def _uses_in_jobs(
     state: FederationState, domains: list[str], release: VersionClaim
 ) -> Iterator[str]:
     for domain in domains:
-        for subject in state.subjects_of(domain, "jobs"):
-            job = read_job(state, resource_name(domain, subject))
+        for subject in state.iter_subjects(domain, "jobs"):
+            job = read_job(state, get_resource_name(domain, subject))
             if (
                 job
                 and not job.marks.has_abort
@@ -136,7 +136,7 @@ def _uses_in_assignments(
 
 def _find_revisions_using(state_view: StateScan, release: VersionClaim) -> Iterator[str]:
     for domain in related_domains(state_view, release.domain):
-        for subject in state_view.state.subjects_of(domain, "revisions"):
+        for subject in state_view.state.iter_subjects(domain, "revisions"):
             record = POLICY_REVISION.read(state_view, domain, subject)
             if record is not None and _references_release(record.spec, release):
                 yield subject.partition(".")[2]

@@ -14,7 +14,7 @@ from controller.fleet.commands.messages import changes_node
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
     check_levels,
-    inherited_freezes,
+    get_inherited_freezes,
 )
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.edits import is_same_revision
@@ -35,8 +35,8 @@ def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
     """Rejects an emergency command if the caller may not override an active freeze. Raises `AccessDenied`."""
     command = change.new_value
     if command.override_constraints and changes_node(command.action):
-        freezes = inherited_freezes(change.after, change.key.domain, command.override_domain)
-        for domain, reason in _active_freezes(freezes, change.after.wall_ms):
+        freezes = get_inherited_freezes(change.after, change.key.domain, command.override_domain)
+        for domain, reason in _iter_active_freezes(freezes, change.after.wall_ms):
             change.require_role(OVERRIDING_ROLE, domain, f"{_OVERRIDE_ACTION}; {reason}")
 
 
@@ -55,10 +55,10 @@ def authorize_emergency(
     """
     state_view, override_domain = (
         context.proposal,
-        authorizer.highest_domain_with_role(OVERRIDING_ROLE, caller, domain),
+        authorizer.find_highest_domain_with_role(OVERRIDING_ROLE, caller, domain),
     )
-    for frozen_domain, description in _active_freezes(
-        inherited_freezes(state_view, domain, override_domain), state_view.wall_ms
+    for frozen_domain, description in _iter_active_freezes(
+        get_inherited_freezes(state_view, domain, override_domain), state_view.wall_ms
     ):
         authorizer.require(
             OVERRIDING_ROLE, f"{_OVERRIDE_ACTION} ({description})", caller, frozen_domain
@@ -88,8 +88,8 @@ def check_strategy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
         change.require_role(OVERRIDING_ROLE, latest.marks.emergency.domain, action)
     # Even after a new revision, an abort would make the stable revision the target again.
     if stable and stable.marks.emergency:
-        freezes = inherited_freezes(change.after, domain, domain)
-        for _, reason in _active_freezes(freezes, change.after.wall_ms):
+        freezes = get_inherited_freezes(change.after, domain, domain)
+        for _, reason in _iter_active_freezes(freezes, change.after.wall_ms):
             change.require_role(
                 OVERRIDING_ROLE, stable.marks.emergency.domain, f"{action}; {reason}"
             )
@@ -100,8 +100,8 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     if change.new_value.domain == change.key.domain:
         return
     target_path = path_to(change.after, change.new_value.domain)
-    for domain, reason in _active_freezes(
-        inherited_freezes(change.after, change.key.domain), change.after.wall_ms
+    for domain, reason in _iter_active_freezes(
+        get_inherited_freezes(change.after, change.key.domain), change.after.wall_ms
     ):
         if domain not in target_path:
             change.require_role(
@@ -109,7 +109,9 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
             )
 
 
-def _active_freezes(freezes: Iterable[ConstraintLevel], now_ms: int) -> Iterator[tuple[str, str]]:
+def _iter_active_freezes(
+    freezes: Iterable[ConstraintLevel], now_ms: int
+) -> Iterator[tuple[str, str]]:
     """Yields (domain, description) for every active freeze."""
     for level in freezes:
         if reasons := check_levels([level], now_ms).reasons:

@@ -27,22 +27,22 @@ from controller.fleet.desired.effective import (
     PolicyAtRevision,
     effective_state,
     get_declared_versions,
-    node_declaration,
-    policies_at_revisions,
-    policies_on_path,
-    referenced_policy_id,
+    get_policies_at_revisions,
+    get_policies_on_path,
+    get_referenced_policy_id,
+    read_node_declaration,
     select_node_policies,
 )
 from controller.fleet.desired.software import stable_policies_on_path, written_policies_on_path
-from controller.fleet.desired.sources import winning_contributions
+from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import merge
 from controller.fleet.domain_rules import path_to
-from controller.fleet.enrollment.hardware import entry_node_spec
+from controller.fleet.enrollment.hardware import build_entry_node_spec
 from controller.fleet.revisions.history import histories_in, read_policy_history
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import matches_version
-from controller.fleet.twin.domain import live_subtree
+from controller.fleet.twin.domain import get_live_subtree
 from controller.readmodel.node_samples import sample_policy_nodes
 from controller.rpc.rules.change import RecordChange
 from federation.events.aspects import NODE_SPEC
@@ -98,7 +98,7 @@ def check_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> None:
 def check_endorsement_key(change: RecordChange[endorsement_pb2.EndorsementKeySpec]) -> None:
     """Checks that the caller may create the node that a newly registered TPM would enroll."""
     if change.new is not None and change.new.tags:
-        _check_future_node(change, entry_node_spec(change.new))
+        _check_future_node(change, build_entry_node_spec(change.new))
 
 
 def _check_future_node(change: RecordChange, spec: node_pb2.NodeSpec) -> None:
@@ -120,12 +120,12 @@ def check_desired_state(change: RecordChange[node_pb2.DesiredState]) -> None:
         return
     old = change.old or type(new)()
     if (old.policy, set(old.components)) != (new.policy, set(new.components)):
-        _check_node(change, None if change.former_home is None else domain, domain)
+        _check_node(change, None if change.former_placement is None else domain, domain)
 
 
 def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     """Checks a node move, because different policies apply in the target domain."""
-    placement = change.former_home
+    placement = change.former_placement
     if placement is not None and placement.domain != change.new_value.domain:
         _check_node(change, placement.domain, change.new_value.domain)
 
@@ -238,15 +238,15 @@ def _check_node(change: RecordChange, old_domain: str | None, new_domain: str | 
     }
     if old_domain and protected_policies:
         for select_revisions in _EFFECTIVE_REVISIONS:
-            old_effects = _policy_effects(change, change.before, old_domain, select_revisions)
-            lost_effects = old_effects - _policy_effects(
+            old_effects = _get_policy_effects(change, change.before, old_domain, select_revisions)
+            lost_effects = old_effects - _get_policy_effects(
                 change, change.after, new_domain, select_revisions
             )
             for name in sorted(protected_policies.keys() & {name for name, _ in lost_effects}):
                 _require_operator(change, protected_policies[name])
 
 
-def _policy_effects(
+def _get_policy_effects(
     change: RecordChange, state_view: StateView, domain: str, select_revisions: _RevisionSelector
 ) -> set[tuple[str, str]]:
     """Returns the effects of policies on the node, as pairs of a policy name and a description."""
@@ -254,14 +254,14 @@ def _policy_effects(
     effective = effective_state(
         state_view, domain, subject, _policies_on_path(change, domain, select_revisions)
     )
-    node, effects = node_declaration(state_view, domain, subject), set()
+    node, effects = read_node_declaration(state_view, domain, subject), set()
     for policy in effective.policies:
         effects.add((policy.name, "applies"))
         if node.matches(policy.spec) or not _may_be_shadowed(state_view, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
     for field, values in effective.contributions.items():
         winning_values = [
-            *winning_contributions(values).items(),
+            *find_winning_contributions(values).items(),
             *(((), contribution) for contribution in values[-1:] if not contribution.is_patch),
         ]
         effects |= {(value.source, f"{field} {keys}") for keys, value in winning_values}
@@ -312,7 +312,7 @@ def _check_apply_config(
 
     `nodes` defaults to all nodes in the subtree.
     """
-    for policy, _ in _find_governed_nodes(change, _current_inherited_policies, nodes):
+    for policy, _ in _find_governed_nodes(change, _get_current_inherited_policies, nodes):
         if _contradicts(apply_config, policy):
             _require_operator(change, policy)
 
@@ -389,7 +389,7 @@ def _is_selected_by_id(change: RecordChange, policy: PolicyAtRevision) -> bool:
     """Returns whether any node in the changed domain's subtree selects the policy by ID."""
     state_view = StateScan(change.after.state)
     return any(
-        referenced_policy_id(state_view, *node) == policy.policy
+        get_referenced_policy_id(state_view, *node) == policy.policy
         for node in _sample_subtree_nodes(change, policy)
     )
 
@@ -397,7 +397,7 @@ def _is_selected_by_id(change: RecordChange, policy: PolicyAtRevision) -> bool:
 def _sample_subtree_nodes(change: RecordChange, policy: PolicyAtRevision) -> Iterator[_NodeRef]:
     state = change.after.state
     return sample_policy_nodes(
-        policy, set(live_subtree(state, change.key.domain)), state, change.nodes
+        policy, set(get_live_subtree(state, change.key.domain)), state, change.nodes
     )
 
 
@@ -415,23 +415,23 @@ def _has_policy_caller_cannot_edit(change: RecordChange, domain: str) -> bool:
     )
 
 
-def _current_inherited_policies(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
+def _get_current_inherited_policies(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
     """Returns the policies inherited by `domain`, each at the revision that is current in the policy's own domain.
 
-    Unlike `policies_on_path`, this ignores downstream approval requirements, which must not suspend enforcement.
+    Unlike `get_policies_on_path`, this ignores downstream approval requirements, which must not suspend enforcement.
     """
     histories = (
         history
         for owner in path_to(state_view, domain)
         for history in histories_in(state_view, owner)
     )
-    return policies_at_revisions((history, history.current) for history in histories)
+    return get_policies_at_revisions((history, history.current) for history in histories)
 
 
 #: Selectors for the revisions that nodes have, or can receive without further approval.
 _EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (
-    _current_inherited_policies,
-    policies_on_path,
+    _get_current_inherited_policies,
+    get_policies_on_path,
     stable_policies_on_path,
 )
 
@@ -439,7 +439,7 @@ _EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (
 def _policies_on_path(
     change: RecordChange,
     domain: str,
-    select_revisions: _RevisionSelector = _current_inherited_policies,
+    select_revisions: _RevisionSelector = _get_current_inherited_policies,
 ) -> list[PolicyAtRevision]:
     return change.memoize(
         (select_revisions, domain), lambda: select_revisions(change.before, domain)

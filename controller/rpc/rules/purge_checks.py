@@ -8,8 +8,8 @@ from controller.fleet.desired.effective import (
     PolicyAtRevision,
     StateDeclaration,
     effective_state,
+    get_policies_on_path,
     merge_policies,
-    policies_on_path,
     sort_by_precedence,
 )
 from controller.fleet.desired.software import (
@@ -17,7 +17,7 @@ from controller.fleet.desired.software import (
     stable_policies_on_path,
     written_policies_on_path,
 )
-from controller.fleet.state_view import exists, resource_name
+from controller.fleet.state_view import exists, get_resource_name
 from controller.rpc.rules.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, PLACEMENT
@@ -32,7 +32,7 @@ def check_node(change: RecordChange) -> None:
         return
     override = DESIRED_STATE.read(change.before, domain, subject)
     target_domain = change.new.domain if aspect == PLACEMENT else domain
-    for select_revisions in (policies_on_path, stable_policies_on_path):
+    for select_revisions in (get_policies_on_path, stable_policies_on_path):
         path_policies = change.memoize(
             (select_revisions, domain), partial(select_revisions, change.before, domain)
         )
@@ -55,7 +55,7 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
     The edited policy is paired with each other policy that applies to the domain, assuming a node that matches both.
     """
     domain, subject, _ = change.key
-    name = resource_name(domain, subject)
+    name = get_resource_name(domain, subject)
     after_edit = (
         [PolicyAtRevision(domain, subject.partition("/")[2], change.new)]
         if change.new is not None

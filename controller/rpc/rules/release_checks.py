@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.state_view import resource_name
+from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import format_platform, release_contents
 from controller.fleet.supply.release_index import VersionClaim, claim_subject
@@ -42,7 +42,7 @@ def _check_edit(change: RecordChange[ArtifactSpec]) -> None:
         old_identity == identity and old_contents.items() <= contents.items()
         for old_identity, old_contents in old_releases
     ):
-        name = resource_name(*change.key[:2])
+        name = get_resource_name(*change.key[:2])
         raise WrongState(
             f"the kind, component, version and content of {name} are immutable; create a new artifact "
             "with a different version",
@@ -82,7 +82,7 @@ def _check_deletion(change: RecordChange[ArtifactSpec], supply_policy: Admission
     if change.old is None:
         return
     domain, subject, _ = change.key
-    name, claim = resource_name(domain, subject), _build_claim(change, change.old)
+    name, claim = get_resource_name(domain, subject), _build_claim(change, change.old)
     release = supply_policy.release_artifacts(domain, claim.version, claim.component)
     is_in_release = any(artifact.name == name for artifact in release)
     contents = _immutable_fields(change.old)[1].items()

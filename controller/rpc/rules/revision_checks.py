@@ -7,7 +7,7 @@ from controller.fleet.revisions.edits import draft_revision
 from controller.fleet.revisions.history import PolicyHistory, histories_in, read_policy_history
 from controller.fleet.revisions.marks import draft_emergency_override
 from controller.fleet.rollouts.jobs import read_job
-from controller.fleet.state_view import resource_name, timestamp
+from controller.fleet.state_view import get_resource_name, timestamp
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.freeze_checks import authorize_emergency
 from federation.events.aspects import APPROVAL_REQUIREMENT, POLICY_HISTORY
@@ -68,7 +68,7 @@ def record_requirement(change: RecordChange[domain_pb2.DomainSpec]) -> None:
 
 def record_job_emergency(change: RecordChange[job_pb2.JobSpec]) -> None:
     """Records which freezes the author of an emergency job may override. Raises `AccessDenied`."""
-    job = read_job(change.after, resource_name(*change.key[:2]))
+    job = read_job(change.after, get_resource_name(*change.key[:2]))
     if job is not None and (reason := job.spec.override_constraints):
         emergency = authorize_emergency(
             change.context, change.authorizer, change.caller, change.key.domain, job.name, reason

@@ -13,7 +13,7 @@ from controller.fleet.desired.release_review import (
     requested_versions,
     resolve_releases,
 )
-from controller.fleet.state_view import resource_name
+from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.supply.platforms import release_contents, select_sbom
@@ -42,7 +42,7 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     if change.new is None or not _has_severity_limit(change):
         return
     domain, subject, _ = change.key
-    name = resource_name(domain, subject)
+    name = get_resource_name(domain, subject)
     if change.old is None:
         _check_releases(change, [ReviewedRelease.from_spec(domain, name, change.new)])
     elif _sbom_references(change.old) - _sbom_references(change.new):

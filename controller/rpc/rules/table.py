@@ -193,7 +193,7 @@ class AdmissionChecker:
         """
         proposal = context.proposal
         state_before = ProposalSnapshot(proposal, self._checked_mark)
-        for key in dict.fromkeys(_changed_keys(proposal, state_before)):
+        for key in dict.fromkeys(_iter_changed_keys(proposal, state_before)):
             rule = RULES[key.aspect]
             self._require_role(rule.role, key, proposal)
             old, new = (
@@ -234,7 +234,7 @@ class AdmissionChecker:
             self._granted_roles.add((role, domain))
 
 
-def _changed_keys(proposal: Proposal, state_before: ProposalSnapshot) -> Iterator[Key]:
+def _iter_changed_keys(proposal: Proposal, state_before: ProposalSnapshot) -> Iterator[Key]:
     """Yields the drafted keys to which admission rules apply.
 
     A move is checked once, as a placement change in the source domain. Its writes in the target domain are only copies

@@ -23,7 +23,7 @@ async def open_bundle(
     """
     bundle = await asyncio.to_thread(UnverifiedBundle, file)
     find_public_key = partial(_find_public_key, state, parent)
-    proof = bundle.key_proof(lambda key: bool(find_public_key(key)))
+    proof = bundle.get_key_proof(lambda key: bool(find_public_key(key)))
     _check_trusted(state, proof)
     return await asyncio.to_thread(bundle.open, proof, find_public_key(proof.anchor))
 
@@ -31,12 +31,12 @@ async def open_bundle(
 def _find_public_key(state: FederationState, parent: ParentSection | None, key: KeyName) -> bytes:
     """Returns the public key with this name, or b"" if it is unknown."""
     # Check the domain too, because any controller can grant a key under another controller's ID in its own subtree.
-    if key.domain in state.keys.domains_of_key(key.controller, key.key_id):
+    if key.domain in state.keys.find_domains_of_key(key.controller, key.key_id):
         return state.keys.public_key(key.controller, key.key_id) or b""
     if parent is None or key.controller != parent.controller:
         return b""
     # The configured key has no domain, so make sure that it cannot impersonate an ancestor of the parent.
-    if (domains := state.keys.domains_of(key.controller)) and key.domain not in domains:
+    if (domains := state.keys.list_granted_domains(key.controller)) and key.domain not in domains:
         return b""
     configured_key = bytes.fromhex(parent.public_key)
     return configured_key if compute_key_id(configured_key) == key.key_id else b""

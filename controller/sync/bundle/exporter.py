@@ -18,7 +18,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.bundle.payloads import PayloadSelection
 from controller.sync.bundle.peers import BundlePeer
 from controller.sync.bundle.sboms import SbomSelection
-from controller.sync.content.blobs import referenced_chunks
+from controller.sync.content.blobs import get_referenced_chunks
 from controller.sync.log_search import search_log
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message
@@ -170,7 +170,7 @@ class BundleExporter:
             ):
                 continue
             for chunk_claim in (
-                claim for chunks in referenced_chunks(run).values() for claim in chunks
+                claim for chunks in get_referenced_chunks(run).values() for claim in chunks
             ):
                 if chunk_claim in self._listed_blobs:
                     continue

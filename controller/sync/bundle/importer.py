@@ -273,12 +273,12 @@ class BundleImporter:
         own_domain = self._replica.config.controller.domain
         state = self._replica.state
         timestamps = [
-            state.term_start_stamps.get(domain, 0)
-            for domain in state.authority.path_of(own_domain) or ()
+            state.term_start_timestamps.get(domain, 0)
+            for domain in state.authority.get_path(own_domain) or ()
         ]
         return max(
             self._now_ms,
-            self._ledger.latest_create_time_ms(manifest),
+            self._ledger.get_latest_create_time_ms(manifest),
             hlc_to_ms(max(timestamps, default=0)),
         )
 

@@ -46,7 +46,7 @@ class BundleLedger:
         peer = self._load_peers().get(controller)
         return {} if peer is None else clamp_peer_positions(peer.held, state)
 
-    def peer_incarnation(self, controller: str) -> int:
+    def get_peer_incarnation(self, controller: str) -> int:
         """Returns the highest incarnation among a peer's imported bundles, or 0 if there are none."""
         peer = self._load_peers().get(controller)
         return 0 if peer is None else peer.imported_incarnation
@@ -69,7 +69,7 @@ class BundleLedger:
             if peer.HasField("wanted_feeds")
         }
 
-    def latest_create_time_ms(self, manifest: bundle_pb2.Manifest) -> int:
+    def get_latest_create_time_ms(self, manifest: bundle_pb2.Manifest) -> int:
         """Returns the latest creation time of any imported bundle in Unix milliseconds, or 0 if there is none.
 
         An earlier bundle from the exporter of `manifest` is ignored, because that exporter's clock may have been ahead

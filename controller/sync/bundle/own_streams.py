@@ -31,10 +31,10 @@ from federation.sync.bundle_forks import ChildForkDetector, plan_bundle_truncati
 from federation.sync.fork_search import (
     ForkResult,
     PeerPosition,
-    chain_hash_at,
+    build_peer_position,
     find_last_common,
+    get_chain_hash,
     has_position,
-    peer_position,
 )
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
@@ -62,7 +62,7 @@ class OwnStreamChecker:
             stream = stream_from_message(position.stream)
             is_current = stream.origin.incarnation >= self._replica.incarnation
             if stream.origin.controller == self._replica.state.controller and is_current:
-                remote_position = peer_position(stream, position)
+                remote_position = build_peer_position(stream, position)
                 if not await search_log(
                     self._replica, has_position(self._replica.state, remote_position)
                 ):
@@ -83,7 +83,7 @@ class OwnStreamChecker:
         if not chain_hash:
             previous_sequence = run.first_sequence - 1
             local_hash = await search_log(
-                self._replica, chain_hash_at(self._replica.state, stream, previous_sequence)
+                self._replica, get_chain_hash(self._replica.state, stream, previous_sequence)
             )
             chain_hash = local_hash or b""
             if not matches_seal(chain_hash, run):
@@ -91,7 +91,7 @@ class OwnStreamChecker:
                 return
             self._points[stream] = [PeerPosition(stream, previous_sequence, chain_hash)]
         stream_state = self._replica.state.streams.get(stream)
-        for sequence, known_hash in _known_hashes(chain_hash, run):
+        for sequence, known_hash in _iter_known_hashes(chain_hash, run):
             if stream_state is not None and stream_state.index.floor_run_end(sequence) == sequence:
                 self._points[stream].append(PeerPosition(stream, sequence, known_hash))
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
@@ -192,7 +192,7 @@ async def _truncate(
     )
 
 
-def _known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, bytes]]:
+def _iter_known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, bytes]]:
     """Yields (sequence number, chain hash) for each event in a run, or only for the last if the run was pruned."""
     if PRUNED_EVENT in run.events:
         yield run.seal.sequence, run.seal.chain_hash

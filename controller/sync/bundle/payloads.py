@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from controller.fleet.supply.platforms import required_payloads
+from controller.fleet.supply.platforms import get_required_payloads
 from controller.replica.owners import ContentClaim
 from controller.sync.bundle.required_content import ReleaseContent
 from federation.errors import NotFound
@@ -39,7 +39,7 @@ class PayloadSelection:
 def collect_payload_digests(contents: Iterable[ReleaseContent]) -> set[str]:
     """Returns the digests of all payloads in `contents`."""
     return {
-        digest for content in contents for digest in required_payloads(content.platform_content)
+        digest for content in contents for digest in get_required_payloads(content.platform_content)
     }
 
 
@@ -52,11 +52,11 @@ def select_images(
         (release.digest, content.digest): release_pb2.ImagePayloads(
             digest=release.digest,
             architecture=content.platform.architecture,
-            payloads=required_payloads(content),
+            payloads=get_required_payloads(content),
             release=f"{release.component} {release.version}",
         )
         for release, content in contents
-        if content.image_id and not selected_digests.isdisjoint(required_payloads(content))
+        if content.image_id and not selected_digests.isdisjoint(get_required_payloads(content))
     }
     return list(images.values())
 

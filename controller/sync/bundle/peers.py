@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from controller.config.sections import ControllerConfig
-from controller.replica.children import child_controllers
+from controller.replica.children import get_child_controllers
 from federation.errors import NotFound, WrongState
 from federation.events.identifiers import Lane, StreamId
 from federation.state.retirement import retirement_message
@@ -64,7 +64,7 @@ def get_bundle_peer(
 
 def resolve_peer_id(config: ControllerConfig, state: FederationState, name: str) -> str:
     """Resolves a peer's controller ID or domain name to its controller ID. Unknown names are returned unchanged."""
-    domains = dict(child_controllers(config, state))
+    domains = dict(get_child_controllers(config, state))
     if config.parent is not None:
         record = state.authority.records.get(config.controller.domain)
         domains[config.parent.controller] = record.parent if record is not None else ""
@@ -75,14 +75,14 @@ def resolve_peer_id(config: ControllerConfig, state: FederationState, name: str)
 
 def get_link_scope(config: ControllerConfig, state: FederationState, controller: str) -> LinkScope:
     """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a retired child."""
-    if reason := retirement_message(state, state.authority.domain_served_by(controller) or ""):
+    if reason := retirement_message(state, state.authority.find_domain_served_by(controller) or ""):
         raise WrongState(reason, controller=controller)
     own_domain = config.controller.domain
     if config.parent is not None and controller == config.parent.controller:
         record = state.authority.records.get(own_domain)
         role, domain = PeerRole.PARENT, record.parent if record is not None else ""
     else:
-        children = child_controllers(config, state)
+        children = get_child_controllers(config, state)
         if controller not in children:
             peer_ids = sorted([*children, *([config.parent.controller] if config.parent else [])])
             raise NotFound(

@@ -12,16 +12,16 @@ from controller.fleet.desired.effective import (
     StateDeclaration,
     effective_state,
     get_declared_versions,
+    get_policies_on_path,
     merge_untagged_policies,
-    policies_on_path,
 )
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import exists
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
+    get_required_payloads,
     read_node_platform,
     release_contents,
-    required_payloads,
     select_content,
 )
 from controller.fleet.twin.domain import nodes_in
@@ -66,13 +66,16 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
     out. A disconnected zone may have nodes that are not known locally, so a domain without known nodes gets all
     platforms.
     """
-    if next(iter(state.subjects_in_all_domains("artifacts")), None) is None:
+    if next(iter(state.iter_subjects_in_all_domains("artifacts")), None) is None:
         return []
     supply_policy = AdmissionPolicy(state, 0)
-    domains = list(state.authority.subtree_of(root_domain))
+    domains = list(state.authority.list_subtree(root_domain))
     requirements, platforms = set[_ReleaseRequirement](), defaultdict[str, set[_NodePlatform]](set)
     for domain in domains:
-        inherited_policies, domain_platforms = policies_on_path(state, domain), set[_NodePlatform]()
+        inherited_policies, domain_platforms = (
+            get_policies_on_path(state, domain),
+            set[_NodePlatform](),
+        )
         changing_components = {
             field.component
             for target in _iter_target_revisions(state, domain)
@@ -97,13 +100,13 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
             requirements.update(
                 _ReleaseRequirement(domain, *release, platform) for release in releases
             )
-        for ancestor in state.authority.path_of(domain) or (domain,):
+        for ancestor in state.authority.get_path(domain) or (domain,):
             platforms[ancestor] |= domain_platforms
     requirements |= {
         _ReleaseRequirement(domain, declared.component, version, platform)
         for domain in domains
         for spec in (
-            merge_untagged_policies(policies_on_path(state, domain)).desired,
+            merge_untagged_policies(get_policies_on_path(state, domain)).desired,
             *_iter_target_revisions(state, domain),
         )
         for declared, version in get_declared_versions(spec).items()
@@ -119,7 +122,7 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
 async def find_rollback_payloads(state: FederationState, root_domain: str) -> dict[str, str]:
     """Returns the payloads needed for rollbacks in a subtree, as a map from digest to the policy or node using it."""
     supply_policy, requirements = AdmissionPolicy(state, 0), dict[_ReleaseRequirement, str]()
-    for domain in list(state.authority.subtree_of(root_domain)):
+    for domain in list(state.authority.list_subtree(root_domain)):
         histories, platforms = histories_on_path(state, domain), set[_NodePlatform]()
         if all(len(history.revisions) < 2 for history in histories):
             continue
@@ -138,7 +141,7 @@ async def find_rollback_payloads(state: FederationState, root_domain: str) -> di
         digest: dependent
         for requirement, dependent in requirements.items()
         for content in _resolve_content(supply_policy, requirement)
-        for digest in required_payloads(content.platform_content)
+        for digest in get_required_payloads(content.platform_content)
     }
 
 
@@ -148,7 +151,7 @@ def find_content_by_digest(
     """Returns the content of all known releases that matches any of `digests`."""
     specs = (
         ARTIFACT.read(state, domain, subject)
-        for domain, subject in (state.subjects_in_all_domains("artifacts") if digests else ())
+        for domain, subject in (state.iter_subjects_in_all_domains("artifacts") if digests else ())
         if exists(state, domain, subject)
     )
     contents = (

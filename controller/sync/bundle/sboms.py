@@ -48,7 +48,7 @@ async def select_sboms(
     included = await exchange.wait_for_available(
         sorted(sbom for sbom in sboms if may_send(scope, sbom.domain))
     )
-    return SbomSelection(included, await exchange.wanted_from(scope))
+    return SbomSelection(included, await exchange.list_requestable_sboms(scope))
 
 
 def _iter_default_sboms(
@@ -56,7 +56,7 @@ def _iter_default_sboms(
 ) -> Iterator[DeclaredSbom]:
     """Yields the SBOMs of the exported payloads and, for a parent, of artifacts that it has not received yet."""
     is_for_parent = scope.peer_role is PeerRole.PARENT
-    for domain in {*scope.ancestors, *scope.table.subtree_of(scope.child_domain)}:
+    for domain in {*scope.ancestors, *scope.table.list_subtree(scope.child_domain)}:
         for write in iter_artifacts(scope.state, domain):
             is_new = write.sequence > peer_positions.get(
                 StreamId(domain, write.origin, Lane.STATE), 0

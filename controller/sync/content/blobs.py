@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 from controller.errors.exceptions import DataRestricted
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
 from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
-from controller.replica.children import child_controllers
+from controller.replica.children import get_child_controllers
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
@@ -109,7 +109,7 @@ class BlobExchange:
             if run.stream.lane == int(Lane.TELEMETRY) and not (
                 self._is_restricted(domain) or self._is_out_of_scope(driver, domain)
             ):
-                chunks_by_event.update(referenced_chunks(run))
+                chunks_by_event.update(get_referenced_chunks(run))
         requests = self._requests.get(driver)
         if not chunks_by_event or requests is None:
             return
@@ -138,11 +138,11 @@ class BlobExchange:
         """Requests the chunks that the child's node inventories reference but that are not stored locally."""
         state, requests = self._replica.state, self._requests[driver]
         peer_domain = driver.session.peer_domain
-        domains = state.authority.subtree_of(peer_domain) if driver.is_child else ()
+        domains = state.authority.list_subtree(peer_domain) if driver.is_child else ()
         for domain in domains:
             if self._is_restricted(domain):
                 continue
-            subjects = list(state.subjects_of(domain, "nodes"))
+            subjects = list(state.iter_subjects(domain, "nodes"))
             for start in range(0, len(subjects), NODES_PER_BATCH):
                 chunks_by_event = {}
                 scan = StateScan(state)
@@ -151,7 +151,7 @@ class BlobExchange:
                         continue
                     for write in scan.siblings(Key(domain, subject, INVENTORY)):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)
-                        chunks_by_event[stream, write.sequence] = _inventory_chunks(
+                        chunks_by_event[stream, write.sequence] = _get_inventory_chunks(
                             domain, write.body()
                         )
                 missing = await self._blobs.missing_for_owners(
@@ -279,7 +279,7 @@ class BlobExchange:
 
     def _is_out_of_scope(self, driver: SessionDriver, domain: str) -> bool:
         """Returns whether the peer is a child and `domain` is known to be outside its subtree and ancestors."""
-        is_known = self._replica.state.authority.path_of(domain) is not None
+        is_known = self._replica.state.authority.get_path(domain) is not None
         return driver.is_child and is_known and not driver.session.is_shared(domain)
 
     def _restricting_domain(self, driver: SessionDriver, domain: str) -> str:
@@ -346,11 +346,11 @@ class BlobExchange:
             if requests.is_scanned
         }
         return not scanned_peers.issuperset(
-            child_controllers(self._replica.config, self._replica.state)
+            get_child_controllers(self._replica.config, self._replica.state)
         )
 
 
-def referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[ContentClaim]]:
+def get_referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[ContentClaim]]:
     """Returns the chunks that each event in `run` references, keyed by (stream, sequence number).
 
     The result is empty for a malformed run, which is dealt with later when the run is validated.
@@ -361,7 +361,7 @@ def referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[Con
         for sequence, raw in enumerate(run.events, run.first_sequence):
             event = event_pb2.Event.FromString(raw)
             if event.HasField("inventory") and event.inventory.blobs:
-                chunks_by_event[stream, sequence] = _inventory_chunks(
+                chunks_by_event[stream, sequence] = _get_inventory_chunks(
                     stream.domain, event.inventory
                 )
     except (DecodeError, InvalidWrite):
@@ -369,7 +369,7 @@ def referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[Con
     return chunks_by_event
 
 
-def _inventory_chunks(domain: str, inventory: observation_pb2.Inventory) -> list[ContentClaim]:
+def _get_inventory_chunks(domain: str, inventory: observation_pb2.Inventory) -> list[ContentClaim]:
     """Returns the chunks that an inventory references, skipping invalid digests."""
     claims = (
         ContentClaim(domain, digest) for blob in inventory.blobs for digest in chunk_digests(blob)

@@ -38,7 +38,7 @@ class PayloadAuthorizer:
         """Returns whether any domain in `readers` may read a payload, based on local records. Raises `OSError`."""
         if digest in self.public:
             return True
-        owners = await self.owners.owning_domains(digest)
+        owners = await self.owners.find_owning_domains(digest)
         return can_access_content(self._state, self._own_domain, readers, digest, owners)
 
     async def require_access(self, readers: Collection[str], digest: str) -> None:
@@ -54,7 +54,7 @@ class PayloadAuthorizer:
         if query_error:
             raise PayloadUnavailable(query_error)
         authority_table = self._state.authority
-        domain = min(readers, key=lambda reader: len(authority_table.path_of(reader) or ()))
+        domain = min(readers, key=lambda reader: len(authority_table.get_path(reader) or ()))
         raise PayloadNotFound(
             f"payload {digest} has not been uploaded for domain {domain}, and no ancestor domain "
             f"shares it through an artifact; run `souverixctl create payload FILE --domain {domain}`"
@@ -64,7 +64,9 @@ class PayloadAuthorizer:
         """Returns the locally known owners of a payload in the subtree of `domain`. Raises `OSError`."""
         is_within = self._state.authority.is_within
         return sorted(
-            owner for owner in await self.owners.owning_domains(digest) if is_within(owner, domain)
+            owner
+            for owner in await self.owners.find_owning_domains(digest)
+            if is_within(owner, domain)
         )
 
     async def fetch_upstream_owners(self, digest: str) -> str:

@@ -144,10 +144,10 @@ class SbomExchange:
             await asyncio.wait(fetch_tasks, timeout=FETCH_WAIT_S)
         return [sbom for sbom, is_stored in stored.items() if is_stored or await self.read(sbom)]
 
-    async def wanted_from(self, scope: LinkScope) -> list[DeclaredSbom]:
+    async def list_requestable_sboms(self, scope: LinkScope) -> list[DeclaredSbom]:
         """Returns the missing SBOMs that can be requested from a peer. Raises `OSError`."""
         candidates = [sbom for sbom in self._wanted_sboms if may_request(scope, sbom.domain)]
-        return [sbom for sbom in candidates if await self._missing_chunks(sbom)]
+        return [sbom for sbom in candidates if await self._find_missing_chunks(sbom)]
 
     def on_session_started(self, driver: SessionDriver) -> None:
         """Registers a new session and requests any missing SBOMs over it."""
@@ -179,7 +179,7 @@ class SbomExchange:
             for peer in self._peers.values():
                 peer.retries.pop(sbom, None)
 
-    async def _missing_chunks(self, sbom: DeclaredSbom) -> list[str]:
+    async def _find_missing_chunks(self, sbom: DeclaredSbom) -> list[str]:
         """Returns the missing chunks of an SBOM. Stops tracking it if it is complete or no longer referenced."""
         is_declared = find_declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None
         if not is_declared or await read_stored_sbom(self._replica, self._blobs, sbom) is not None:
@@ -232,7 +232,7 @@ class SbomExchange:
             driver.set_fetching(False)
 
     async def _fetch(self, driver: SessionDriver, peer: _PeerTransfers, sbom: DeclaredSbom) -> None:
-        digests = (await self._missing_chunks(sbom))[:MAX_IN_FLIGHT]
+        digests = (await self._find_missing_chunks(sbom))[:MAX_IN_FLIGHT]
         if not digests:
             return
         peer.expected = set(digests)

@@ -39,7 +39,7 @@ def iter_artifacts(
     state: FederationState, domain: str
 ) -> Iterator[Write[artifact_pb2.ArtifactSpec]]:
     """Yields the artifacts that exist in a domain."""
-    for subject in state.subjects_of(domain, "artifacts"):
+    for subject in state.iter_subjects(domain, "artifacts"):
         write = state.winner(Key(domain, subject, ARTIFACT))
         if write is not None and exists(state, domain, subject):
             yield write
@@ -77,8 +77,11 @@ async def read_stored_sbom(replica: Replica, blobs: BlobStore, sbom: DeclaredSbo
     Returns b"" if the chunks are invalid or do not match the SBOM's digest.
     """
     state, upload_owners = replica.state, blobs.owners.uploaded
-    own_domain, readers = replica.config.controller.domain, state.authority.subtree_of(sbom.domain)
-    owners = await upload_owners.owning_domains(sbom.digest)
+    own_domain, readers = (
+        replica.config.controller.domain,
+        state.authority.list_subtree(sbom.domain),
+    )
+    owners = await upload_owners.find_owning_domains(sbom.digest)
     # Content without an owner was not uploaded, so it can only be a blob that a node reported.
     is_uploaded = bool(owners) and can_access_content(
         state, own_domain, readers, sbom.digest, owners

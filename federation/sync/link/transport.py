@@ -87,13 +87,13 @@ class _QueuedFrame:
 
 
 class Transport:
-    """Sends and receives one session's packets. `path_of` looks up the saved link state by peer ID."""
+    """Sends and receives one session's packets. `get_peer_path` looks up the saved link state by peer ID."""
 
-    def __init__(self, path_of: Callable[[str], PeerPath]) -> None:
+    def __init__(self, get_peer_path: Callable[[str], PeerPath]) -> None:
         #: True once the peer's hello is accepted. Only hellos and handshake rejections are sent outside packets.
         self.is_open = False
         self.path = PathEstimate()
-        self._path_of = path_of
+        self._get_peer_path = get_peer_path
         self._incomplete = _new_reassembler()
         self._window = SendWindow(self.path)
         self._queues: list[deque[_QueuedFrame]] = [deque() for _ in FramePriority]
@@ -107,7 +107,7 @@ class Transport:
 
     def offer(self, peer: str, hello: sync_pb2.Hello) -> None:
         """Restores the saved link state for `peer`, and lists partially received frames in the outgoing hello."""
-        peer_path = self._path_of(peer)
+        peer_path = self._get_peer_path(peer)
         # Use a copy, because an earlier session may still be open and could complete or drop the listed frames.
         self._incomplete = peer_path.incomplete = copy.deepcopy(peer_path.incomplete)
         self.path, self._window = peer_path.estimate, SendWindow(peer_path.estimate)

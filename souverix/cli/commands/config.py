@@ -15,7 +15,7 @@ from souverix.cli.global_options import complete_context, format_option
 from souverix.cli.output.table import Key, Minor, Wide
 from souverix.cli.session import Session, Verbs
 from souverix.client import Context
-from souverix.client.contexts import ContextsFile, active_context_name
+from souverix.client.contexts import ContextsFile, get_active_context_name
 from souverix.client.errors import BadInput
 from souverix.trust.durable_files import write_durably
 
@@ -51,7 +51,7 @@ def get_contexts(session: Session) -> None:
     souverixctl config get-contexts
     """
     file = ContextsFile.read()
-    current_name = active_context_name(session.context_name)
+    current_name = get_active_context_name(session.context_name)
     if not session.output.is_table:
         session.output.document({"current": current_name, "contexts": file.contexts})
         return
@@ -75,7 +75,7 @@ def current_context(session: Session) -> None:
     souverixctl config current-context
     """
     file = ContextsFile.read()
-    name = active_context_name(session.context_name)
+    name = get_active_context_name(session.context_name)
     if not name:
         cause = "SOUVERIX_SERVER is set" if file.default else file.describe_missing("default")
         raise BadInput(
@@ -98,7 +98,7 @@ def use_context(session: Session, name: str) -> None:
     with _edit_contexts_file(file) as document:
         document["default"] = name
     _print_result(session, name, f"default context set to {name}")
-    if active_context_name() != name:
+    if get_active_context_name() != name:
         session.output.warn(
             "SOUVERIX_CONTEXT or SOUVERIX_SERVER overrides the default context in this shell; unset "
             "both to use it"

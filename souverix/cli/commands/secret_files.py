@@ -17,7 +17,7 @@ from souverix.cli.documents import (
     read_documents,
     read_text,
 )
-from souverix.cli.encryption import domain_encryptor, node_encryptor
+from souverix.cli.encryption import build_domain_encryptor, build_node_encryptor
 from souverix.cli.output.yaml_dialect import Loader
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
@@ -51,8 +51,8 @@ def encrypt_secrets(session: Session, path: Path, key_holder: str | None) -> Non
     @cache
     def get_encryptor(collection: str, name: str) -> Encrypt:
         if collection == "nodes":
-            return node_encryptor(session, f"nodes/{name}")
-        return domain_encryptor(session, name, key_holder)
+            return build_node_encryptor(session, f"nodes/{name}")
+        return build_domain_encryptor(session, name, key_holder)
 
     count = sum(_encrypt_file(file, get_encryptor) for file in find_resource_files(path))
     session.output.note(f"{format_count(count, 'secret')} encrypted", "")

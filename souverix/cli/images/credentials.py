@@ -62,7 +62,11 @@ def find_credentials(
 def tls_context(host: str, ca_file: Path | None) -> ssl.SSLContext:
     """Returns a TLS context that trusts the system CAs and the registry's own CAs. Raises BadInput."""
     context = ssl.create_default_context()
-    config_dirs = (_config_home() / "containers", Path("/etc/containers"), Path("/etc/docker"))
+    config_dirs = (
+        _get_config_directory() / "containers",
+        Path("/etc/containers"),
+        Path("/etc/docker"),
+    )
     installed_ca_files = [
         path for root in config_dirs for path in (root / "certs.d" / host).glob("*.crt")
     ]
@@ -74,7 +78,7 @@ def tls_context(host: str, ca_file: Path | None) -> ssl.SSLContext:
     return context
 
 
-def _config_home() -> Path:
+def _get_config_directory() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
 
 
@@ -83,7 +87,7 @@ def _auth_files() -> list[Path]:
     default_directory = f"{runtime}/containers" if runtime else f"/run/containers/{os.getuid()}"
     return [
         Path(os.environ.get("REGISTRY_AUTH_FILE") or f"{default_directory}/auth.json"),
-        _config_home() / "containers" / "auth.json",
+        _get_config_directory() / "containers" / "auth.json",
         Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json",
     ]
 
@@ -91,7 +95,7 @@ def _auth_files() -> list[Path]:
 def _lookup_credentials(document: Any, host: str, repository: str) -> RegistryCredentials | None:
     if helper := document.get("credHelpers", {}).get(host):
         return _run_credential_helper(helper, host)
-    entries = {_entry_scope(name): entry for name, entry in document.get("auths", {}).items()}
+    entries = {_get_entry_scope(name): entry for name, entry in document.get("auths", {}).items()}
     scope = f"{host}/{repository}"
     while scope and scope not in entries:
         scope = scope.rpartition("/")[0]
@@ -105,7 +109,7 @@ def _lookup_credentials(document: Any, host: str, repository: str) -> RegistryCr
     return _run_credential_helper(store, host) if scope and store else None
 
 
-def _entry_scope(name: str) -> str:
+def _get_entry_scope(name: str) -> str:
     """Returns the host or host/path that an auth file entry applies to. Legacy entries are URLs."""
     return name.partition("://")[2].partition("/")[0] or name
 

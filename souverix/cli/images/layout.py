@@ -46,15 +46,17 @@ class Layout(Source):
         """See `Source.resolve`. Uses the tag in the layout if the reference has none. Raises BadInput."""
         if not self.digest:
             images = [entry for entry in self._entries if self._is_image(entry)]
-            matches = [entry for entry in images if self.tag in ("", _entry_tag(entry))]
+            matches = [entry for entry in images if self.tag in ("", _get_entry_tag(entry))]
             if len({entry.digest for entry in matches}) != 1:
-                available_images = ", ".join(_entry_tag(entry) or entry.digest for entry in images)
+                available_images = ", ".join(
+                    _get_entry_tag(entry) or entry.digest for entry in images
+                )
                 raise BadInput(
                     f"the reference must match exactly one image in {self._directory}; available "
                     f"images: {available_images[:500] or 'none'}",
                     "use oci:DIRECTORY:TAG or oci:DIRECTORY@DIGEST",
                 )
-            self.digest, self.tag = matches[0].digest, _entry_tag(matches[0])
+            self.digest, self.tag = matches[0].digest, _get_entry_tag(matches[0])
         return self.digest, self.manifest(self.digest)
 
     def manifest(self, digest: str) -> bytes:
@@ -78,7 +80,7 @@ class Layout(Source):
             is_cosign_entry = (
                 digest == self.digest and entry.annotations.get("kind") in _COSIGN_KINDS
             )
-            if is_cosign_entry or _entry_tag(entry) in tags:
+            if is_cosign_entry or _get_entry_tag(entry) in tags:
                 yield self.manifest(entry.digest)
         yield from (
             self._read(path) for path, subject in self._referrers.items() if subject == digest
@@ -100,10 +102,12 @@ class Layout(Source):
         """Returns whether an index entry is a top-level image rather than an attachment or a per-platform manifest."""
         return not (
             entry.annotations.get("kind") in _COSIGN_KINDS
-            or _entry_tag(entry).startswith("sha256-")
+            or _get_entry_tag(entry).startswith("sha256-")
             or self._directory / "blobs" / entry.digest.replace(":", "/") in self._referrers
             or (
-                entry.architecture and not _entry_tag(entry) and any(map(_entry_tag, self._entries))
+                entry.architecture
+                and not _get_entry_tag(entry)
+                and any(map(_get_entry_tag, self._entries))
             )
         )
 
@@ -112,7 +116,7 @@ class Layout(Source):
         return join_chunks(_read_chunks(path), oci.MAX_DOCUMENT_BYTES, str(path))
 
 
-def _entry_tag(entry: oci.Descriptor) -> str:
+def _get_entry_tag(entry: oci.Descriptor) -> str:
     """Returns an index entry's tag. Some tools store the full image name instead of just the tag."""
     return entry.annotations.get("org.opencontainers.image.ref.name", "").rpartition(":")[2]
 

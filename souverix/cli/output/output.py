@@ -25,7 +25,7 @@ from rich.text import Span, Text
 
 from souverix.cli.global_options import LIST_FORMATS, Format
 from souverix.cli.output.json_yaml import write_yaml
-from souverix.cli.output.table import EMPTY_CELL, RenderedCell, Table, Wide, key_columns
+from souverix.cli.output.table import EMPTY_CELL, RenderedCell, Table, Wide, get_key_columns
 from souverix.client.errors import ApiError, ClientError
 from souverix.formatting import normalize_numbers
 
@@ -163,7 +163,7 @@ class Output:
                 )
                 _write_csv(file, values)
             elif self.prints_names:
-                keys = key_columns(headings)
+                keys = get_key_columns(headings)
                 file.writelines(
                     f"{'/'.join(row[index].plain for index in keys)}\n" for row in rendered_rows
                 )

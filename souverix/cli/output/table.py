@@ -55,7 +55,7 @@ class TableLayout(NamedTuple):
     hidden: list[int]
 
 
-def key_columns(headings: Sequence[str]) -> list[int]:
+def get_key_columns(headings: Sequence[str]) -> list[int]:
     """Returns the indexes of the columns that identify a row."""
     return [index for index, heading in enumerate(headings) if isinstance(heading, Key)] or [0]
 
@@ -100,7 +100,7 @@ class Table:
         """
         if self._max_width is None:
             return TableLayout(dict(enumerate(self._widths)), [], [])
-        keys = key_columns(self._headings)
+        keys = get_key_columns(self._headings)
 
         def rank(index: int) -> tuple[bool, ...]:
             is_minor = isinstance(self._headings[index], Minor)

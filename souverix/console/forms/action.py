@@ -31,7 +31,7 @@ def split_lines(text: str) -> list[str]:
     return [line.strip() for line in text.split("\n") if line.strip()]
 
 
-def target_names(form: Form) -> list[str]:
+def get_target_names(form: Form) -> list[str]:
     """Returns the resource names in the form's `name` field. Raises `BadInput` if there are more than `MAX_TARGETS`."""
     names = split_lines(form.get("name", ""))
     if len(names) > MAX_TARGETS:
@@ -140,7 +140,7 @@ def pin_etags(get_request: Callable[..., Any]) -> PrepareHook:
     async def prepare(client: AsyncClient, form: Form) -> FormDraft:
         if form["etag"]:
             return FormDraft.from_form(form)
-        replies = [await client.call(get_request(name=name)) for name in target_names(form)]
+        replies = [await client.call(get_request(name=name)) for name in get_target_names(form)]
         etags = (reply.ListFields()[0][1].etag for reply in replies)
         return FormDraft.from_form({**form, "etag": "\n".join(etags)})
 

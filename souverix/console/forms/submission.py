@@ -21,8 +21,8 @@ from souverix.console.forms.action import (
     FormResponse,
     FormValues,
     Panel,
+    get_target_names,
     split_lines,
-    target_names,
 )
 from souverix.console.forms.command_line import CommandLine, abbreviate_name
 from souverix.console.forms.runner import run_command
@@ -60,7 +60,7 @@ class FormSubmission:
             # Drop blank lines, which a crafted link could use to push a value out of view.
             **{name: "\n".join(split_lines(text)) for name, text in form.items()},
         }
-        self._names = target_names(form)
+        self._names = get_target_names(form)
         if not self._are_targets_visible():
             raise BadInput(
                 "the URL does not identify which resources to change",
@@ -155,7 +155,7 @@ class FormSubmission:
         self._page["previewed"] = _digest(
             previewed_values,
             targets,
-            _node_count(outcome),
+            _count_nodes(outcome),
             outcome.node_count,
             outcome.conflict_notices,
         )
@@ -206,7 +206,7 @@ class FormSubmission:
             "warnings": [
                 messages.format_message(self._line, warning) for warning in outcome.warnings
             ],
-            "node_count": _node_count(outcome),
+            "node_count": _count_nodes(outcome),
             "forecasts": [
                 forecast for reply in replies for forecast in getattr(reply, "forecasts", ())
             ],
@@ -272,7 +272,7 @@ def _digest(*parts: object) -> str:
     return hashlib.sha256(repr(parts).encode()).hexdigest()
 
 
-def _node_count(outcome: FormOutcome) -> int:
+def _count_nodes(outcome: FormOutcome) -> int:
     """Returns the number of nodes that a command targets, or the number of writes for other actions."""
     return sum(
         reply.command.target_count if isinstance(reply, command_pb2.IssueCommandResponse) else 1

@@ -138,7 +138,7 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
         match shlex.split(item.next_step)[1:]:
             case ["create" | "set" as verb, "policy", name, *options] if return_url:
                 return NextStepLink(
-                    "Roll out the fix", _policy_form_url(verb, name, options, return_url)
+                    "Roll out the fix", _build_policy_form_url(verb, name, options, return_url)
                 )
             case ["set", "desired-state", node, *_] | ["command", "apply-desired", node]:
                 return NextStepLink(_NODE.text, f"/nodes/{quote(node)}")
@@ -154,7 +154,7 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
         example.startswith("nodes/") for example in item.examples or [item.resource]
     )
     if is_about_nodes and (item.examples or item.node_count > 1):
-        text, node_filter = "View nodes", _node_filter(item)
+        text, node_filter = "View nodes", _build_node_filter(item)
         if not node_filter:
             text = "View sample nodes"
             node_filter = " OR ".join(f"id = {short_name(example)}" for example in item.examples)
@@ -175,7 +175,7 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
     return NextStepLink(step.text, url if url.startswith("/") else domain_url + url)
 
 
-def _policy_form_url(verb: str, name: str, options: list[str], return_url: str) -> str:
+def _build_policy_form_url(verb: str, name: str, options: list[str], return_url: str) -> str:
     """Returns the URL of the form that is equivalent to a `create policy` or `set policy` command."""
     domain, _, policy = name.partition("/")
     action, form = "create-policy", {"domain": domain, "id": policy}
@@ -187,7 +187,7 @@ def _policy_form_url(verb: str, name: str, options: list[str], return_url: str) 
     return f"/do/{action}?{urlencode(form | {'back': return_url})}"
 
 
-def _node_filter(item: attention_pb2.AttentionItem) -> str:
+def _build_node_filter(item: attention_pb2.AttentionItem) -> str:
     """Returns a filter for the nodes that an attention item covers, or an empty string if no filter is available."""
     if item.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT:
         return "drift.state = DRIFTING"

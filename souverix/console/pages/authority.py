@@ -65,7 +65,7 @@ async def _get_transfer_blocker(
     if await get_denial_reason(client, "DomainService/TransferAuthority", domain.parent):
         return f"Only an administrator of {domain.parent} can transfer authority over {domain.id}."
     master_of_record = ancestors[0].authority.record.master_of_record if ancestors else None
-    if master_of_record and master_of_record in map(_unreachable_controller, ancestors):
+    if master_of_record and master_of_record in map(_get_unreachable_controller, ancestors):
         return f"Only {master_of_record} can transfer authority over {domain.id}, and that controller is unreachable."
     return ""
 
@@ -74,7 +74,7 @@ async def _get_domain(client: AsyncClient, domain: str) -> domain_pb2.Domain:
     return (await client.call(domain_pb2.GetDomainRequest(name=f"domains/{domain}"))).domain
 
 
-def _unreachable_controller(domain: domain_pb2.Domain) -> str:
+def _get_unreachable_controller(domain: domain_pb2.Domain) -> str:
     return domain.authority.record.controller if domain.unreachable_since_time.seconds else ""
 
 
@@ -82,7 +82,7 @@ async def _load_transfer_preview(client: AsyncClient, outcome: FormOutcome) -> M
     domain = await _get_domain(client, outcome.request.domain)
     return {
         "current_master": domain.authority.record.master_of_record,
-        "unreachable_controller": _unreachable_controller(domain),
+        "unreachable_controller": _get_unreachable_controller(domain),
     }
 
 

@@ -86,17 +86,17 @@ def compare(node: node_pb2.Node) -> StateComparison:
 def _drifted_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
     drift = node.drift
     for name, spec in sorted(node.effective_desired_state.desired_state.components.items()):
-        if (path := _component_path(name, "target_version")) in drift.unknown_fields:
+        if (path := _get_component_path(name, "target_version")) in drift.unknown_fields:
             yield DriftRow(path, spec.target_version, "", "not reported")
     for version in drift.version_drifts:
-        yield _version_row(version)
+        yield _build_version_row(version)
     for component in drift.component_drifts:
-        yield _component_row(component)
+        yield _build_component_row(component)
     for field in drift.config_drift.details:
-        yield _configuration_row(field)
+        yield _build_configuration_row(field)
     policy = drift.policy_drift
     if (policy.policy, policy.policy_version) != (policy.actual_policy, policy.actual_version):
-        yield _policy_row(policy)
+        yield _build_policy_row(policy)
     for value in policy.values:
         yield _limit_row(value)
 
@@ -105,21 +105,21 @@ def _waived_rows(waived_drift: drift_pb2.WaivedDrift) -> Iterator[DriftRow]:
     kind = waived_drift.WhichOneof("difference")
     if kind is not None:
         build_row: Any = {
-            "version": _version_row,
-            "configuration": _configuration_row,
-            "policy": _policy_row,
+            "version": _build_version_row,
+            "configuration": _build_configuration_row,
+            "policy": _build_policy_row,
             "value": _limit_row,
-            "component": _component_row,
+            "component": _build_component_row,
         }[kind]
         yield build_row(getattr(waived_drift, kind))
 
 
-def _version_row(version: drift_pb2.VersionDrift) -> DriftRow:
-    path = _component_path(version.component, "target_version")
+def _build_version_row(version: drift_pb2.VersionDrift) -> DriftRow:
+    path = _get_component_path(version.component, "target_version")
     return DriftRow(path, version.desired, _format_actual(version), enum_label(version, "severity"))
 
 
-def _component_row(component: drift_pb2.ComponentDrift) -> DriftRow:
+def _build_component_row(component: drift_pb2.ComponentDrift) -> DriftRow:
     severity = enum_label(component, "severity")
     return DriftRow(component.field, component.desired, _format_actual(component), severity)
 
@@ -134,16 +134,16 @@ def _format_actual(drift: drift_pb2.VersionDrift | drift_pb2.ComponentDrift) -> 
     )
 
 
-def _configuration_row(field: drift_pb2.ConfigDifference) -> DriftRow:
+def _build_configuration_row(field: drift_pb2.ConfigDifference) -> DriftRow:
     desired, actual = (
         _format_value(MessageToDict(getattr(field, side))) if field.HasField(side) else "absent"
         for side in ("desired", "actual")
     )
-    path = _component_path(field.component, f"configuration.{field.field}")
+    path = _get_component_path(field.component, f"configuration.{field.field}")
     return DriftRow(path, desired, actual, enum_label(field, "severity"))
 
 
-def _policy_row(policy: drift_pb2.PolicyDrift) -> DriftRow:
+def _build_policy_row(policy: drift_pb2.PolicyDrift) -> DriftRow:
     desired_policy = f"{policy.policy} {policy.policy_version}".strip()
     actual = f"{policy.actual_policy} {policy.actual_version}".strip()
     return DriftRow(
@@ -170,7 +170,7 @@ def _all_component_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
         actual_state = states.get(name, node_pb2.ComponentState())
         if desired_spec.target_version or actual_state.version:
             yield DriftRow(
-                _component_path(name, "target_version"),
+                _get_component_path(name, "target_version"),
                 desired_spec.target_version or "any",
                 actual_state.version,
             )
@@ -180,13 +180,13 @@ def _all_component_rows(node: node_pb2.Node) -> Iterator[DriftRow]:
         )
         for key in sorted(desired_config | actual_config):
             yield DriftRow(
-                _component_path(name, f"configuration.{key}"),
+                _get_component_path(name, f"configuration.{key}"),
                 desired_config.get(key, ""),
                 actual_config.get(key, ""),
             )
 
 
-def _component_path(component: str, field: str) -> str:
+def _get_component_path(component: str, field: str) -> str:
     return f"components.{_quote_segment(component)}.{field}"
 
 

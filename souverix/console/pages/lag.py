@@ -123,14 +123,14 @@ def iter_periods(
     if buckets[-1] not in points:
         buckets.pop()  # The latest bucket has only just started.
 
-    def values_at(bucket_start_s: int) -> tuple[int | None, int | None]:
+    def get_values(bucket_start_s: int) -> tuple[int | None, int | None]:
         point = points.get(bucket_start_s)
         if point is None:
             return None, None
         has_backlog = point.HasField("waiting_events")
         return point.behind.seconds, point.waiting_events if has_backlog else None
 
-    for (behind_s, waiting_events), equal_buckets in groupby(buckets, values_at):
+    for (behind_s, waiting_events), equal_buckets in groupby(buckets, get_values):
         bucket_starts_s = list(equal_buckets)
         bounds_s = bucket_starts_s[0], min(bucket_starts_s[-1] + bucket_s, end_s)
         start, end = (datetime.fromtimestamp(timestamp_s, UTC) for timestamp_s in bounds_s)

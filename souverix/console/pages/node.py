@@ -105,7 +105,7 @@ async def show_node(
         "installed": build_software_rows(node),
         "writer": next(authors, ""),
         "steps": [(step, describe_step_targets(step)) for step in node.steps],
-        "events": [event_row(event) for event in change_events],
+        "events": [build_event_row(event) for event in change_events],
         "lifecycle_events": [
             (event, _parse_document(event, lifecycle_pb2.LifecycleState()))
             for event in lifecycle_events
@@ -197,7 +197,7 @@ async def list_history(
     request = node_pb2.ListNodeEventsRequest(name=node.name, aspects=(*DECLARED_ASPECTS, *aspects))
     columns: Columns = {
         "Time": lambda event: event.write_time,
-        "Event": lambda event: event_row(event)["text"],
+        "Event": lambda event: build_event_row(event)["text"],
         "Principal": lambda event: event.principal,
     }
     values = {"node": node, "events": await fetch_page(client, request, query, columns)}
@@ -217,7 +217,8 @@ async def explain_value(
         "reply": reply,
         "value": MessageToDict(reply.value) if reply.HasField("value") else "not set",
         "chain": [
-            (enum_label(link, "role"), event_row(link.event), link.note) for link in reply.chain
+            (enum_label(link, "role"), build_event_row(link.event), link.note)
+            for link in reply.chain
         ],
     }
     return PageView("why", "Value origin", values, node.domain)
@@ -260,7 +261,7 @@ def _parse_document(event: history_pb2.NodeEvent, message: Any) -> Any:
     return ParseDict(MessageToDict(event.document), message, ignore_unknown_fields=True)
 
 
-def event_row(event: history_pb2.NodeEvent) -> dict[str, Any]:
+def build_event_row(event: history_pb2.NodeEvent) -> dict[str, Any]:
     """Returns the template values for an event's table row."""
     content = MessageToDict(event.document)
     return {"event": event, "text": _summarize_event(event.aspect, content)}

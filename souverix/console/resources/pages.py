@@ -189,8 +189,8 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "domain": domain,
         "entry": _path_segment(kind_name),
         "resource": resource,
-        "declared": _field_rows(resource.spec) if hasattr(resource, "spec") else [],
-        "state": _field_rows(resource, *_HIDDEN_FIELDS),
+        "declared": _get_field_rows(resource.spec) if hasattr(resource, "spec") else [],
+        "state": _get_field_rows(resource, *_HIDDEN_FIELDS),
         "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, {domain}),
         "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=False),
     }
@@ -279,7 +279,7 @@ def _cell_value(source: str | Callable[[Any], object], resource: Any) -> object:
     return text if source.startswith("spec.") else display.humanize_message(text)
 
 
-def _field_rows(message: Any, *omitted_fields: str) -> list[tuple[str, Any]]:
+def _get_field_rows(message: Any, *omitted_fields: str) -> list[tuple[str, Any]]:
     """Returns a (label, value) row for each field that is set. A value is a string, a timestamp or nested rows."""
     rows: list[tuple[str, Any]] = []
     for field, value in message.ListFields():
@@ -304,7 +304,7 @@ def _display_value(field: Any, value: Any) -> Any:
     if isinstance(value, Struct):
         return list(flatten_config(normalize_numbers(MessageToDict(value))))
     if isinstance(value, Message) and not isinstance(value, Duration):
-        return _field_rows(value)
+        return _get_field_rows(value)
     text = format_scalar(field, value) or ""
     if field.enum_type:
         return display.humanize_name(text)

@@ -125,7 +125,7 @@ class _DeferredSignature:
                 BundleErrorReason.KEY_UNKNOWN,
                 f"the file is signed with a key that was never granted to controller {self.controller[:63]!r}",
             )
-        if domain not in state.keys.domains_of_key(self.controller, self.key_id):
+        if domain not in state.keys.find_domains_of_key(self.controller, self.key_id):
             raise InvalidBundle(
                 BundleErrorReason.KEY_UNKNOWN,
                 f"{self.controller} does not serve domain {domain[:63]!r}",

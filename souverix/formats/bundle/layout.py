@@ -35,7 +35,7 @@ ENCRYPTION_BYTES = 32 + 16
 AUDITORS = "*auditors"
 
 
-def signed_form(manifest: bytes) -> bytes:
+def encode_for_signing(manifest: bytes) -> bytes:
     """Returns the bytes that the exporter signs."""
     return MANIFEST_TAG + manifest
 

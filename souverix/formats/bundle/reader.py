@@ -36,7 +36,7 @@ from souverix.formats.bundle.layout import (
     MAX_SEGMENTS,
     MAX_VOLUMES,
     VERSION,
-    signed_form,
+    encode_for_signing,
 )
 from souverix.internal.v1 import bundle_pb2, sync_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -146,7 +146,7 @@ class UnverifiedBundle:
         self._file = file
         self._signed_manifest, self._manifest = _parse_manifest(_read_signed_manifest(file))
 
-    def key_proof(self, is_known: Callable[[KeyName], bool]) -> KeyProof:
+    def get_key_proof(self, is_known: Callable[[KeyName], bool]) -> KeyProof:
         """Returns the endorsement chain from the nearest known key to the signing key. Raises `InvalidBundle`."""
         manifest = self._manifest
         key = KeyName(manifest.exporter, manifest.exporter_domain, self._signed_manifest.key_id)
@@ -169,7 +169,7 @@ class UnverifiedBundle:
             )
         self._file.seek(0)
         return BundleReader(
-            self._file, _ProvenKey(key, signed_form(self._signed_manifest.manifest))
+            self._file, _ProvenKey(key, encode_for_signing(self._signed_manifest.manifest))
         )
 
 
@@ -177,7 +177,7 @@ def open_with_key(file: BinaryIO, public_key: bytes) -> BundleReader:
     """Opens a bundle signed by `public_key` or by a key that chains to it. Raises `InvalidBundle` or `OSError`."""
     bundle = UnverifiedBundle(file)
     return bundle.open(
-        bundle.key_proof(lambda key: key.key_id == compute_key_id(public_key)), public_key
+        bundle.get_key_proof(lambda key: key.key_id == compute_key_id(public_key)), public_key
     )
 
 
@@ -259,7 +259,7 @@ def _verify_manifest(manifest_bytes: bytes, keys: ExporterKeys) -> tuple[bundle_
     is_valid = keys.verify_signature(
         manifest.exporter,
         signed_manifest.key_id,
-        signed_form(signed_manifest.manifest),
+        encode_for_signing(signed_manifest.manifest),
         signed_manifest.signature,
     )
     if is_valid is None:

@@ -27,8 +27,8 @@ from souverix.formats.bundle.layout import (
     MAX_SEGMENTS,
     MAX_VOLUMES,
     SEGMENT_BYTES,
+    encode_for_signing,
     header,
-    signed_form,
 )
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
 
@@ -230,7 +230,7 @@ class BundleWriter:
         signed_manifest = bundle_pb2.SignedManifest(
             manifest=manifest_bytes,
             key_id=self._signer.key_id,
-            signature=self._signer.sign(signed_form(manifest_bytes)),
+            signature=self._signer.sign(encode_for_signing(manifest_bytes)),
         ).SerializeToString()
         if len(signed_manifest) > MAX_MANIFEST_BYTES:
             raise InvalidBundle(

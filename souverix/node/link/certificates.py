@@ -21,7 +21,7 @@ from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
 from souverix.trust.certificates import (
-    certificate_key_hash,
+    compute_certificate_key_hash,
     parse_der,
     parse_pem,
     to_der,
@@ -30,7 +30,7 @@ from souverix.trust.certificates import (
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import CertificateRejected, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
-from souverix.trust.identity import Identity, Kind, node_server_name
+from souverix.trust.identity import Identity, Kind, get_node_server_name
 from souverix.trust.keys import sign_with_tls_key
 from souverix.trust.succession import (
     MAX_WITHDRAWN_KEYS,
@@ -100,7 +100,7 @@ class AgentCertificate:
         """Returns the TLS configuration that an agent uses to connect to its controller or a relay."""
         credentials = self.current()
         return ClientTls.from_credentials(
-            credentials, node_server_name(credentials.controller_name())
+            credentials, get_node_server_name(credentials.controller_name())
         )
 
     def controller_tls(self) -> ClientTls:
@@ -209,7 +209,7 @@ def sign_key_binding(credentials: Credentials, message: bytes) -> nodelink_pb2.K
 
 def caller_key_hash(context: Any) -> bytes:
     """Returns the SHA-256 hash of the caller's public key. The caller must have passed `check_agent`."""
-    return certificate_key_hash(parse_pem(context.auth_context()[_LEAF_PROPERTY][0])[0])
+    return compute_certificate_key_hash(parse_pem(context.auth_context()[_LEAF_PROPERTY][0])[0])
 
 
 def load_agent_certificate(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> AgentCertificate:

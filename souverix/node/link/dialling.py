@@ -68,12 +68,12 @@ class DialPlan:
 
     def next(self) -> NextDial:
         """Returns the next dial, excluding addresses whose retry-after delay will not have expired by then."""
-        dial_time_s = min(map(self._earliest_dial_s, self.addresses))
+        dial_time_s = min(map(self._compute_earliest_dial_s, self.addresses))
         return NextDial(
             tuple(
                 address
                 for address in self.addresses
-                if self._earliest_dial_s(address) <= dial_time_s
+                if self._compute_earliest_dial_s(address) <= dial_time_s
             ),
             dial_time_s,
         )
@@ -125,5 +125,5 @@ class DialPlan:
         self.keeps_route, self._failed_rounds = True, 0
         self._pause_until_s = time_s
 
-    def _earliest_dial_s(self, address: str) -> float:
+    def _compute_earliest_dial_s(self, address: str) -> float:
         return max(self._pause_until_s, self._blocked_until_s.get(address, 0.0))

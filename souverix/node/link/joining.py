@@ -37,14 +37,14 @@ from souverix.tpm.errors import TpmError
 from souverix.trust import files
 from souverix.trust.ca import new_csr
 from souverix.trust.certificates import (
-    certificate_key_hash,
+    compute_certificate_key_hash,
     parse_der,
     to_der,
 )
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, public_key_hash
 from souverix.trust.keys import to_pem as key_to_pem
-from souverix.trust.renewal import pinned_key_message, sign
+from souverix.trust.renewal import build_pinned_key_message, sign
 from souverix.trust.succession import must_renew, write_credentials
 
 T = TypeVar("T")
@@ -172,7 +172,7 @@ async def recover(
         )
         if sign_as_agent is not None and _has_ca_changed(old_credentials, verified):
             call_request.agent_signature = sign_as_agent(
-                pinned_key_message(challenge.nonce, request)
+                build_pinned_key_message(challenge.nonce, request)
             )
         response = await call_join_method(route, stub.RecoverCertificate, call_request)
         return verify_issued_certificate(
@@ -186,9 +186,9 @@ def _has_ca_changed(old_credentials: files.Credentials, controller: VerifiedCont
     """Returns whether the issuing CA's key has changed. A domain move alone does not change the key."""
     if controller.path == old_credentials.path:
         return must_renew(old_credentials, controller.bundle)
-    return certificate_key_hash(
+    return compute_certificate_key_hash(
         parse_der(controller.bundle.authorities[0])
-    ) != certificate_key_hash(old_credentials.ca_chain[0])
+    ) != compute_certificate_key_hash(old_credentials.ca_chain[0])
 
 
 async def fetch_wipe_order(

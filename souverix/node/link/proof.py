@@ -14,8 +14,8 @@ from souverix.node.link.signing import run_with_key
 from souverix.node.storage.identity import AgentIdentity
 from souverix.tpm.errors import TpmError
 from souverix.trust.agent_proofs import (
+    build_key_binding_message,
     encryption_key_message,
-    key_binding_message,
     proof_attachments,
     proof_message,
 )
@@ -39,7 +39,7 @@ async def build_proof(
     StateUnavailable if TPM signing fails.
     """
     fields = (send.controller, node, identity.source, run)
-    key_binding = key_binding_message(*fields, identity.public_key, send.nonce)
+    key_binding = build_key_binding_message(*fields, identity.public_key, send.nonce)
     message = proof_message(*fields, send.nonce)
     if credentials is not None and credentials.tpm_keys is not None:
         tpm_key = credentials.tpm_keys.secrets.public_key()

@@ -35,7 +35,7 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import Sign, build_signed_request, find_own_controller, recover
 from souverix.node.link.signing import next_key
 from souverix.node.logs import EventLog
-from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, issue_time, renewal_time
+from souverix.trust.ca import EARLIEST_RENEWAL_FRACTION, compute_renewal_time, issue_time
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
@@ -132,7 +132,7 @@ class Renewer:
         backoff_s, jitter = INITIAL_PAUSE_S, self.random_source() * RENEWAL_JITTER
         while not stop.is_set():
             leaf = self.certificate.current().leaf
-            due_time = renewal_time(leaf)
+            due_time = compute_renewal_time(leaf)
             due_time += (leaf.not_valid_after_utc - due_time) * jitter
             wait_s, outdated = POLL_S, self.certificate.is_outdated
             if datetime.now(UTC) >= due_time or _is_outside_validity(leaf) or outdated.is_set():
@@ -156,12 +156,17 @@ class Renewer:
         if not self.certificate.is_replaceable:
             return pause_s
         leaf, now = self.certificate.current().leaf, datetime.now(UTC)
-        is_due = (renewal_time(leaf) - now).total_seconds() < pause_s
-        if is_due and now >= renewal_time(leaf, EARLIEST_RENEWAL_FRACTION) and await self.renew():
+        is_due = (compute_renewal_time(leaf) - now).total_seconds() < pause_s
+        if (
+            is_due
+            and now >= compute_renewal_time(leaf, EARLIEST_RENEWAL_FRACTION)
+            and await self.renew()
+        ):
             leaf = self.certificate.current().leaf
-        due_time = renewal_time(leaf)
+        due_time = compute_renewal_time(leaf)
         start_time = min(
-            max(datetime.now(UTC), issue_time(leaf)), renewal_time(leaf, EARLIEST_RENEWAL_FRACTION)
+            max(datetime.now(UTC), issue_time(leaf)),
+            compute_renewal_time(leaf, EARLIEST_RENEWAL_FRACTION),
         )
         return min(pause_s, (due_time - start_time).total_seconds())
 

@@ -36,7 +36,7 @@ async def serve_status(
     """Serves status queries for the duration of the block. Does nothing if the socket name is already in use."""
 
     def respond(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if _peer_uid(writer.get_extra_info("socket")) in (0, os.geteuid()):
+        if _get_peer_uid(writer.get_extra_info("socket")) in (0, os.geteuid()):
             is_healthy, message = status()
             fields = {
                 "is_healthy": is_healthy,
@@ -70,7 +70,7 @@ def _query(state_dir: Path) -> dict[str, Any]:
     with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(RESPONSE_TIMEOUT_S)
         connection.connect(_socket_name(state_dir))
-        if _peer_uid(connection) in (0, state_dir.stat().st_uid):
+        if _get_peer_uid(connection) in (0, state_dir.stat().st_uid):
             with connection.makefile("rb") as response:
                 return dict(json.loads(response.readline()))
     return {}
@@ -81,7 +81,7 @@ def _socket_name(state_dir: Path) -> str:
     return f"\0souverix-node/{dir_stat.st_dev}/{dir_stat.st_ino}"
 
 
-def _peer_uid(connection: Any) -> int:
+def _get_peer_uid(connection: Any) -> int:
     packed_credentials = connection.getsockopt(
         socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size
     )

@@ -36,7 +36,7 @@ from souverix.node.link.joining import PendingApproval, Sign, call_own_controlle
 from souverix.node.link.signing import KEY_LOSS_ERRORS
 from souverix.node.settings import Settings
 from souverix.node.storage.identity import read_agent_key
-from souverix.tpm.device import Tpm, tpm_at
+from souverix.tpm.device import Tpm, get_shared_tpm
 from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import NodeKeys
 from souverix.trust import files
@@ -229,7 +229,7 @@ async def enroll_by_tpm(
         )
     agent_key = read_agent_key(Path(settings.state_dir)) if settings.state_dir else None
     enrollment = TpmEnrollment(
-        tpm=tpm_at(device),
+        tpm=get_shared_tpm(device),
         settings=settings,
         paths=paths,
         addresses=AddressBook(settings).enrollment,

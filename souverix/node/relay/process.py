@@ -28,7 +28,7 @@ from souverix.node.logs import EventLog
 from souverix.node.process import RANDOM_SOURCE, StopEvent, create_host_agent, run_with_state_dir
 from souverix.node.relay.enrollment import EnrollmentTunnel
 from souverix.node.relay.payloads import RelayPayloads
-from souverix.node.relay.server import RelayRenewal, RelayServer, who_am_i_handler
+from souverix.node.relay.server import RelayRenewal, RelayServer, build_who_am_i_handler
 from souverix.node.relay.store import SCHEMA, RelayStore
 from souverix.node.relay.tunnels import RelayTunnels
 from souverix.node.settings import Settings
@@ -191,7 +191,7 @@ def _create_server(
     )
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(relay, server)
     payload_pb2_grpc.add_PayloadServiceServicer_to_server(payloads, server)
-    server.add_generic_rpc_handlers([who_am_i_handler(relay.upstream, certificate)])
+    server.add_generic_rpc_handlers([build_who_am_i_handler(relay.upstream, certificate)])
     # Depending on its version, gRPC signals a bind failure by raising or by returning port 0.
     try:
         if certificate is None:

@@ -199,7 +199,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     ) -> AsyncGenerator[Response, None]:
         """Stores an agent's reports. No acknowledgement is sent, so the agent disconnects at its idle timeout."""
         reconnect_event = self._reconnected
-        if not self._can_store_for(hello):
+        if not self._can_buffer_reports(hello):
             yield _build_goodbye(
                 "the relay is not connected to its controller and cannot store reports for this node",
                 self._next_retry_delay_s(),
@@ -227,7 +227,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         outage_delay_s = min(OUTAGE_DELAY_FRACTION * (now_s - self._changed_s), MAX_BACKOFF_S)
         return max(UNAVAILABLE_RETRY_S, outage_delay_s, self._last_retry_slot_s - now_s)
 
-    def _can_store_for(self, hello: nodelink_pb2.AgentHello) -> bool:
+    def _can_buffer_reports(self, hello: nodelink_pb2.AgentHello) -> bool:
         """Returns whether the relay can buffer this agent's reports while the controller is unreachable.
 
         The agent's source ID and fencing token must match its last successful handshake through this relay.
@@ -291,7 +291,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self.flush()
         try:
             self._store.expire(self._clock.wall_us())
-            batch_keys = self._store.stored_batches()
+            batch_keys = self._store.get_stored_batches()
         except StateUnavailable as error:
             self._log.error("stored_batch_unreadable", cause=error)
             return
@@ -416,7 +416,7 @@ def _build_goodbye(
     return Response(goodbye=goodbye)
 
 
-def who_am_i_handler(
+def build_who_am_i_handler(
     upstream: Upstream, certificate: AgentCertificate | None
 ) -> grpc.GenericRpcHandler:
     """Returns the handler for WhoAmI, the only AccessService method that a relay implements."""

@@ -148,7 +148,7 @@ class RelayStore:
         finally:
             self._refresh_totals()
 
-    def stored_batches(self) -> list[tuple[str, str]]:
+    def get_stored_batches(self) -> list[tuple[str, str]]:
         """Returns the (node, source) keys of all stored batches, oldest first."""
         rows = self._database.rows("SELECT node, source FROM kept ORDER BY time_us")
         return [(row["node"], row["source"]) for row in rows]

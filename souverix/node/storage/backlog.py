@@ -187,7 +187,7 @@ class Backlog:
 
     def _evict(self) -> int:
         dropped_count = 0
-        while self._is_over_limit() and (entry := self._oldest_superseded()):
+        while self._is_over_limit() and (entry := self._find_oldest_superseded()):
             self._delete(entry)
             dropped_count += 1
         return dropped_count
@@ -203,7 +203,7 @@ class Backlog:
         )
         return reports > self._max_reports or chunk_bytes > self._max_chunk_bytes
 
-    def _oldest_superseded(self) -> int:
+    def _find_oldest_superseded(self) -> int:
         """Returns the row ID of the oldest superseded unnumbered report, or 0. Actual state reports are
         dropped last.
         """

@@ -103,7 +103,7 @@ class ConfigurationStore:
             if tmpfs_directory := self.secrets.tmpfs_directory():
                 (tmpfs_directory / file.name).unlink(missing_ok=True)
             file.unlink(missing_ok=True)
-            self._declared_file(name).unlink(missing_ok=True)
+            self._get_declared_file(name).unlink(missing_ok=True)
         except OSError as error:
             raise StateUnavailable(f"cannot delete {file}: {error.strerror}") from error
         self._last_encrypted.pop(name, None)
@@ -119,7 +119,7 @@ class ConfigurationStore:
         for file in self._directory.glob("[!.]*.json"):
             with contextlib.suppress(OSError, ValueError, SecretUnreadable):
                 if not file.exists():
-                    config, *_ = json.loads(self._declared_file(file.stem).read_bytes())
+                    config, *_ = json.loads(self._get_declared_file(file.stem).read_bytes())
                 elif not file.is_symlink() and PREFIX in (
                     config := self._read_encrypted(file.stem)
                 ):
@@ -168,7 +168,7 @@ class ConfigurationStore:
         try:
             # The tmpfs file was not restored after a reboot. Try to decrypt it, which raises the underlying cause.
             if file.is_symlink() and not file.exists():
-                declared_config, *_ = json.loads(self._declared_file(file.stem).read_bytes())
+                declared_config, *_ = json.loads(self._get_declared_file(file.stem).read_bytes())
                 self.secrets.decrypt_config(declared_config)
             config = self._last_encrypted[name] = self._read_encrypted(name)
         except SecretNotDelivered as error:  # Reapplying would not help.
@@ -200,7 +200,7 @@ class ConfigurationStore:
         Raises OSError, ValueError, SecretUnreadable.
         """
         canonical = canonical_object((self._directory / f"{name}.json").read_bytes())
-        declared_configs = json.loads(self._declared_file(name).read_bytes())
+        declared_configs = json.loads(self._get_declared_file(name).read_bytes())
         return self.secrets.encrypt_config(
             canonical, [*declared_configs, self._last_encrypted.get(name, "")]
         )
@@ -214,10 +214,10 @@ class ConfigurationStore:
         with contextlib.suppress(OSError, ValueError, SecretUnreadable):
             declared_configs.append(self._read_encrypted(name))
         write_durably(
-            self._declared_file(name), json.dumps(declared_configs).encode(), private=True
+            self._get_declared_file(name), json.dumps(declared_configs).encode(), private=True
         )
 
-    def _declared_file(self, name: str) -> Path:
+    def _get_declared_file(self, name: str) -> Path:
         return self._directory / f".{name}.json"
 
 

@@ -79,12 +79,12 @@ class AgentIdentity:
         rejected_count = self._database.node(self.node)["frames_refused"]
         self._database.update_node(self.node, frames_refused=rejected_count + 1)
 
-    def reported_inventory(self) -> bytes | None:
+    def get_reported_inventory(self) -> bytes | None:
         """Returns the change digest of the last inventory added to the backlog, or None."""
         digest: bytes | None = self._database.node(self.node)["inventory_digest"]
         return digest
 
-    def reported_firmware(self) -> str:
+    def get_reported_firmware(self) -> str:
         """Returns the firmware version in the last inventory added to the backlog, or "" if there is none."""
         return self._database.node(self.node)["firmware_version"] or ""
 

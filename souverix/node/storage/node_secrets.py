@@ -140,14 +140,14 @@ class NodeSecrets:
         Raises SecretUnreadable, or SecretNotDelivered if the TPM has not unwrapped the keys since the last boot.
         """
         if self.is_in_tpm:
-            return self.keys_on_tmpfs()
+            return self.read_keys_on_tmpfs()
         key = self._read_key()
         try:
-            return key, *self.keys_on_tmpfs()
+            return key, *self.read_keys_on_tmpfs()
         except SecretUnreadable:
             return (key,)
 
-    def keys_on_tmpfs(self) -> tuple[EncryptionKey, ...]:
+    def read_keys_on_tmpfs(self) -> tuple[EncryptionKey, ...]:
         """Reads the unwrapped keys from tmpfs. Raises SecretUnreadable, or SecretNotDelivered if they are missing."""
         if (wrapped_keys := self.read_wrapped_keys()) is None:
             raise SecretUnreadable(f"{self.state_dir / WRAPPED_FILE} is missing")
@@ -304,7 +304,7 @@ class NodeSecrets:
 
         The list is persisted, so that a value stays secret after it is no longer declared.
         """
-        known_fields = self._known_fields()
+        known_fields = self._get_known_fields()
         fields: secret_values.SecretFields = {}
         for config in declared_configs:
             if secret_values.PREFIX in config:
@@ -317,7 +317,7 @@ class NodeSecrets:
             self._files.write(FIELDS_FILE, json.dumps(all_fields).encode())
         return all_fields
 
-    def _known_fields(self) -> secret_values.SecretFields:
+    def _get_known_fields(self) -> secret_values.SecretFields:
         try:
             fields: secret_values.SecretFields = json.loads(self._files.read(FIELDS_FILE))
         except FileNotFoundError:

@@ -94,7 +94,7 @@ class TpmSecrets:
         wrapped_keys, key_file = self._secrets.read_wrapped_keys(), self._state_dir / KEY_FILE
         has_key_file = key_file.exists()
         if wrapped_keys is None or has_key_file or not self._can_unwrap(wrapped_keys):
-            wrapped_keys = self._wrap(self._keys_to_wrap(wrapped_keys), is_needed=is_needed)
+            wrapped_keys = self._wrap(self._get_keys_to_wrap(wrapped_keys), is_needed=is_needed)
         if wrapped_keys.root != str(self._root):
             wrapped_keys = replace(wrapped_keys, root=str(self._root))
             self._write(wrapped_keys)
@@ -152,7 +152,7 @@ class TpmSecrets:
     def _can_unwrap(self, wrapped_keys: WrappedKeys) -> bool:
         return wrapped_keys.tpm_key_id == encryption_key_id(self._key.public_key())
 
-    def _keys_to_wrap(self, previous_keys: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
+    def _get_keys_to_wrap(self, previous_keys: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
         current_key, *older_keys = self._local_keys(previous_keys)
         if (self._state_dir / KEY_FILE).exists():
             # This key has been on disk in plaintext, so keep it for decryption only.
@@ -167,7 +167,7 @@ class TpmSecrets:
         """Returns the existing local keys from tmpfs or the TPM, or generates a new key if they are unavailable."""
         if previous_keys is not None:
             with contextlib.suppress(SecretUnreadable):
-                return self._secrets.keys_on_tmpfs()  # Available until the next reboot.
+                return self._secrets.read_keys_on_tmpfs()  # Available until the next reboot.
             if self._can_unwrap(previous_keys):
                 return previous_keys.parse_keys(self._unwrap(previous_keys))
             if self._secrets.has_secrets:

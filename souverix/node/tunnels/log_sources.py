@@ -27,7 +27,7 @@ def build_log_command(settings: Settings, request: TunnelRequest) -> list[str]:
     """Returns the command that prints the requested log. Blocks on disk I/O. Raises `TunnelError`, `OSError`."""
     query, tunnels = request.logs, settings.tunnels
     has_defaults = request.role_checked if tunnels.default_logs is None else tunnels.default_logs
-    sources = (_default_sources(settings) if has_defaults else {}) | tunnels.logs
+    sources = (_get_default_sources(settings) if has_defaults else {}) | tunnels.logs
     name = query.component or OWN_LOG
     if name not in sources and tunnels.default_logs is None and not request.role_checked:
         raise TunnelError(
@@ -68,7 +68,7 @@ def build_log_command(settings: Settings, request: TunnelRequest) -> list[str]:
     )
 
 
-def _default_sources(settings: Settings) -> dict[str, str]:
+def _get_default_sources(settings: Settings) -> dict[str, str]:
     components = dict(settings.components)
     service_settings = UpdaterServiceSettings(
         components=settings.components, applications=settings.applications

@@ -446,7 +446,7 @@ class ComponentRecord:
         )
 
 
-def retained_releases(history: tuple[Update, ...]) -> list[Target]:
+def get_retained_releases(history: tuple[Update, ...]) -> list[Target]:
     """Returns the latest target of each release whose payloads are retained."""
     releases: dict[str, Target] = {}
     for update in history:
@@ -461,7 +461,7 @@ def add_to_history(history: tuple[Update, ...], update: Update) -> tuple[Update,
     Payload lists are dropped for all but the retained releases, because the record is read every second.
     """
     history = (update.summary(), *history)[:MAX_HISTORY]
-    retained_targets = retained_releases(history)
+    retained_targets = get_retained_releases(history)
 
     def compact(target: Target) -> Target:
         if target.release is None or any(

@@ -158,7 +158,7 @@ class UpdaterRunner:
         if result.exit_code == 0:
             try:
                 inspection = self._parse_inspection(result)
-                files = self._config_files(result.release_directory, inspection.config)
+                files = self._get_config_files(result.release_directory, inspection.config)
                 config = self._encrypt_secrets(inspection, expected, record).config
                 secret_file = result.config_file if PREFIX in config else None
                 self._move_secrets(secret_file, files)
@@ -260,7 +260,7 @@ class UpdaterRunner:
         self._agent_files.remove(RUNNING_FILE)
         return result
 
-    def _config_files(
+    def _get_config_files(
         self, release_dir: Path | None = None, config: str = ""
     ) -> ConfigFiles | None:
         """Returns the rendered files, or None if the component never had templates or a manifest. Raises ValueError."""
@@ -281,7 +281,7 @@ class UpdaterRunner:
     ) -> CallResult:
         """Renders the configuration files for the staged or active release. Raises ValueError or SecretUnreadable."""
         config = desired_target.config or update.previous.config
-        files = self._config_files(release_dir, config)
+        files = self._get_config_files(release_dir, config)
         if files is None:
             return CallResult(0, "")
         if not desired_target.version:
@@ -314,7 +314,7 @@ class UpdaterRunner:
     ) -> CallResult:
         """Writes the configuration files for `apply` or `rollback`, and adds the related variables to `extra_env`."""
         try:
-            if files := self._config_files():
+            if files := self._get_config_files():
                 if update.state is UpdateState.APPLYING:
                     extra_env |= files.apply(desired_target)
                 elif update.state is UpdateState.ROLLING_BACK and not update.target.is_restart:

@@ -71,7 +71,10 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
         generation=pins.generation,
         requires_statement=pins.requires_statement(request.component),
     )
-    keys = {name: _key_digest(key) for name, key in pins.keys_for(request.component).items()}
+    keys = {
+        name: _compute_key_digest(key)
+        for name, key in pins.get_signing_keys(request.component).items()
+    }
     result = VerifierResponse(
         pins=effective_pins,
         followed=tuple(succession.decode() for succession in applied_successions),
@@ -87,7 +90,7 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
     return replace(result, proof=replace(proof, key_digest=keys[proof.signer]))
 
 
-def _key_digest(key: PublicKey) -> str:
+def _compute_key_digest(key: PublicKey) -> str:
     key_der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(key_der).hexdigest()
 
@@ -130,7 +133,7 @@ def _verify_signatures(
     request: VerifierRequest, target: Target, release: Release, pins: Pins
 ) -> ReleaseProof:
     """Returns the strongest available proof for a release. Raises `_Rejected`."""
-    component, keys = request.component, pins.keys_for(request.component)
+    component, keys = request.component, pins.get_signing_keys(request.component)
     documents = list(_decode_documents(release))
     ungraded_proof = ReleaseProof.from_target(target)
     has_run = any(proof.matches(target) for proof in request.recent)

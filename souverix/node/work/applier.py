@@ -206,7 +206,7 @@ class Applier:
             for name, target in declared_targets.items()
         }
         self._is_report_due |= store.declared_values.record(
-            declarations, existing_components, self._config_hash
+            declarations, existing_components, self._compute_config_hash
         )
         try:
             yield
@@ -221,7 +221,7 @@ class Applier:
                 self.reporter.report_actual_state()
                 self._is_report_due = False
 
-    def _config_hash(self, name: str) -> str:
+    def _compute_config_hash(self, name: str) -> str:
         has_updater = name in self._components.names
         return (self._components if has_updater else self.reporter.configuration).config_hash(name)
 

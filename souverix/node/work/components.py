@@ -29,8 +29,8 @@ from souverix.node.updates.records import (
     ComponentRecord,
     Target,
     Update,
+    get_retained_releases,
     read_record,
-    retained_releases,
     write_record,
 )
 from souverix.node.work.applications import ApplicationNames
@@ -146,7 +146,7 @@ class Components:
 
     def persistent_target(self, name: str) -> Target | None:
         """Returns the target that is enforced when no command overrides it, or None if there is none."""
-        target = self._target_or_empty(name)
+        target = self._get_target_or_empty(name)
         persistent = target.persistent if target.command else target
         return None if persistent is None or persistent.is_empty else persistent
 
@@ -177,7 +177,7 @@ class Components:
 
     def all_match_targets(self) -> bool:
         """Returns whether every component that has a target matches it."""
-        targets = ((name, self._target_or_empty(name)) for name in self.names)
+        targets = ((name, self._get_target_or_empty(name)) for name in self.names)
         return all(target.is_empty or self.matches(name, target) for name, target in targets)
 
     def config_hash(self, name: str) -> str:
@@ -205,7 +205,7 @@ class Components:
     def configurations_in_use(self) -> Iterator[str]:
         """Yields the current, desired and rollback configurations of all components. Some may be empty."""
         for name, record in self._records().items():
-            target = self._target_or_empty(name)
+            target = self._get_target_or_empty(name)
             yield from (
                 source.config for source in (target, target.persistent, record.measured) if source
             )
@@ -223,7 +223,7 @@ class Components:
         layers.
         """
         record = self._record(name)
-        needed_targets = [next_target, self.target(name), *retained_releases(record.history)]
+        needed_targets = [next_target, self.target(name), *get_retained_releases(record.history)]
         needed_targets.append(self.upcoming.get(name, next_target))
         # A rollback by version name has no payload of its own, but the following update records that payload.
         installations = [
@@ -285,7 +285,7 @@ class Components:
     def is_updating(self) -> bool:
         """Returns whether the updater service is changing a component, or has a new target to process."""
         for name in self.names:
-            record, target = self._read_raw_record(name), self._target_or_empty(name)
+            record, target = self._read_raw_record(name), self._get_target_or_empty(name)
             is_new = not target.is_empty and record.compared_with != target.key
             if record.update is not None or (is_new and record.measured is not None):
                 return self._is_updater_running()
@@ -383,7 +383,7 @@ class Components:
         except (OSError, ValueError) as error:
             raise StateUnavailable(f"component {name}: {error}") from error
 
-    def _target_or_empty(self, name: str) -> Target:
+    def _get_target_or_empty(self, name: str) -> Target:
         """Returns a component's target, or an empty target if unreadable. The updater service removes corrupt files."""
         try:
             return self.target(name)

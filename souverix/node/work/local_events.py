@@ -142,7 +142,7 @@ class LocalEvents:
         return True
 
     def _store(self, event: observation_pb2.LocalEvent, rate_key: str) -> None:
-        problem = self._apply_rate_limit(rate_key) or self._backlog_full_reason(event.program)
+        problem = self._apply_rate_limit(rate_key) or self._get_backlog_full_reason(event.program)
         if problem:
             is_counted = (
                 event.program in self._rejected_counts or len(self._rejected_counts) < MAX_PROGRAMS
@@ -172,7 +172,7 @@ class LocalEvents:
         self._refill_times_s[rate_key] = refill_time_s
         return ""
 
-    def _backlog_full_reason(self, program: str) -> str:
+    def _get_backlog_full_reason(self, program: str) -> str:
         """Returns why the backlog cannot accept another event from `program`, or an empty string if it can."""
         queued_counts = self._backlog.count_pending_events()
         if queued_counts[program] < MAX_QUEUED_EVENTS - queued_counts.total():

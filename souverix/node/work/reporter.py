@@ -113,7 +113,7 @@ class Reporter:
         observation = await asyncio.to_thread(self._observe)
         self._health = evaluate_health(observation.inventory)
         digest = change_digest(observation.inventory)
-        if force or digest != self.identity.reported_inventory():
+        if force or digest != self.identity.get_reported_inventory():
             self._append(nodelink_pb2.Report(inventory=observation.inventory), observation.chunks)
             self._report_firmware(observation.inventory.firmware_version)
             self.identity.store_reported_inventory(digest, observation.inventory.firmware_version)
@@ -130,7 +130,7 @@ class Reporter:
         return observation
 
     def _report_firmware(self, version: str) -> None:
-        previous_version = self.identity.reported_firmware()
+        previous_version = self.identity.get_reported_firmware()
         if previous_version and version not in ("", previous_version):
             versions = {"version": version, "previous_version": previous_version}
             self.events.emit("firmware_updated", values=versions)

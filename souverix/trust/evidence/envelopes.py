@@ -198,7 +198,10 @@ def parse_statement(payload: bytes) -> Statement:
             "STATEMENT_MALFORMED", f"the statement must have 1 to {MAX_SUBJECTS} subjects"
         )
     is_model = predicate_type == MODEL_TYPE
-    digests = [*_subject_digests(subjects), *(_model_file_digests(predicate) if is_model else ())]
+    digests = [
+        *_iter_subject_digests(subjects),
+        *(_model_file_digests(predicate) if is_model else ()),
+    ]
     sha256_digests = frozenset(digest for digest in digests if digest is not None)
     return Statement(predicate_type, predicate, sha256_digests, is_model or None in digests)
 
@@ -224,7 +227,7 @@ def _simple_signing_statement(payload: bytes) -> Statement:
     raise BadDocument("STATEMENT_UNKNOWN", "the payload is not a cosign image signature")
 
 
-def _subject_digests(subjects: Iterable[Any]) -> Iterator[str | None]:
+def _iter_subject_digests(subjects: Iterable[Any]) -> Iterator[str | None]:
     """Yields each subject's SHA-256, or None if it has only other digests, such as SHA-512 or a Git commit."""
     for subject in subjects:
         digest = subject.get("digest") if isinstance(subject, dict) else None

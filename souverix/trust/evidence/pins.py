@@ -85,7 +85,7 @@ class Pins:
     #: Overrides the hardware model reported by the firmware. Takes effect only in the node's local pins file.
     hardware_model: str = ""
 
-    def keys_for(self, component: str) -> dict[str, PublicKey]:
+    def get_signing_keys(self, component: str) -> dict[str, PublicKey]:
         """Returns the keys that may sign a component's releases, by signer name."""
         signers = self.signers.items()
         return {
@@ -98,7 +98,7 @@ class Pins:
 
     def covers(self, component: str) -> bool:
         """Returns whether these pins require verification of a component's releases."""
-        return bool(self.keys_for(component)) or self.requires_statement(component)
+        return bool(self.get_signing_keys(component)) or self.requires_statement(component)
 
     def find_valid_signers(self, succession: Envelope) -> list[str]:
         """Returns the names of the authorized signers that have validly signed an update to the pinned signers."""

@@ -104,7 +104,7 @@ async def test_withdrawn_key_is_dropped_automatically(
     add_key(provider, "k2")
     async with running(provider, tmp_path) as site:
         await until(lambda: list(tmp_path.glob("oidc-*")), "the first keys")
-        token = provider.keys.token("alice", iss=provider.issuer, life=timedelta(hours=1))
+        token = provider.keys.token("alice", iss=provider.issuer, lifetime=timedelta(hours=1))
         assert site.people.authenticate_token(token)
         del provider.keys.keys["k1"]
         await clock.advance(seconds=FETCH_INTERVAL_S - 5)

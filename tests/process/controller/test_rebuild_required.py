@@ -50,7 +50,7 @@ def declare(proposal: Proposal, zone: MemoryController) -> None:
         controller=zone.name,
         public_key=zone.signer.public_key,
     )
-    term = proposal.state.authority.term_of("global")
+    term = proposal.state.authority.get_term("global")
     declare_domain(partial(proposal.write, principal="x"), declaration, term, proposal.wall_ms)
 
 

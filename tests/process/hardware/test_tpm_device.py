@@ -183,7 +183,7 @@ def test_quote_covers_pcrs_from_active_banks_only(new_tpm: NewTpm) -> None:
     swtpm.extend(9, b"e" * 48, "sha384")
     keys = NodeKeys.create(swtpm.tpm)
     values = swtpm.tpm.read_pcrs({"sha256": range(24), "sha384": range(24)})
-    assert (swtpm.tpm.active_banks(), values["sha256"]) == (["sha384"], {})
+    assert (swtpm.tpm.get_active_banks(), values["sha256"]) == (["sha384"], {})
     assert values["sha384"][9] == hashlib.sha384(bytes(48) + b"e" * 48).digest()
     assert (
         quoted(keys, "sha384").digest
@@ -259,8 +259,8 @@ def test_independent_clients_can_share_a_tpm(new_tpm: NewTpm) -> None:
 async def test_tpm_calls_never_block_the_event_loop(new_tpm: NewTpm) -> None:
     tpm = new_tpm().tpm
     with pytest.raises(RuntimeError, match="event loop"):
-        tpm.active_banks()
-    assert "sha256" in await tpm.run(tpm.active_banks)
+        tpm.get_active_banks()
+    assert "sha256" in await tpm.run(tpm.get_active_banks)
 
 
 def test_call_queue_is_limited() -> None:
@@ -279,8 +279,8 @@ def test_waiting_for_a_tpm_times_out(new_tpm: NewTpm) -> None:
         open_connection(swtpm.path, DEADLINE_S),
         pytest.raises(TpmUnavailableError, match="did not respond"),
     ):
-        Tpm(swtpm.path, timeout_s=0.05).active_banks()
-    assert swtpm.tpm.active_banks()
+        Tpm(swtpm.path, timeout_s=0.05).get_active_banks()
+    assert swtpm.tpm.get_active_banks()
 
 
 def test_character_device_is_retried_until_ready() -> None:
@@ -290,7 +290,7 @@ def test_character_device_is_retried_until_ready() -> None:
     no_handles, one_bank = bytes(9), bytes(8) + b"\1\0\x0b\3\xff\xff\xff"
     not_ready = [(code, b"") for code in (0x908, 0x90A, 0x922)]
     tpm = Tpm(os.ttyname(near), DEADLINE_S)
-    banks = tpm.submit(tpm.active_banks)
+    banks = tpm.submit(tpm.get_active_banks)
     with open(far, "r+b", buffering=0) as device, open(near, "rb"):
         for code, body in [
             *[(0, no_handles)] * 2,
@@ -307,8 +307,8 @@ def test_character_device_is_retried_until_ready() -> None:
 def test_wrong_device_path_is_reported_and_not_written_to(tmp_path: Path) -> None:
     tpm = Tpm(tmp_path / "file")
     with pytest.raises(TpmUnavailableError, match="no TPM found at"):
-        tpm.active_banks()
+        tpm.get_active_banks()
     tpm.path.write_text("mine")
     with pytest.raises(TpmUnavailableError, match="neither a character device nor a socket"):
-        tpm.active_banks()
+        tpm.get_active_banks()
     assert tpm.path.read_text() == "mine"

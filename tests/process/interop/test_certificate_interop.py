@@ -17,7 +17,7 @@ from souverix.trust.ca import LEAF_LIFETIMES, IssuingCa, new_csr, new_root, veri
 from souverix.trust.certificates import to_pem
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots
-from souverix.trust.identity import Kind, node_server_name
+from souverix.trust.identity import Kind, get_node_server_name
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.trust.lineage import MAX_RENEWED_FROM
 from tests.certificates import TRUST_DOMAIN, CertificateTree
@@ -99,7 +99,7 @@ async def test_openssl_verifies_and_grpcurl_connects(
                 f"-cacert={client.roots}",
                 f"-cert={client.certificate}",
                 f"-key={client.key}",
-                f"-authority={node_server_name(credentials.current.controller_name())}",
+                f"-authority={get_node_server_name(credentials.current.controller_name())}",
                 f"127.0.0.1:{port}",
                 "list",
             )

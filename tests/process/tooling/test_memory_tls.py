@@ -75,7 +75,7 @@ async def test_handshake_fails_with_invalid_credentials(
         "expired": client_of(
             certificate_tree,
             at=certificate_tree.made_at - timedelta(minutes=2),
-            life=timedelta(minutes=1),
+            lifetime=timedelta(minutes=1),
         ),
         "foreign client": replace(foreign, roots_pem=valid.roots_pem),
         "foreign server": replace(valid, roots_pem=foreign.roots_pem),

@@ -118,7 +118,7 @@ async def test_expired_certificate_is_rejected(
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     brief = certificate_tree.leaf(
-        "region-a", Kind.USER, "alice", life=timedelta(microseconds=1)
+        "region-a", Kind.USER, "alice", lifetime=timedelta(microseconds=1)
     ).read()
     async with listening(certificate_tree.controller("region-a")) as (address, _):
         await refusal_of(

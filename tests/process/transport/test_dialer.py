@@ -253,7 +253,9 @@ async def test_expired_client_or_server_certificate_is_reported(
     hub: Hub, certificate_tree: CertificateTree
 ) -> None:
     then = certificate_tree.made_at - timedelta(minutes=4)
-    expired = certificate_tree.leaf(ZONE, Kind.CONTROLLER, "c", at=then, life=timedelta(minutes=1))
+    expired = certificate_tree.leaf(
+        ZONE, Kind.CONTROLLER, "c", at=then, lifetime=timedelta(minutes=1)
+    )
     with pytest.raises(Unreachable, match="the client certificate expired at"):
         await Dialer().open(
             [hub.at("127.0.0.2")], ClientTls.from_credentials(expired.read(), hub.tls.server_name)

@@ -76,7 +76,7 @@ class Administrator:
         """Lets a zone join the victim."""
 
         def declare(proposal: Proposal) -> None:
-            if proposal.state.authority.record_of(zone.domain) is None:
+            if proposal.state.authority.get_record(zone.domain) is None:
                 recovery.require_not_recovering(proposal.state, proposal.identity, "add children")
                 self._world.trace(f"{zone.name} joins")
                 duties.write_declaration(proposal, zone)
@@ -223,7 +223,7 @@ def _unknown_terms(state: FederationState) -> Iterator[str]:
     for stream, held in state.streams.items():
         if held.waiting_reason == "TERM_UNKNOWN" and stream.domain in tree.records:
             seen = max(write.term for write in held.waiting[0].writes if write)
-            for domain, term in zip(tree.path_of(stream.domain) or (), seen, strict=True):
+            for domain, term in zip(tree.get_path(stream.domain) or (), seen, strict=True):
                 if term > tree.highest_terms[domain]:
                     yield domain
 

@@ -101,7 +101,7 @@ class DisasterFleet(Fleet):
         return (
             not self.is_air_gapped
             and self._is_online(child)
-            and self._parent_state(child).authority.record_of(child.domain) is not None
+            and self._parent_state(child).authority.get_record(child.domain) is not None
         )
 
     def is_retired(self, domain: str) -> bool:

@@ -157,7 +157,7 @@ class _Story:
     def _is_unknown(self, zone: Controller) -> bool:
         """Returns whether a zone should be a member, but the victim has no record of it."""
         tree = leader_of(self._fleet.victim).state.authority
-        return zone not in self._fleet.stolen and tree.record_of(zone.domain) is None
+        return zone not in self._fleet.stolen and tree.get_record(zone.domain) is None
 
     def _work(self, *steps: Callable[[], None]) -> None:
         """Runs one period in which `steps` happen among client writes and faults."""

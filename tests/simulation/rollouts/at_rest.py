@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.features.rollouts.status import rollout_message
+from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.state_view import exists
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -32,7 +32,9 @@ class AtRest:
         self.export = {policy: policy.read(state) for policy in rollouts.edits}
         names = (*(policy.name for policy in self.export), *rollouts.users.jobs)
         #: What `rollout status` would show, by the name of the policy or job.
-        self.statuses = {name: status for name in names if (status := rollout_message(state, name))}
+        self.statuses = {
+            name: status for name in names if (status := build_rollout_message(state, name))
+        }
         # A job expires only if a clock is wrong, and then keeps its last counts.
         self._unexpired = [
             e for e in self.statuses.values() if e.state != rollout_pb2.ROLLOUT_STATE_EXPIRED
@@ -41,7 +43,7 @@ class AtRest:
         analyzer = DriftAnalyzer(state, rollouts.fleet.root.wall_ms())
         for node in rollouts.nodes.values():
             node_at = find_node(state, node.subject)
-            if node_at and not rollouts.fleet.is_retired(domain := node_at.home.domain):
+            if node_at and not rollouts.fleet.is_retired(domain := node_at.placement.domain):
                 drift = analyzer.compute_drift(node_at)
                 self.twins.append(
                     Twin(

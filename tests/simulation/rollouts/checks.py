@@ -114,7 +114,7 @@ class Checks:
                 self._check_job_step(run, start, new)
                 command_id = new.record.steps[-1].command_id
                 self.jobs[command_id] = run.name
-                known = _commands_for(proposal.state, node) | self._moved_commands[node]
+                known = _list_node_commands(proposal.state, node) | self._moved_commands[node]
                 self._known_commands.setdefault((command_id, node), known)
 
     def _check_record(
@@ -154,7 +154,7 @@ class Checks:
             edits, targets = self._rollouts.edits[Policy(run.owner, run.id)], {record.target}
             if rollout.is_aborted:
                 # Each domain rolls back to the stable revision that it has approved.
-                domains = state.authority.subtree_of(run.domain)
+                domains = state.authority.list_subtree(run.domain)
                 views = (read_rollout(state, run._replace(domain=each)) for each in domains)
                 targets.update(each.target for each in views if each and each.is_aborted)
             if not targets <= edits.keys():
@@ -175,7 +175,7 @@ class Checks:
         before, after = (declaration.merge(rollouts.specs(rollouts.pins(e))) for e in (old, new))
         for name, wanted in after.items():
             if VERSION in wanted and wanted != before.get(name):
-                state = new.report.component_state(name)
+                state = new.report.get_component_state(name)
                 running = {VERSION: 0} | values_of(state.version, state.configuration)
                 require(
                     wanted == running or crosses_irreversible_reason(running, wanted),
@@ -273,7 +273,7 @@ class Checks:
 
     def node_moving(self, state: FederationState, node: Node) -> None:
         """Records the commands whose steps must move with a node."""
-        self._moved_commands[node] |= _commands_for(state, node)
+        self._moved_commands[node] |= _list_node_commands(state, node)
 
     def delivering(
         self, state: FederationState, node: Node, delivered: action_pb2.ResolvedConfig
@@ -322,7 +322,7 @@ class Checks:
             )
 
 
-def _commands_for(state: FederationState, node: Node) -> set[str]:
+def _list_node_commands(state: FederationState, node: Node) -> set[str]:
     """Returns the IDs of the commands in a node's steps, in any domain."""
     return {
         step.command_id

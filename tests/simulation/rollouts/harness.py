@@ -73,7 +73,7 @@ class Rollouts:
     def declaration(self, facts: StateView, domain: str, node: Node) -> Declaration:
         """Returns a node's path, tags and override."""
         return Declaration.read(
-            facts, get_authority_table(facts).path_of(domain) or (domain,), node.subject
+            facts, get_authority_table(facts).get_path(domain) or (domain,), node.subject
         )
 
     def pins(self, node: AssignedNode) -> dict[Policy, str]:

@@ -17,7 +17,7 @@ from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.record import open_steps, read_assignment, write_assignment
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import delivery_key
+from controller.fleet.commands.messages import get_delivery_key
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import find_node
@@ -103,16 +103,16 @@ class Leader:
         nodes = self._rollouts.nodes
         if (
             applied.authority_changed
-            or applied.keys_for(COMMAND)
+            or applied.select_keys(COMMAND)
             or any(map(affects_assignments, applied.non_node_keys()))
         ):
             self._desired, self._assignments = DesiredStates(self._state), {}
             self.queue(nodes.values())
-        for domain, subject, _ in applied.keys_for(NODE_SPEC, PLACEMENT):
+        for domain, subject, _ in applied.select_keys(NODE_SPEC, PLACEMENT):
             node = nodes.get(subject.partition("/")[2])
             if node and self._state.authority.is_master_of_record(self._me, domain):
                 node.reassigned_ms = self._fleet.world.now_ms
-        subjects = (*applied.nodes(), *(key.subject for key in applied.keys_for(DELIVERY)))
+        subjects = (*applied.nodes(), *(key.subject for key in applied.select_keys(DELIVERY)))
         names = {subject.rpartition("/")[2] for subject in subjects}
         self.queue(node for name, node in nodes.items() if name in names)
 
@@ -190,7 +190,9 @@ class Leader:
             pass
         del self._queue[run]
         self._rollouts.decisions[run.name] += 1
-        unreachable = self._unreachable.intersection(self._state.authority.children_of(run.domain))
+        unreachable = self._unreachable.intersection(
+            self._state.authority.list_children(run.domain)
+        )
         origin = self._replica.controller.origin(self._state)
         decision = self._engine.decide(run, origin, self._now_ms(), unreachable)
         self._set_deadline(run, decision.deadline_ms if decision else None)
@@ -249,7 +251,7 @@ class Leader:
 
     def _own_domain_of(self, facts: StateView, node: Node) -> str:
         node_at = find_node(facts, node.subject)
-        domain = node_at.home.domain if node_at else ""
+        domain = node_at.placement.domain if node_at else ""
         return domain if self._engine.roles.tracks_steps(domain) else ""
 
     # The node link.
@@ -290,11 +292,11 @@ class Leader:
 
     def _send_commands(self, node: Node, *, is_connected: bool) -> None:
         state, domain = self._state, self._replica.controller.domain
-        for subject in state.subjects_of(domain, "commands"):
+        for subject in state.iter_subjects(domain, "commands"):
             command = COMMAND.read(state, domain, subject)
             if command is None or node.name not in command.nodes:
                 continue
-            key = delivery_key(DeliveryTarget(domain, command.command_id, node.name))
+            key = get_delivery_key(DeliveryTarget(domain, command.command_id, node.name))
             if state.siblings(key):
                 continue
             result = command_pb2.DELIVERY_STATE_EXPIRED

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from controller.fleet.assignment.record import Step
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.agent.v1 import action_pb2
 from souverix.v1 import node_pb2
 from souverix.versions import explain_irreversible
@@ -157,7 +157,7 @@ class Node:
                 name=name,
                 version=spec.target_version,
                 configuration=spec.configuration if is_configured else None,
-                config_hash=configuration_hash(spec.configuration) if is_configured else "",
+                config_hash=compute_configuration_hash(spec.configuration) if is_configured else "",
                 health=_HEALTH_IF_DOWN[component.is_down],
                 updates=component.updates,
                 version_was_declared=component.version_was_declared,
@@ -209,7 +209,9 @@ class Node:
             record = node_pb2.ComponentUpdate(
                 version=part.target_version,
                 previous_version=component_spec(component.values).target_version,
-                config_hash=configuration_hash(part.document) if part.HasField("document") else "",
+                config_hash=compute_configuration_hash(part.document)
+                if part.HasField("document")
+                else "",
                 attempt=update.step,
             )
             record.start_time.FromMilliseconds(self._next_report_ms())

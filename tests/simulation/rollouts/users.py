@@ -7,10 +7,10 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from controller.features.rollouts.status import rollout_message
+from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
-from controller.fleet.assignment.record import read_assignment, step_in_progress
-from controller.fleet.revisions.edits import domain_views, write_policy
+from controller.fleet.assignment.record import find_step_in_progress, read_assignment
+from controller.fleet.revisions.edits import get_domain_views, write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_resume
 from controller.fleet.rollouts.controls import draft_policy_action
@@ -205,7 +205,7 @@ class Users:
             proposal, user = context.proposal, APPROVER if action == "approve" else AUTHOR
             history = read_policy_history(proposal, *policy)
             if action == "approve" and not any(
-                e.awaits_approval for e in domain_views(proposal, history)
+                e.awaits_approval for e in get_domain_views(proposal, history)
             ):
                 return
             with suppress(WrongState, NotFound), self._recording(proposal, policy):
@@ -228,7 +228,8 @@ class Users:
             (other.name, set(spec.components), status.complete)
             for other in self._rollouts.edits
             if other.owner == policy.owner and other not in self.to_prune
-            if (spec := other.read(proposal)) and (status := rollout_message(proposal, other.name))
+            if (spec := other.read(proposal))
+            and (status := build_rollout_message(proposal, other.name))
         ]
         if policy in self.to_prune and not prune_blockers(declared, others):
             self._write_policy(context, policy, None)
@@ -259,7 +260,7 @@ class Users:
             return
         requiring = set(self.approval_domains)
         if spec is not None and spec.enforced:
-            requiring &= set(proposal.state.authority.path_of(policy.owner) or ())
+            requiring &= set(proposal.state.authority.get_path(policy.owner) or ())
         edits[latest.id] = Edit(spec, self._world.now_ms, self._rollouts.last_rest_ms, requiring)
         self._fleet.history.figures.rollouts += latest.is_staged
         if not latest.is_staged:
@@ -359,7 +360,7 @@ class Users:
             source = _domain_of(proposal, node)
             if domain not in proposal.state.authority.records:
                 raise NotFound(f"{domain} does not exist yet")
-            if step_in_progress(read_assignment(proposal, source, node.subject)):
+            if find_step_in_progress(read_assignment(proposal, source, node.subject)):
                 raise WrongState(f"{node.name} is updating")
             if source != domain:
                 self._rollouts.checks.node_moving(proposal.state, node)
@@ -439,4 +440,4 @@ def _set_domain(context: WriteContext, domain: str, **fields: Any) -> None:
 def _domain_of(proposal: Proposal, node: Node) -> str:
     if (node_at := find_node(proposal, node.subject)) is None:
         raise NotFound(f"{node.name} does not exist")
-    return node_at.home.domain
+    return node_at.placement.domain

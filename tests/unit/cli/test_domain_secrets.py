@@ -10,11 +10,11 @@ import pytest
 import yaml
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from souverix.cli.encryption import domain_encryptor
+from souverix.cli.encryption import build_domain_encryptor
 from souverix.client.errors import BadInput
 from souverix.trust.documents import struct_to_document
 from souverix.trust.identity import Kind
-from souverix.trust.secret_messages import domain_key_message, endorse_key
+from souverix.trust.secret_messages import build_domain_key_message, endorse_key
 from souverix.trust.secret_values import decrypt_secrets, encryption_key_id
 from souverix.v1 import policy_pb2, secret_pb2
 from tests.certificates import CertificateTree
@@ -116,7 +116,9 @@ def test_upstream_controller_cannot_substitute_its_own_key(
 ) -> None:
     def encrypt(signer: str, kind: Kind = Kind.CONTROLLER, of: str = ZONE, holder: str = "") -> str:
         key, files = published(of), certificate_tree.leaf(signer, kind, f"{signer}-control")
-        key.key.CopyFrom(endorse_key(key.key.public_key, domain_key_message(key), files.read()))
+        key.key.CopyFrom(
+            endorse_key(key.key.public_key, build_domain_key_message(key), files.read())
+        )
         reply = SimpleNamespace(
             key=key, HasField=bool, domain=SimpleNamespace(path=["global", "region-a", ZONE])
         )
@@ -126,7 +128,7 @@ def test_upstream_controller_cannot_substitute_its_own_key(
             ),
             output=SimpleNamespace(note=lambda _: None),
         )
-        return domain_encryptor(session, ZONE, holder)("x", ("password",))
+        return build_domain_encryptor(session, ZONE, holder)("x", ("password",))
 
     assert encrypt(ZONE)
     assert encrypt("region-a", holder="region-a")

@@ -48,7 +48,7 @@ class Person:
         self.directory.mkdir()
         now, key = utc_now(), new_tls_key()
         authority = read_ca(zone.federation.certificates.authority(DOMAIN), None, now)
-        leaf = authority.issue(key.public_key(), Kind.USER, name, now - LIFE * age, life=LIFE)
+        leaf = authority.issue(key.public_key(), Kind.USER, name, now - LIFE * age, lifetime=LIFE)
         write_roots(self.directory, authority.certificates[-1:])
         write_identity(self.directory, to_pem(key), (leaf, *authority.intermediates))
         self.first = self.credentials

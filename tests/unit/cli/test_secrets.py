@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from google.protobuf.struct_pb2 import Struct
 
-from souverix.cli.encryption import node_encryptor
+from souverix.cli.encryption import build_node_encryptor
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
 from souverix.node.link.certificates import AgentCertificate
@@ -132,7 +132,7 @@ def encrypt_by_tls(tree: CertificateTree, key: reconnect_pb2.EncryptionKey) -> s
         ),
         output=SimpleNamespace(note=lambda _: None),
     )
-    return node_encryptor(session, "nodes/n1")("correct horse", ("password",))
+    return build_node_encryptor(session, "nodes/n1")("correct horse", ("password",))
 
 
 def confirmed(

@@ -12,7 +12,7 @@ import pytest
 from souverix.cli import commands
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import Output
-from souverix.cli.output.table import Abridged, Key, Minor, Wide, key_columns
+from souverix.cli.output.table import Abridged, Key, Minor, Wide, get_key_columns
 
 WIDTH = 80
 HEADINGS = ("STATE", Key("ID"), Minor("AGE"), "REASON", Wide("LABELS"))
@@ -42,7 +42,7 @@ def test_every_table_fits_80_columns_and_loses_no_column(
     tables = dict(declared_tables())
     assert len(tables) > 30
     for name, headings in tables.items():
-        keys = key_columns(headings)
+        keys = get_key_columns(headings)
         row = [
             f"{at:02}-edge-zone-a1-gateway"
             if at in keys

@@ -14,7 +14,7 @@ from souverix.console.pages.graph.layout import (
     SCREEN_WIDTH,
     GraphLayout,
     Shape,
-    default_expanded_domains,
+    get_default_expanded_domains,
 )
 from souverix.v1 import domain_pb2, graph_pb2
 
@@ -63,7 +63,7 @@ def covers(shape: Shape, left: int, top: int, right: int, bottom: int) -> bool:
 @pytest.mark.parametrize(("regions", "zones"), [(1, 2), (2, 50), (10, 9), (1, 100)])
 def test_every_domain_is_shown_and_nothing_overlaps_text(regions: int, zones: int) -> None:
     fleet = FleetGraph(*replies(regions, zones))
-    layout = GraphLayout(fleet, default_expanded_domains(fleet) | {"zone-1"})
+    layout = GraphLayout(fleet, get_default_expanded_domains(fleet) | {"zone-1"})
     assert {shape.name for shape in layout.shapes} >= {each.name for each in fleet.domains.values()}
     for one, other in combinations(layout.shapes, 2):
         assert not covers(one, other.x, other.y, other.right, other.y + other.height), (one, other)
@@ -75,7 +75,7 @@ def test_every_domain_is_shown_and_nothing_overlaps_text(regions: int, zones: in
 
 def test_seven_domains_fit_on_one_screen_with_children_right_of_their_parents() -> None:
     fleet = FleetGraph(*replies(2, 2))
-    assert default_expanded_domains(fleet) == fleet.domains.keys()
+    assert get_default_expanded_domains(fleet) == fleet.domains.keys()
     layout = GraphLayout(fleet, fleet.domains)
     assert layout.width <= SCREEN_WIDTH
     assert layout.height <= SCREEN_HEIGHT
@@ -86,7 +86,7 @@ def test_seven_domains_fit_on_one_screen_with_children_right_of_their_parents() 
 
 
 def test_regions_start_collapsed_with_a_thousand_domains() -> None:
-    assert default_expanded_domains(FleetGraph(*replies(20, 50))) == {"global"}
+    assert get_default_expanded_domains(FleetGraph(*replies(20, 50))) == {"global"}
 
 
 def test_collapsed_domains_have_one_edge_per_type_with_aggregate_health() -> None:

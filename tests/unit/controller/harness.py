@@ -42,7 +42,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
-from souverix.trust.identity import Kind, domain_dns_name
+from souverix.trust.identity import Kind, get_domain_dns_name
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.certificates import CertificateTree
 from tests.clock import Clock
@@ -65,7 +65,9 @@ def as_caller(principal: str = "user:alice") -> Caller:
 
 def client_tls(shown: Credentials) -> ClientTls:
     """Returns the TLS settings of a member for a call to the root's controller."""
-    return ClientTls.from_credentials(shown, domain_dns_name((ROOT,), shown.identity.trust_domain))
+    return ClientTls.from_credentials(
+        shown, get_domain_dns_name((ROOT,), shown.identity.trust_domain)
+    )
 
 
 def config_of(
@@ -107,7 +109,7 @@ class ScriptedLinks(Links):
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         return self.known_s.get(controller)
 
-    def latest_clock_ms(self) -> int | None:
+    def get_latest_clock_ms(self) -> int | None:
         return self.latest_ms
 
     def parent_has_returned_streams(self) -> bool:
@@ -318,7 +320,7 @@ class Controller:
             lambda proposal: declare_domain(
                 lambda d, s, a, body: proposal.write(d, s, a, body, principal="user:test"),
                 declaration,
-                self.state.authority.term_of(parent),
+                self.state.authority.get_term(parent),
                 proposal.wall_ms,
             )
         )
@@ -354,7 +356,7 @@ class Controller:
 
     def knows(self, domain: str, policy: str) -> bool:
         """Returns whether a policy has arrived here."""
-        return f"policies/{policy}" in set(self.state.subjects_of(domain, "policies"))
+        return f"policies/{policy}" in set(self.state.iter_subjects(domain, "policies"))
 
     def session_up(self) -> bool:
         """Returns whether the session with the parent exchanges events, and the domain's authority has arrived."""

@@ -44,12 +44,12 @@ class TreeController(Controller):
         if self.unregistered:
             registering = asyncio.create_task(self._register_children())
             self._stack.push_async_callback(cancel_and_wait, registering)
-            if self.state.authority.path_of(self.domain):
+            if self.state.authority.get_path(self.domain):
                 await registering
 
     async def _register_children(self) -> None:
         with self.replica.changes.subscribe() as changes:
-            while not self.state.authority.path_of(self.domain):
+            while not self.state.authority.get_path(self.domain):
                 await changes.next(timeout_s=1.0)
         admin = as_caller(next(iter(self.config.access.admins), "user:installer"))
         while self.unregistered:
@@ -123,7 +123,7 @@ class Tree:
             await place.start()
         for place in self.places.values():
             await until(
-                lambda place=place: place.replica.state.authority.path_of(place.domain),  # type: ignore[misc]
+                lambda place=place: place.replica.state.authority.get_path(place.domain),  # type: ignore[misc]
                 f"the authority of {place.domain}",
             )
 

@@ -136,7 +136,10 @@ class Neighbours:
         self.is_cut = True
         zone, region = self.tree["zone-a"].links, self.tree["region"].links
         await until(
-            lambda: not zone.active_sessions() and "zone-a-control" not in region.active_sessions(),
+            lambda: (
+                not zone.get_active_sessions()
+                and "zone-a-control" not in region.get_active_sessions()
+            ),
             "a cut",
         )
 

@@ -5,15 +5,15 @@ import os
 import httpx
 import pytest
 
-from souverix.dial.proxies import Proxy, ProxyInvalid, httpx_options, proxy_for
+from souverix.dial.proxies import Proxy, ProxyInvalid, find_proxy, httpx_options
 
 PROXY = {"https_proxy": "http://proxy.example:3128"}
 
 
 @pytest.mark.parametrize("variable", ["https_proxy", "HTTPS_PROXY", "grpc_proxy", "http_proxy"])
 def test_standard_proxy_variables_are_honored(variable: str) -> None:
-    assert proxy_for("hub.example:7400", {variable: "[::1]:3128"}) == Proxy("[::1]:3128")
-    assert proxy_for("hub.example:7400", {variable: ""}) is None
+    assert find_proxy("hub.example:7400", {variable: "[::1]:3128"}) == Proxy("[::1]:3128")
+    assert find_proxy("hub.example:7400", {variable: ""}) is None
 
 
 @pytest.mark.parametrize(
@@ -34,11 +34,11 @@ def test_standard_proxy_variables_are_honored(variable: str) -> None:
     ],
 )
 def test_exempt_hosts_have_no_proxy(address: str, no_proxy: str, is_exempt: bool) -> None:
-    assert (proxy_for(address, {**PROXY, "NO_PROXY": no_proxy}) is None) == is_exempt
+    assert (find_proxy(address, {**PROXY, "NO_PROXY": no_proxy}) is None) == is_exempt
 
 
 def test_credentials_are_decoded_and_not_shown() -> None:
-    proxy = proxy_for("hub.example:1", {"https_proxy": "http://site:p%40ss@proxy.example:3128/"})
+    proxy = find_proxy("hub.example:1", {"https_proxy": "http://site:p%40ss@proxy.example:3128/"})
     assert proxy == Proxy("proxy.example:3128", "Basic c2l0ZTpwQHNz")
     assert "c2l0" not in repr(proxy)
 
@@ -48,7 +48,7 @@ def test_credentials_are_decoded_and_not_shown() -> None:
 )
 def test_invalid_value_is_not_echoed(url: str) -> None:
     with pytest.raises(ProxyInvalid, match="ignoring https_proxy") as invalid:
-        proxy_for("hub.example:7400", {"https_proxy": url})
+        find_proxy("hub.example:7400", {"https_proxy": url})
     assert "secret" not in str(invalid.value)
 
 

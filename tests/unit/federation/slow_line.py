@@ -56,8 +56,8 @@ class SlowLine:
     def cut(self) -> None:
         """Loses all that is on its way, and opens new sessions."""
         child, parent = self._controllers
-        self.below = End(child, parent, PeerRole.PARENT, path_of=lambda _: self._paths[0])
-        settings = {"path_of": lambda _: self._paths[1], **self._parent_settings}
+        self.below = End(child, parent, PeerRole.PARENT, get_peer_path=lambda _: self._paths[0])
+        settings = {"get_peer_path": lambda _: self._paths[1], **self._parent_settings}
         self.above = End(parent, child, PeerRole.CHILD, **settings)
         self._queued: tuple[deque[bytes], ...] = (deque(), deque())
         self._travelling: tuple[deque[tuple[int, bytes]], ...] = (deque(), deque())

@@ -86,8 +86,8 @@ def test_genesis_signed_by_the_root_key_activates_the_root_controller(
 ) -> None:
     newcomer = MemoryController("newcomer", "anywhere", root.root_signer)
     assert Judge(newcomer).run(root.commits[0].runs[0]) == ""
-    assert newcomer.state.authority.path_of(ROOT) == (ROOT,)
-    assert newcomer.state.keys.domain_of(root.name) == ROOT
+    assert newcomer.state.authority.get_path(ROOT) == (ROOT,)
+    assert newcomer.state.keys.find_domain(root.name) == ROOT
 
 
 def test_genesis_signed_by_another_root_key_stays_pending(
@@ -154,7 +154,7 @@ def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> No
         facts_pb2.KeyGrant(controller="c", domain="d", key_id="0" * 16, public_key=key.public_key)
     )
     assert not keys.has_key("c", "0" * 16)
-    assert keys.domain_of("c") is None
+    assert keys.find_domain("c") is None
 
 
 # Reach.
@@ -305,7 +305,7 @@ def test_event_under_a_term_whose_record_lost_a_conflict_is_accepted(
     lost.CopyFrom(root.state.authority.records["region-a"])
     lost.term = 2
     root.state.authority.observe_term(lost)
-    assert root.state.authority.term_of("region-a") == (1, 1)
+    assert root.state.authority.get_term("region-a") == (1, 1)
     assert check_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
 
 
@@ -359,7 +359,7 @@ def test_timestamp_cap_without_a_valid_lane_is_harmless(
     root: MemoryController, region: MemoryController, lane: int
 ) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
-    assert zone.state.authority.path_of("edge-a1") is not None
+    assert zone.state.authority.get_path("edge-a1") is not None
     root.receive_from(region)
     record = facts_pb2.Admission(controller=zone.name, incarnation=1, lane=lane)
     body = event_pb2.Event(subject="admissions/x", admission=record)

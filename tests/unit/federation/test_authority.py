@@ -54,30 +54,30 @@ def write(controller: str, term: tuple[int, ...]) -> Write:
 
 
 def test_path_leads_from_the_root_to_the_domain() -> None:
-    assert table().path_of("edge-a1") == ("global", "region-a", "edge-a1")
+    assert table().get_path("edge-a1") == ("global", "region-a", "edge-a1")
 
 
 def test_path_is_unknown_while_a_record_is_missing() -> None:
     made = AuthorityTable()
     made.put(record("edge-a1"))
     made.put(record("global"))
-    assert made.path_of("edge-a1") is None
-    assert made.term_of("edge-a1") == ()
+    assert made.get_path("edge-a1") is None
+    assert made.get_term("edge-a1") == ()
     made.put(record("region-a"))
-    assert made.path_of("edge-a1") == ("global", "region-a", "edge-a1")
-    assert made.term_of("edge-a1") == (1, 1, 1)
+    assert made.get_path("edge-a1") == ("global", "region-a", "edge-a1")
+    assert made.get_term("edge-a1") == (1, 1, 1)
 
 
 def test_parent_cycle_has_no_path() -> None:
     made = AuthorityTable()
     made.put(record("region-a", parent="edge-a1"))
     made.put(record("edge-a1"))
-    assert made.path_of("edge-a1") is None
+    assert made.get_path("edge-a1") is None
 
 
 def test_subtree_lists_parents_before_children() -> None:
-    assert table().subtree_of("global") == ["global", "region-a", "region-b", "edge-a1"]
-    assert table().subtree_of("region-b") == ["region-b"]
+    assert table().list_subtree("global") == ["global", "region-a", "region-b", "edge-a1"]
+    assert table().list_subtree("region-b") == ["region-b"]
 
 
 def test_domain_is_within_itself_and_its_ancestors() -> None:
@@ -88,15 +88,15 @@ def test_domain_is_within_itself_and_its_ancestors() -> None:
 
 
 def test_controller_serves_the_domain_whose_record_lists_it() -> None:
-    assert table().domain_served_by("region-a-control") == "region-a"
-    assert table().domain_served_by("nobody") is None
+    assert table().find_domain_served_by("region-a-control") == "region-a"
+    assert table().find_domain_served_by("nobody") is None
 
 
 # Terms.
 
 
 def test_term_has_one_counter_per_path_element() -> None:
-    assert table(record("region-a", term=4)).term_of("edge-a1") == (1, 4, 1)
+    assert table(record("region-a", term=4)).get_term("edge-a1") == (1, 4, 1)
 
 
 def test_event_of_an_unbroken_tenure_ranks_at_the_current_term() -> None:
@@ -139,7 +139,7 @@ def decide(
     *,
     link_up: bool,
 ) -> WriteRoute:
-    own = made.domain_served_by(controller) or ""
+    own = made.find_domain_served_by(controller) or ""
     return made.decide_write(controller, own, domain, link_up=link_up).route
 
 
@@ -159,7 +159,7 @@ def test_master_of_record_writes_locally(link_up: bool) -> None:
 def test_other_controllers_forward_writes_while_the_link_is_up(
     controller: str, domain: str
 ) -> None:
-    autonomous = record(table().domain_served_by(controller) or "", autonomy=autonomy(True))
+    autonomous = record(table().find_domain_served_by(controller) or "", autonomy=autonomy(True))
     made = table(autonomous)
     assert decide(made, controller, domain, link_up=True) is WriteRoute.FORWARD
     assert (

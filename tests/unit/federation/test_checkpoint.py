@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from controller.fleet.state_view import compute_resource_etag, siblings_by_key
+from controller.fleet.state_view import compute_resource_etag, get_siblings_by_key
 from federation.errors import CorruptStore
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -40,7 +40,7 @@ def etags(state: FederationState) -> dict[tuple[str, str], str]:
         for subject in subjects:
             aspects = sorted(state.table.peek(domain, subject))
             found[domain, subject] = compute_resource_etag(
-                state, siblings_by_key(state, domain, subject, aspects)
+                state, get_siblings_by_key(state, domain, subject, aspects)
             )
     return found
 

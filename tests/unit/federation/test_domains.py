@@ -30,7 +30,7 @@ def test_first_record_has_term_one_and_derives_since_from_the_parent() -> None:
     record = region.state.authority.records["edge-a1"]
 
     assert (record.term, list(record.since)) == (1, [1, 1, 1])
-    assert region.state.authority.term_of("edge-a1") == (1, 1, 1)
+    assert region.state.authority.get_term("edge-a1") == (1, 1, 1)
     assert (record.master_of_record, record.controller) == ("region-a-control", "")
 
 

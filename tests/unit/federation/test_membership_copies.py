@@ -52,7 +52,7 @@ def revoke(at: MemoryController, name: str, reason: str = "") -> Key:
 
 
 def copies_at(at: MemoryController) -> list[event_pb2.MembershipCopy]:
-    keys = at.state.subjects_in_all_domains("membership-copies")
+    keys = at.state.iter_subjects_in_all_domains("membership-copies")
     return [Key(*key, MEMBERSHIP_COPY).require(at.state) for key in keys]
 
 
@@ -73,8 +73,8 @@ def test_a_lost_join_is_listed_but_not_reinstated(
 ) -> None:
     restore(root, 1)
 
-    assert [record.controller for record in reconcile(root).lost_members()] == [zone.name]
-    assert root.state.authority.record_of("zone") is None
+    assert [record.controller for record in reconcile(root).find_lost_members()] == [zone.name]
+    assert root.state.authority.get_record("zone") is None
 
 
 @pytest.mark.usefixtures("zone")

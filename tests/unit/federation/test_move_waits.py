@@ -8,7 +8,7 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE, KEY_GRANT, PLACEMENT
 from federation.events.identifiers import Lane
-from federation.state.moves import MOVING_IN, known_moves, pause_reason
+from federation.state.moves import MOVING_IN, get_known_moves, pause_reason
 from federation.writes import moves
 from federation.writes.move_copies import move_nodes
 from federation.writes.moves import MovePhase
@@ -43,7 +43,7 @@ class Site:
 
     @property
     def move(self) -> DomainMove:
-        [move] = known_moves(self.root.state)
+        [move] = get_known_moves(self.root.state)
         return move
 
     def coordinate(self) -> MovePhase:
@@ -102,7 +102,9 @@ def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(
 def test_successor_waits_for_copies_that_arrive_after_the_last_step(site: Site) -> None:
     successor = site.successor()
     receive_control_lane(successor, site.root)
-    assert [MovePhase(move.phase) for move in known_moves(successor.state)] == [MovePhase.COPIED]
+    assert [MovePhase(move.phase) for move in get_known_moves(successor.state)] == [
+        MovePhase.COPIED
+    ]
     assert pause_reason(successor.state, "new") == MOVING_IN
     successor.receive_from(site.root)
     assert not pause_reason(successor.state, "new")
@@ -123,7 +125,7 @@ def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirm
     root.receive_from(region)
     site.coordinate()
     assert not site.move.open_writers
-    assert "policies/p1" in root.state.subjects_of("new", "policies")
+    assert "policies/p1" in root.state.iter_subjects("new", "policies")
 
 
 def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(
@@ -144,5 +146,5 @@ def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(
     stranger.write_policy("zone", "forged")
     site.root.receive_from(stranger)
     site.coordinate()
-    assert "policies/p1" in site.root.state.subjects_of("zone", "policies")
-    assert "policies/p1" not in site.root.state.subjects_of("new", "policies")
+    assert "policies/p1" in site.root.state.iter_subjects("zone", "policies")
+    assert "policies/p1" not in site.root.state.iter_subjects("new", "policies")

@@ -15,7 +15,7 @@ from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLAC
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.name_collisions import (
-    domains_with_collision,
+    find_domains_with_collision,
     is_blocked_by_collision,
     is_declined,
 )
@@ -24,7 +24,7 @@ from federation.sync.child_limits import ChildBudget, DataCategory
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
-from federation.writes.node_chains import pending_collisions, record_collisions
+from federation.writes.node_chains import find_pending_collisions, record_collisions
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -93,7 +93,7 @@ def test_first_claim_to_arrive_owns_the_id_regardless_of_timestamps(
     sync(b, root)
     assert versions(root, "staging") == {"of a-control"}
     assert versions(b, "staging") == {"of b-control"}
-    assert domains_with_collision(b.replayed(), "domains/staging") == ("b",)
+    assert find_domains_with_collision(b.replayed(), "domains/staging") == ("b",)
     assert not root.state.blocked
 
 
@@ -225,7 +225,7 @@ def test_stored_stream_count_never_closes_a_session(
     for number in range(5):
         b.declare(f"d{number}", "b")
     sync(b, root)
-    assert len(root.state.authority.children_of("b")) == 5
+    assert len(root.state.authority.list_children("b")) == 5
     monkeypatch.setattr("federation.sync.intake.MAX_STREAMS", 2)
     for number in range(5):
         b.write_policy(f"d{number}", "later")
@@ -274,8 +274,8 @@ def test_earlier_timestamp_or_higher_epoch_cannot_take_over_a_node(
     sync(a, root)
     assert find_node_placement(root.state, NODE) == NodePlacement("b", 1)
     root.submit(lambda p: record_collisions(p, NODE))
-    assert domains_with_collision(root.state, NODE) == ("a",)
-    assert not pending_collisions(root.state, NODE)
+    assert find_domains_with_collision(root.state, NODE) == ("a",)
+    assert not find_pending_collisions(root.state, NODE)
 
 
 def test_loser_does_not_get_the_id_while_the_owner_is_not_visible(
@@ -304,7 +304,7 @@ def test_upstream_controller_follows_the_nearest_common_ancestors_decision(
     for run in (*own_runs(second), *own_runs(first)):
         root.receive(b.name, run)
     assert find_node_placement(root.state, NODE) == NodePlacement("z2", 1)
-    assert not pending_collisions(root.state, NODE)
+    assert not find_pending_collisions(root.state, NODE)
     b.submit(lambda p: record_collisions(p, NODE))
     sync(b, root)
     assert find_node_placement(root.state, NODE) == NodePlacement("z1", 1)
@@ -321,6 +321,6 @@ def test_reordered_moves_are_not_a_collision(
         if run.stream.domain == "inner":
             root.receive(b.name, run)
     move(root, "inner", "a")
-    assert not pending_collisions(root.state, NODE)
+    assert not find_pending_collisions(root.state, NODE)
     sync(b, root)
     assert find_node_placement(root.state, NODE) == NodePlacement("a", 3)

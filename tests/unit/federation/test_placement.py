@@ -8,7 +8,7 @@ from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.events.merge import conflicting_writes
-from federation.writes.pending_records import pending_timestamp_caps
+from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.placement import (
     common_ancestor,
     copy_late_writes,
@@ -116,7 +116,7 @@ def test_moved_event_keeps_timestamp_request_and_writer_but_not_its_old_context(
         before.principal,
     )
     assert after.context == ()
-    assert after.term == fleet.root.state.authority.term_of(NEW)
+    assert after.term == fleet.root.state.authority.get_term(NEW)
     moved_from = after.event().moved_from
     assert moved_from.domain == OLD
     assert (moved_from.dot.controller, moved_from.dot.sequence) == (
@@ -138,12 +138,12 @@ def test_copy_made_after_a_backward_clock_jump_is_capped_like_its_original(
     true_ms = root.now_ms if was_ahead else root.now_ms + hour_ms
 
     def write_caps(proposal: Proposal) -> None:
-        for key, cap in pending_timestamp_caps(root.state, ROOT, true_ms):
+        for key, cap in find_pending_timestamp_caps(root.state, ROOT, true_ms):
             proposal.write(*key, cap, principal="controller:root")
 
     root.submit(write_caps)
 
-    assert not pending_timestamp_caps(root.state, ROOT, true_ms + 1)
+    assert not find_pending_timestamp_caps(root.state, ROOT, true_ms + 1)
     for domain in (OLD, NEW):
         key = Key(domain, NODE, DESIRED_STATE)
         (write,) = root.state.siblings(key)

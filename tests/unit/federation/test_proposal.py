@@ -9,7 +9,7 @@ from federation.events.causality import EMPTY_CONTEXT
 from federation.events.chain import MAX_OWN_RUN_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_hlc
 from federation.events.identifiers import Dot, Key, Lane, StreamId
-from federation.writes.pending_records import pending_timestamp_caps
+from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.proposal import FULL_BYTES, MAX_EVENT_BYTES, Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
@@ -315,7 +315,7 @@ def came_about(controller: MemoryController, latest_ms: int | None) -> int:
     """How many admissions a controller owes and writes, when clocks show this."""
 
     def write(proposal: Proposal) -> int:
-        due = pending_timestamp_caps(controller.state, controller.identity.domain, latest_ms)
+        due = find_pending_timestamp_caps(controller.state, controller.identity.domain, latest_ms)
         for key, record in due:
             proposal.write(*key, record, principal="controller:test")
         return len(due)

@@ -294,7 +294,7 @@ def test_succession_replicates_to_all_controllers() -> None:
     for state in (root.state, zone.state, zone.replayed()):
         assert state.keys.roots.current == new.public_key
         assert state.keys.roots.root_key == root.root_signer.public_key
-        assert state.authority.path_of("zone") == (ROOT, "zone")
+        assert state.authority.get_path("zone") == (ROOT, "zone")
 
 
 def test_genesis_waits_until_the_new_root_is_given_its_chain() -> None:
@@ -306,11 +306,11 @@ def test_genesis_waits_until_the_new_root_is_given_its_chain() -> None:
     for given in (new, newest):
         zone = MemoryController("zone-control", "zone", given)
         zone.receive_from(root)
-        assert zone.state.authority.path_of(ROOT) is None
+        assert zone.state.authority.get_path(ROOT) is None
         assert zone.state.streams[GLOBAL].waiting_reason == ROOT_UNKNOWN
         told = MemoryController("zone-control", "zone", given, root_chain=chain)
         told.receive_from(root)
-        assert told.state.authority.path_of(ROOT) == (ROOT,)
+        assert told.state.authority.get_path(ROOT) == (ROOT,)
         assert told.state.streams[GLOBAL].waiting_reason == ""
         assert told.state.keys.roots.successions == chain
 
@@ -322,11 +322,11 @@ def test_root_controller_continues_under_the_new_root() -> None:
     chain = root.state.keys.roots.successions
     before = root.root_signer
     root.root_signer, root.root_chain = new, chain
-    assert root.replayed().authority.path_of(ROOT) == (ROOT,)
+    assert root.replayed().authority.get_path(ROOT) == (ROOT,)
     root.root_chain = ()
-    assert root.replayed().authority.path_of(ROOT) is None
+    assert root.replayed().authority.get_path(ROOT) is None
     root.root_signer = before
-    assert root.replayed().authority.path_of(ROOT) == (ROOT,)
+    assert root.replayed().authority.get_path(ROOT) == (ROOT,)
 
 
 @pytest.mark.parametrize("wrong", sorted(set(RejectionReason) - {RejectionReason.FOREIGN}))

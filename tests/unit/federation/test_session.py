@@ -65,7 +65,7 @@ def test_new_child_learns_its_tree_position_and_both_sides_sync(
     below, above = connected(region, root)
     assert (below.session.phase, above.session.phase) == (SyncPhase.SYNCING, SyncPhase.SYNCING)
     assert (below.live, above.live) == (1, 1)
-    assert region.state.authority.path_of("region-a") == (ROOT, "region-a")
+    assert region.state.authority.get_path("region-a") == (ROOT, "region-a")
     assert versions(root, "region-a") == {"v1"}
     assert below.session.is_in_sync
     assert above.session.is_in_sync

@@ -176,7 +176,7 @@ def test_pending_run_with_several_grants_is_applied_once(
 
     held = stranger.state.streams[declaration]
     assert (held.applied, held.received, len(held.waiting)) == (4, 4, 0)
-    assert stranger.state.authority.path_of("edge-a1") == (ROOT, "region-a", "edge-a1")
+    assert stranger.state.authority.get_path("edge-a1") == (ROOT, "region-a", "edge-a1")
     assert stranger.state.keys.has_key(zone.name, zone.signer.key_id)
 
 
@@ -284,14 +284,17 @@ def test_request_is_cached_with_its_first_write(region: MemoryController) -> Non
     assert (outcome.subject, outcome.aspect, outcome.sequence) == ("nodes/n1", "node_spec", 1)
     assert outcome.offset == region.commits[-1].offset
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
-    assert region.state.positions_at(outcome.stream, outcome.offset) == ((stream, 2),)
+    assert region.state.get_positions(outcome.stream, outcome.offset) == ((stream, 2),)
 
 
 def test_subjects_are_listed_by_domain_and_kind(region: MemoryController) -> None:
     region.write_policy("region-a", "v1", subject="policies/p2")
     region.write_policy("region-a", "v1")
-    assert list(region.state.subjects_of("region-a", "policies")) == ["policies/p2", "policies/p1"]
-    assert list(region.state.subjects_of("region-b", "policies")) == []
+    assert list(region.state.iter_subjects("region-a", "policies")) == [
+        "policies/p2",
+        "policies/p1",
+    ]
+    assert list(region.state.iter_subjects("region-b", "policies")) == []
 
 
 def test_commits_with_control_runs_are_found_by_offset(region: MemoryController) -> None:
@@ -364,10 +367,10 @@ def test_only_late_writes_of_a_superseded_master_are_reported(
 
 
 def test_local_incarnation_is_the_highest_one_written(region: MemoryController) -> None:
-    assert region.state.own_incarnation() == 1
+    assert region.state.get_own_incarnation() == 1
     region.identity = Identity(region.name, "region-a", 3)
     region.write_policy("region-a", "v1")
-    assert region.state.own_incarnation() == 3
+    assert region.state.get_own_incarnation() == 3
 
 
 def test_sibling_dots_match_their_streams(region: MemoryController) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
-from federation.state.conflicts import conflict_values, recorded_win_reason
+from federation.state.conflicts import build_conflict_values, get_recorded_win_reason
 from federation.writes.placement import copy_late_writes, move_node
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
@@ -71,7 +71,9 @@ class Fleet:
         for state in (*(each.state for each in self.all), self.root.replayed()):
             winner = state.winner(key)
             assert winner is not None
-            reason = recorded_win_reason(conflict_values(key, state.siblings(key), state.rank))
+            reason = get_recorded_win_reason(
+                build_conflict_values(key, state.siblings(key), state.rank)
+            )
             why = conflict_pb2.WinReason.Name(reason).removeprefix("WIN_REASON_")
             found.add((winner.body().components["app"].target_version, why))
         [agreed] = found
@@ -189,5 +191,5 @@ def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
 def test_record_without_a_strategy_still_reports_its_win_reason() -> None:
     master = facts_pb2.RecordedValue(term=[1], effective_stamp=1)
     in_place = facts_pb2.RecordedValue(term=[1], effective_stamp=2, unconfirmed=True)
-    assert recorded_win_reason([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS
-    assert not recorded_win_reason([master, facts_pb2.RecordedValue(controller="replaced")])
+    assert get_recorded_win_reason([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS
+    assert not get_recorded_win_reason([master, facts_pb2.RecordedValue(controller="replaced")])

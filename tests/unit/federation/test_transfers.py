@@ -10,8 +10,8 @@ from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import (
     authority_key,
-    pending_completions,
-    pending_releases,
+    find_pending_completions,
+    find_pending_releases,
     plan_transfer,
     release_key,
 )
@@ -34,9 +34,11 @@ def settle(controller: MemoryController) -> int:
     """Writes what is due; how much it was."""
     me, state = controller.name, controller.state
     due: list[tuple[Key, Message]] = [
-        (release_key(release.domain), release) for release in pending_releases(state, me)
+        (release_key(release.domain), release) for release in find_pending_releases(state, me)
     ]
-    due += [(authority_key(record.domain), record) for record in pending_completions(state, me)]
+    due += [
+        (authority_key(record.domain), record) for record in find_pending_completions(state, me)
+    ]
     for key, body in due:
         controller.submit(partial(_write, key=key, body=body))
     return len(due)
@@ -78,7 +80,7 @@ def test_cancelling_increments_the_term_and_preserves_the_tenure() -> None:
     assert (record.term, list(record.since), record.next_master) == (2, [1, 1], "")
     top.receive_from(region)
     begin(top, top.name)
-    assert pending_completions(top.state, top.name) == []
+    assert find_pending_completions(top.state, top.name) == []
 
 
 def test_transfer_from_the_parents_own_controller_completes_immediately() -> None:

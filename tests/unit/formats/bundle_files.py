@@ -9,7 +9,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.pki.signing import Ed25519Signer
-from souverix.formats.bundle.layout import HEADER_BYTES, header, signed_form
+from souverix.formats.bundle.layout import HEADER_BYTES, encode_for_signing, header
 from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
@@ -95,7 +95,7 @@ def with_manifest(data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Sig
     """Returns the file with another manifest, signed by `signer`."""
     said = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=signer.key_id, signature=signer.sign(signed_form(said))
+        manifest=said, key_id=signer.key_id, signature=signer.sign(encode_for_signing(said))
     ).SerializeToString()
     return header(len(signed)) + signed + segments_of(data)
 

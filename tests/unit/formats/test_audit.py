@@ -21,7 +21,7 @@ from federation.rules.root_succession import sign_succession
 from federation.writes.stream_revocation import last_valid_position, streams_in_subtree
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
-from souverix.formats.bundle.layout import AUDITORS, header, signed_form
+from souverix.formats.bundle.layout import AUDITORS, encode_for_signing, header
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.v1 import audit_pb2, signing_key_pb2
@@ -254,7 +254,7 @@ def test_stream_cannot_be_dropped_without_the_exporters_key(tree: Tree) -> None:
     signed = bundle_pb2.SignedManifest(
         manifest=said,
         key_id=tree.root.signer.key_id,
-        signature=stranger.signer.sign(signed_form(said)),
+        signature=stranger.signer.sign(encode_for_signing(said)),
     ).SerializeToString()
     data = header(len(signed)) + signed + segments_of(less)
     assert tree.refusal(data) is BundleErrorReason.SIGNATURE_INVALID
@@ -369,7 +369,7 @@ def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> b
     signed = bundle_pb2.SignedManifest(
         manifest=said,
         key_id=tree.root.signer.key_id,
-        signature=tree.root.signer.sign(signed_form(said)),
+        signature=tree.root.signer.sign(encode_for_signing(said)),
     ).SerializeToString()
     return header(len(signed)) + signed + stored
 

@@ -15,7 +15,7 @@ from controller.nodelink.session.sealing import Sealer
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
 from souverix.node.link.authentication import Authenticator
-from souverix.trust.certificates import certificate_key_hash
+from souverix.trust.certificates import compute_certificate_key_hash
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree, authority_below
@@ -79,7 +79,7 @@ def test_controller_certified_by_a_withdrawn_ca_is_rejected(
     other = authority_below(tree.authorities["region-a"], ZONE, tree.made_at)
     stream = Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=other).read())
     node = Authenticator(
-        tree.leaf(ZONE, Kind.NODE, NODE).read(), [certificate_key_hash(other.certificate)]
+        tree.leaf(ZONE, Kind.NODE, NODE).read(), [compute_certificate_key_hash(other.certificate)]
     )
     node.add_exchange_key(stream.hello)
     with pytest.raises(NotAuthentic, match="has been withdrawn"):
@@ -112,8 +112,8 @@ def namesake_below_a_sibling(tree: CertificateTree) -> Credentials:
 
 
 def expired(tree: CertificateTree) -> Credentials:
-    made_at, life = tree.made_at - timedelta(minutes=2), timedelta(minutes=1)
-    return tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, at=made_at, life=life).read()
+    made_at, lifetime = tree.made_at - timedelta(minutes=2), timedelta(minutes=1)
+    return tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, at=made_at, lifetime=lifetime).read()
 
 
 def another_controller(tree: CertificateTree) -> Credentials:

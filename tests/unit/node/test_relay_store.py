@@ -65,7 +65,7 @@ def test_buffered_reports_survive_a_restart(tmp_path: Path, store: RelayStore) -
     again = open_store(tmp_path)
     assert again.source == store.source
     assert (again.buffered_reports, again.buffered_bytes) == (3, store.buffered_bytes)
-    assert again.stored_batches() == [("n2", "s1"), ("n1", "s1")]
+    assert again.get_stored_batches() == [("n2", "s1"), ("n1", "s1")]
     assert again.oldest_us() == 1
     assert again.get_batch("n1", "s1") == kept(1).batch
 

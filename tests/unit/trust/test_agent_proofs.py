@@ -7,15 +7,15 @@ import hashlib
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import (
     Attester,
+    build_key_binding_message,
+    build_signed_frame_message,
     chain_next,
     chain_start,
     custody_message,
     extend_register,
-    key_binding_message,
     proof_attachments,
     proof_message,
     replay_end_message,
-    signed_frame_message,
     statement_message,
 )
 
@@ -42,7 +42,7 @@ def test_the_messages_are_as_documented() -> None:
         encryption_key={"public_key": KEY, "signature": b"s", "certificates": [b"1", b"2"]},
     )
     assert proof_attachments(proof) == parts(b"c", b"v", KEY, b"s", b"1", b"2")
-    assert key_binding_message(*SPEAKER, KEY, NONCE) == (
+    assert build_key_binding_message(*SPEAKER, KEY, NONCE) == (
         b"souverix.voucher.v1\0" + attester + parts(KEY) + NONCE
     )
     assert replay_end_message(b"t", 7, 2, HEAD) == (
@@ -50,7 +50,7 @@ def test_the_messages_are_as_documented() -> None:
     )
     assert custody_message(7, HEAD) == b"souverix.custody.v1\0" + parts(b"7") + HEAD
     assert (
-        signed_frame_message(b"t", 3, b"frame")
+        build_signed_frame_message(b"t", 3, b"frame")
         == b"souverix.said.v2\0" + parts(b"t", b"3") + b"frame"
     )
     assert statement_message(statement(), SPEAKER) == (

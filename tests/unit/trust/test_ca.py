@@ -13,9 +13,9 @@ from souverix.trust.ca import (
     MAX_REQUEST_BYTES,
     IssuingCa,
     ServerNames,
+    compute_renewal_time,
     describe,
     new_csr,
-    renewal_time,
     verify_csr,
 )
 from souverix.trust.certificates import get_dns_names
@@ -104,7 +104,7 @@ def test_validity_is_backdated_and_capped_by_the_ca_lifetime(
     assert abs(leaf.not_valid_before_utc - begins) < timedelta(seconds=1)
     ends = certificate_tree.made_at + timedelta(hours=24)
     assert abs(leaf.not_valid_after_utc - ends) < timedelta(seconds=1)
-    assert leaf.not_valid_before_utc < renewal_time(leaf) < leaf.not_valid_after_utc
+    assert leaf.not_valid_before_utc < compute_renewal_time(leaf) < leaf.not_valid_after_utc
     late = zone.certificate.not_valid_after_utc - timedelta(hours=1)
     last = zone.issue(new_tls_key().public_key(), Kind.NODE, "n1", late)
     assert last.not_valid_after_utc == zone.certificate.not_valid_after_utc
@@ -117,7 +117,7 @@ def test_validity_is_backdated_and_capped_by_the_ca_lifetime(
             Kind.USER,
             "alice",
             certificate_tree.made_at,
-            life=timedelta(days=401),
+            lifetime=timedelta(days=401),
         )
 
 

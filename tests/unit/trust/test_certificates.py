@@ -114,7 +114,10 @@ def test_chain_is_valid_only_while_every_certificate_is_valid(
     old = certificate_tree.authorities["region-a"]
     brief_key = new_tls_key()
     brief = old.issue_ca(
-        brief_key.public_key(), "edge-zone-a7", certificate_tree.made_at, life=timedelta(minutes=1)
+        brief_key.public_key(),
+        "edge-zone-a7",
+        certificate_tree.made_at,
+        lifetime=timedelta(minutes=1),
     )
     authority = IssuingCa(brief_key, (brief, *old.certificates))
     chain = presented(authority, certificate_tree.made_at)

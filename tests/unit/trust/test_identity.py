@@ -4,8 +4,8 @@ from souverix.trust.errors import NameInvalid
 from souverix.trust.identity import (
     Identity,
     Kind,
-    domain_ca_identity,
-    domain_dns_name,
+    get_domain_ca_identity,
+    get_domain_dns_name,
     validate_dns_name,
 )
 
@@ -44,16 +44,17 @@ def test_invalid_identity_is_rejected(text: str) -> None:
 
 def test_only_the_root_ca_identity_is_root() -> None:
     assert Identity("fleet.example", "global", Kind.CA, "root").is_root
-    assert not domain_ca_identity("fleet.example", "global").is_root
+    assert not get_domain_ca_identity("fleet.example", "global").is_root
     assert not Identity("fleet.example", "global", Kind.USER, "root").is_root
 
 
 def test_controller_dns_name_is_derived_from_its_domain_path() -> None:
     assert (
-        domain_dns_name(("global", "region-a"), "fleet.example") == "region-a.global.fleet.example"
+        get_domain_dns_name(("global", "region-a"), "fleet.example")
+        == "region-a.global.fleet.example"
     )
     with pytest.raises(NameInvalid, match="longer than 253 characters"):
-        domain_dns_name([f"{'d' * 60}{n}" for n in range(5)], "fleet.example")
+        get_domain_dns_name([f"{'d' * 60}{n}" for n in range(5)], "fleet.example")
 
 
 @pytest.mark.parametrize("name", ["*.example.net", "Example.net", "a..b", "-a.b", "a b", "", "a/b"])

@@ -13,9 +13,9 @@ from cryptography.x509.oid import ExtensionOID, NameOID
 
 from souverix.trust.ca import (
     BACKDATE_MARGIN,
+    compute_renewal_time,
     describe,
     is_from_future,
-    renewal_time,
     verify_csr,
 )
 from souverix.trust.certificates import check_time, fingerprint, parse_der, to_der, verify_chain
@@ -100,7 +100,10 @@ def test_renewal_time_depends_on_the_renewed_certificates_own_lifetime(
     first, *_, last = line(certificate_tree, 20)
     made_at = certificate_tree.made_at + 19 * HOUR
     assert last.not_valid_before_utc > first.not_valid_before_utc
-    assert renewal_time(last) - made_at == renewal_time(first) - certificate_tree.made_at
+    assert (
+        compute_renewal_time(last) - made_at
+        == compute_renewal_time(first) - certificate_tree.made_at
+    )
     assert get_lineage(last).lifetime_start == (made_at - BACKDATE_MARGIN).replace(microsecond=0)
 
 

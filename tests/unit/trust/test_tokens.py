@@ -45,7 +45,7 @@ def rules(**changed: Any) -> TokenRules:
         "name_claim": "sub",
         "groups_claim": "groups",
         "clock_skew": MINUTE,
-        "max_life": 60 * MINUTE,
+        "max_lifetime": 60 * MINUTE,
     }
     return TokenRules(**{**usual, **changed})
 
@@ -296,8 +296,8 @@ def test_token_is_rejected_before_its_start_time(provider: Provider) -> None:
 
 
 def test_excessive_or_zero_lifetime_is_rejected(provider: Provider) -> None:
-    for life in (61 * MINUTE, 20000 * 60 * MINUTE, timedelta(), -5 * MINUTE):
-        token = provider.token(at=NOW, life=life)
+    for lifetime in (61 * MINUTE, 20000 * 60 * MINUTE, timedelta(), -5 * MINUTE):
+        token = provider.token(at=NOW, lifetime=lifetime)
         assert refusal(provider, token) is TokenReason.LIFETIME_TOO_LONG
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Self
 from souverix.node.link import dialling, link
 from souverix.transport import flow
 from souverix.trust.certificates import to_pem
-from souverix.trust.identity import node_server_name
+from souverix.trust.identity import get_node_server_name
 from tools.benchmarks.swarm import nodes, program
 from tools.lab.certificates import LocalCertificates
 
@@ -57,7 +57,7 @@ class Swarm:
         self._reports = Counter[int]()
         self._authority = certificates.issuer(domain)
         self._setup = {
-            "ServerName": node_server_name(certificates.server_name(domain)),
+            "ServerName": get_node_server_name(certificates.server_name(domain)),
             "Roots": nodes.as_text(to_pem(self._authority.certificates[-1:])),
             "Constants": {
                 name: value

@@ -15,7 +15,7 @@ from functools import cache
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.agent import RUN_ID_BYTES
 from souverix.node.clock import US_PER_S, duration, timestamp
@@ -110,7 +110,7 @@ def _desired_state(which: int) -> node_pb2.DesiredState:
 def _state(number: int) -> node_pb2.ActualState:
     desired = _desired_state(number % DECLARATIONS).components["gateway"]
     chance = random.Random(number)
-    config_hash = configuration_hash(desired.configuration)
+    config_hash = compute_configuration_hash(desired.configuration)
     applied_us = time.time_ns() // 1000 - chance.randrange(_MONTH_US)
     update = node_pb2.ComponentUpdate(
         version=desired.target_version,

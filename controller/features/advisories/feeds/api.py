@@ -13,7 +13,7 @@ import grpc
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.advisories.feeds.archives import InvalidFeedFile
-from controller.features.advisories.feeds.auditing import audit_fields
+from controller.features.advisories.feeds.auditing import build_audit_fields
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_call
@@ -107,7 +107,9 @@ class FeedMethods(ServicePart):
         async def import_and_audit(path: Path) -> None:
             previous_feeds = self._feeds.current
             reply.CopyFrom(await self._feeds.import_file(path, complete=options.complete))
-            fields = audit_fields(hasher.hexdigest(), reply, previous_feeds, self._feeds.current)
+            fields = build_audit_fields(
+                hasher.hexdigest(), reply, previous_feeds, self._feeds.current
+            )
             await audit_call(self._replica, caller, options, **fields)
 
         async with self._feeds.spool("upload", read_chunks()) as path:

@@ -8,7 +8,7 @@ from typing import Any
 from souverix.v1.advisory_feed_pb2 import Feed, ImportAdvisoriesResponse
 
 
-def audit_fields(
+def build_audit_fields(
     sha256: str,
     reply: ImportAdvisoriesResponse,
     old_feeds: Mapping[str, Feed],

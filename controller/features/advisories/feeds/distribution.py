@@ -27,7 +27,7 @@ from controller.replica import content_feed
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
 from controller.sync.content.stored_sboms import DeclaredSbom
-from controller.sync.strategy import effective_sync_strategy
+from controller.sync.strategy import get_effective_sync_strategy
 from controller.sync.upstream_payloads import ParentPayloadClient, tls_to_parent
 from souverix.internal.v1.feeds_pb2 import FeedState, WantedFeeds
 from souverix.payloads.download import download
@@ -129,7 +129,7 @@ class FeedDistributor:
         """Records the feed request from a child's newest bundle."""
         self._pack_service.record_child_request(child, wanted_feeds)
 
-    async def packs_for(
+    async def build_child_packs(
         self, child: str, domain: str, sboms: Collection[DeclaredSbom], *, full: bool
     ) -> list[str]:
         """Builds packs for the ecosystems that a child has requested or is known to use, and returns their digests.
@@ -220,7 +220,7 @@ class FeedDistributor:
 
     async def _find_parent_packs(self, parent: ParentPayloadClient, request: Request) -> list[str]:
         """Requests the digests of the missing advisory packs from the parent controller."""
-        if effective_sync_strategy(self._host.replica).mode == SYNC_MODE_MANUAL:
+        if get_effective_sync_strategy(self._host.replica).mode == SYNC_MODE_MANUAL:
             raise PayloadUnavailable(
                 "in manual sync mode, advisory feeds can be updated only by importing bundles"
             )

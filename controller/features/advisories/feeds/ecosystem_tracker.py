@@ -47,7 +47,7 @@ class EcosystemTracker:
         """Returns the candidate ecosystems that appear in `sboms` or on nodes in a subtree. Raises `OSError`."""
         in_use = set[str]()
         await self._replica.nodes.catch_up()
-        domains = set(self._replica.state.authority.subtree_of(domain))
+        domains = set(self._replica.state.authority.list_subtree(domain))
         documents = self._sboms.nodes.documents_in(domains)
         with suppress(sqlite3.Error):
             for ecosystem in candidates & await self.refresh():

@@ -17,7 +17,7 @@ from controller.config.sections import AdvisorySourceSection, ConfigError
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogError
 from controller.features.advisories.feeds.archives import InvalidFeedFile
-from controller.features.advisories.feeds.auditing import audit_fields
+from controller.features.advisories.feeds.auditing import build_audit_fields
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import Journal
@@ -131,7 +131,7 @@ class ScheduledSource:
         record = audit_pb2.AuditRecord(
             action="advisories.imported",
             outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
-            **audit_fields(hasher.hexdigest(), reply, previous_feeds, self._feeds.current),
+            **build_audit_fields(hasher.hexdigest(), reply, previous_feeds, self._feeds.current),
         )
         record.message = f"{self._name}: {record.message}"
         await journal.submit(lambda proposal: _audit(proposal, record))

@@ -14,8 +14,8 @@ from controller.fleet.desired.effective import (
     PolicyAtRevision,
     StateDeclaration,
     effective_state,
+    get_policies_on_path,
     merge_policies,
-    policies_on_path,
 )
 from controller.fleet.revisions.history import histories_in, read_policy_history
 from controller.fleet.state_view import exists
@@ -58,16 +58,16 @@ class Fix(NamedTuple):
 
 
 class FixCommands:
-    """Chooses fix commands to run against the controller of domain `home`. Caches reads, so create one per pass."""
+    """Chooses fix commands to run against the controller of `home_domain`. Caches reads, so create one per pass."""
 
     def __init__(
         self, state: FederationState, supply_policy: AdmissionPolicy, home_domain: str
     ) -> None:
-        self._state, self._supply_policy, self._home = state, supply_policy, home_domain
-        self._policies_on_path = functools.cache(functools.partial(policies_on_path, state))
-        self._effective = functools.cache(self._effective_state)
+        self._state, self._supply_policy, self._home_domain = state, supply_policy, home_domain
+        self._policies_on_path = functools.cache(functools.partial(get_policies_on_path, state))
+        self._effective = functools.cache(self._get_effective_state)
 
-    def command_for(self, fix: Fix, nodes: Iterable[str]) -> Command:
+    def suggest_command(self, fix: Fix, nodes: Iterable[str]) -> Command:
         """Returns the next command for deploying a fix to `nodes`.
 
         The command edits a policy or desired state if any node still needs the fixed version declared. Otherwise, it
@@ -75,12 +75,12 @@ class FixCommands:
         """
         command: Command = ()
         for node in nodes:
-            command = self._command_for_node(fix, node)
+            command = self._choose_node_command(fix, node)
             if command[0] in ("create", "set"):
                 break
         return command
 
-    def _effective_state(self, domain: str, node: str) -> EffectiveState:
+    def _get_effective_state(self, domain: str, node: str) -> EffectiveState:
         return effective_state(
             self._state,
             domain,
@@ -89,7 +89,7 @@ class FixCommands:
             self._supply_policy,
         )
 
-    def _command_for_node(self, fix: Fix, node: str) -> Command:
+    def _choose_node_command(self, fix: Fix, node: str) -> Command:
         """Chooses the fix command for one node, based on which declaration determines its version."""
         effective = self._effective(fix.domain, node)
         source = effective.decided_by.get(str(GovernedField("target_version", fix.component)))
@@ -111,7 +111,7 @@ class FixCommands:
 
     def _can_edit(self, fix: Fix, policy: PolicyAtRevision) -> bool:
         """Returns whether the policy is in this controller's subtree, and all of its nodes can get the release."""
-        return self._state.authority.is_within(policy.domain, self._home) and bool(
+        return self._state.authority.is_within(policy.domain, self._home_domain) and bool(
             self._supply_policy.artifact(policy.domain, fix.version, fix.component)
         )
 

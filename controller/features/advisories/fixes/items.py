@@ -114,7 +114,7 @@ class VulnerabilityItems:
                 await self._queue.wait()
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        self._commit_count += bool(applied.keys_for(*_SUGGESTION_ASPECTS))
+        self._commit_count += bool(applied.select_keys(*_SUGGESTION_ASPECTS))
 
     async def _refresh(self) -> None:
         """Recomputes the attention items and their fix suggestions if any input has changed."""
@@ -129,7 +129,7 @@ class VulnerabilityItems:
             return
         home_domain, columns = self._replica.config.controller.domain, self._replica.nodes.columns
         fix_finder = FixFinder(
-            state, home_domain, self._load_findings, columns.ids.id_at, wall_clock_ms()
+            state, home_domain, self._load_findings, columns.ids.get_id, wall_clock_ms()
         )
         items = [_build_overflow_item(*entry) for entry in self._selection.overflow.items()]
         for affected_nodes in self._selection.affected:

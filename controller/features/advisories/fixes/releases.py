@@ -108,7 +108,7 @@ async def find_severity_violation(
     The limits of the release's domain and all ancestors apply. Each limit is evaluated with the suppressions of the
     domain that set it, so a zone cannot use its own suppressions to bypass an ancestor's limit.
     """
-    for domain in state.authority.path_of(release.domain) or (release.domain,):
+    for domain in state.authority.get_path(release.domain) or (release.domain,):
         policy = SUPPLY_POLICY.read(state, domain, f"domains/{domain}")
         if policy is None or not (limit := _LEVELS.get(policy.severity_limit)):
             continue
@@ -144,7 +144,7 @@ class ReleaseReviewer:
 
     async def rejection_reason(self, release: ReviewedRelease) -> str:
         """See `ReleaseReview.rejection_reason`. Raises `ServiceError` if the release has not been matched yet."""
-        return await find_severity_violation(self._state, release, self._current_findings)
+        return await find_severity_violation(self._state, release, self._get_current_findings)
 
     async def _prefetch(self, release: ReviewedRelease) -> None:
         """Fetches a release's SBOMs and feeds, so that the limit also applies to releases that a zone has never run."""
@@ -160,7 +160,7 @@ class ReleaseReviewer:
         except TimeoutError:
             self._cooldown_until_s = time.monotonic() + FETCH_COOLDOWN_S
 
-    async def _current_findings(self, release: ReviewedRelease) -> ReleaseFindings:
+    async def _get_current_findings(self, release: ReviewedRelease) -> ReleaseFindings:
         """Returns a release's up-to-date vulnerabilities. Raises `ServiceError` if matching has not finished."""
         if time.monotonic() >= self._cooldown_until_s:
             await self._prefetch(release)

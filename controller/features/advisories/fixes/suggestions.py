@@ -111,7 +111,7 @@ class FixFinder:
                 sample = affected_nodes.rows[
                     :: math.ceil(len(affected_nodes.rows) / SAMPLE_SIZE)
                 ].tolist()
-                command = self._commands.command_for(
+                command = self._commands.suggest_command(
                     Fix(domain, component, version), map(self._node_id_at_row, sample)
                 )
                 other_ids = [

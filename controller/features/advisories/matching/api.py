@@ -17,17 +17,17 @@ from controller.features.advisories.matching.gauges import VulnerabilityGauges
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.messages import (
     SEVERITIES,
+    build_vulnerability_message,
     count_vulnerabilities,
     coverage_message,
     message_without_findings,
-    vulnerability_message,
 )
 from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.supply.artifacts import ArtifactMethods
-from controller.features.supply.sboms.api import MAX_PURLS, exposure_counts
+from controller.features.supply.sboms.api import MAX_PURLS, count_nodes_by_exposure
 from controller.features.supply.sboms.exposure import (
     EXPOSURES_BY_RANK,
     NEVER,
@@ -38,7 +38,7 @@ from controller.features.supply.sboms.exposure import (
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.fields import check_id
-from controller.replica.node_rules import current_freshness, require_node
+from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.host import Host
 from controller.rpc.paging import PageBudget, paginate, parse_page
@@ -91,7 +91,7 @@ class VulnerabilityQueries(ServicePart):
     ) -> vulnerability_pb2.ListNodeVulnerabilitiesResponse:
         """Lists the vulnerabilities of a node. Raises `NotFound`."""
         subject = f"nodes/{check_id(request.node, 'node')}"
-        domain = require_node(self._state, subject).home.domain
+        domain = require_node(self._state, subject).placement.domain
         row = self._replica.nodes.read_now(subject)
         scan = await self._matches.scan_rows(np.array([] if row is None else [row], np.int64))
         async with self._query_slots:
@@ -124,7 +124,7 @@ class VulnerabilityQueries(ServicePart):
             mask = np.zeros(len(node_ids), np.bool_)
             mask[result.listed_rows] = True
             rows = node_ids.next_rows(mask, page.after, page.size + 1).tolist()
-            page_ids = {row: node_ids.id_at(row) for row in rows[: page.size]}
+            page_ids = {row: node_ids.get_id(row) for row in rows[: page.size]}
             nodes = await asyncio.to_thread(_build_node_exposures, scan, result, page_ids)
         reply = result.reply
         reply.nodes.extend(takewhile(PageBudget().try_add, map(self._with_sbom, nodes)))
@@ -141,7 +141,9 @@ class VulnerabilityQueries(ServicePart):
         return self._with_as_of_time(await asyncio.to_thread(list_page, request, scan), domains)
 
     def _with_as_of_time(self, reply: Any, domains: Sequence[str]) -> Any:
-        if (as_of_time := current_freshness(self._replica).oldest_as_of(domains)) is not None:
+        if (
+            as_of_time := get_current_freshness(self._replica).find_oldest_as_of_time(domains)
+        ) is not None:
             reply.as_of_time.CopyFrom(as_of_time)
         return reply
 
@@ -166,7 +168,7 @@ def list_page(request: Any, scan: VulnerabilityScan) -> Any:
 
     def build_message(sort_key: str) -> vulnerability_pb2.Vulnerability:
         matched = by_sort_key[sort_key]
-        return vulnerability_message(
+        return build_vulnerability_message(
             scan, matched, scan.findings(matched), include_suppressed=request.include_suppressed
         )
 
@@ -201,7 +203,9 @@ def find_exposure(
         findings += (new_findings := scan.findings(vulnerability))
         if new_findings and len(messages) < MAX_VULNERABILITIES_PER_ID:
             messages.append(
-                vulnerability_message(scan, vulnerability, new_findings, include_suppressed=True)
+                build_vulnerability_message(
+                    scan, vulnerability, new_findings, include_suppressed=True
+                )
             )
     absent_ids = sorted(set(lookup.names) - {message.id for message in messages})[
         : MAX_VULNERABILITIES_PER_ID - len(messages)
@@ -210,7 +214,7 @@ def find_exposure(
     rank_by_sbom_use = scan.ranks(lookup, findings)
     rank_by_node_row = np.full(scan.uses.rows.max(initial=-1) + 1, UNSELECTED)
     np.maximum.at(rank_by_node_row, scan.uses.rows, rank_by_sbom_use)
-    reply.counts.CopyFrom(exposure_counts(rank_by_node_row))
+    reply.counts.CopyFrom(count_nodes_by_exposure(rank_by_node_row))
     return ExposureResult(
         reply,
         findings,

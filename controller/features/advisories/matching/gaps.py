@@ -49,7 +49,7 @@ def general_gaps(
     yield _INCOMPLETE_SBOM_GAP, _sboms_without_coverage(matches, matches.covering)
 
 
-def vulnerability_gaps(
+def iter_vulnerability_gaps(
     matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed], ecosystems: Set[str]
 ) -> Iterator[tuple[Gap, _DocumentMask]]:
     """Yields the coverage gaps for a single vulnerability whose advisories cover `ecosystems`.

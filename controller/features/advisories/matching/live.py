@@ -23,7 +23,7 @@ from controller.features.advisories.matching.scan import MatchStores, Vulnerabil
 from controller.features.advisories.matching.uses import (
     SbomLocation,
     SbomUses,
-    node_uses,
+    build_node_uses,
     release_uses,
 )
 from controller.features.advisories.vex.live import LiveSuppressions
@@ -120,7 +120,7 @@ class LiveMatches:
                     SbomLocation(domain, product(artifact, installed_component.digest), *names),
                 )
 
-        uses = await node_uses(
+        uses = await build_node_uses(
             self._replica.nodes.columns, self._sboms.nodes, rows, resolve_releases
         )
         return await self._create_scan(uses, NODES_WAIT_S)

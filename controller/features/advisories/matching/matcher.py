@@ -178,7 +178,7 @@ class Matcher:
     def _add_components(self, components: Mapping[int, SbomComponent]) -> None:
         """Indexes newly seen package versions and evaluates the relevant advisories against them."""
         added_by_package = defaultdict[PackageKey, dict[int, SbomComponent]](dict)
-        unidentified, known_releases = defaultdict(list), functools.cache(self._known_releases)
+        unidentified, known_releases = defaultdict(list), functools.cache(self._get_known_releases)
         for id_, component in components.items():
             package = component.package
             if not package.name:
@@ -209,7 +209,7 @@ class Matcher:
             unidentified={**old_unidentified, **merged_unidentified},
         )
 
-    def _known_releases(self) -> set[tuple[str, str]]:
+    def _get_known_releases(self) -> set[tuple[str, str]]:
         """Returns the (ecosystem, release) pairs that are known independently of node reports."""
         return {(name, "") for name in ("", *ECOSYSTEMS)} | {
             (name, release + minor)

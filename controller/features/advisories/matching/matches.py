@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from controller.features.advisories.osv.ecosystems import PackageKey
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, UnknownReason
-from controller.features.advisories.osv.ranges import version_key
+from controller.features.advisories.osv.ranges import get_version_key
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.sbom import SbomComponent
 
@@ -81,7 +81,7 @@ def merge_verdicts(first: MatchVerdict, second: MatchVerdict, scheme: str) -> Ma
     """Merges two advisories' verdicts on a component, keeping the worse status and the higher fixed version."""
     worse_verdict = max(first, second, key=lambda verdict: verdict.status)
     fixes = [verdict.fixed_version for verdict in (first, second) if verdict.fixed_version]
-    fixed_version = max(fixes, key=lambda version: version_key(scheme, version), default="")
+    fixed_version = max(fixes, key=lambda version: get_version_key(scheme, version), default="")
     return MatchVerdict(
         worse_verdict.status,
         fixed_version,

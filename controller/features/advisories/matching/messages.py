@@ -55,7 +55,7 @@ def coverage_message(scan: VulnerabilityScan) -> vulnerability_pb2.AdvisoryCover
     )
 
 
-def vulnerability_message(
+def build_vulnerability_message(
     scan: VulnerabilityScan,
     vulnerability: MatchedVulnerability,
     findings: Sequence[VulnerabilityFinding],

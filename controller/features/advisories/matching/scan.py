@@ -21,7 +21,7 @@ from controller.features.advisories.matching.gaps import (
     Gap,
     general_gaps,
     incomplete_sboms,
-    vulnerability_gaps,
+    iter_vulnerability_gaps,
 )
 from controller.features.advisories.matching.lookup import AdvisoryLookup, look_up
 from controller.features.advisories.matching.matches import (
@@ -262,7 +262,7 @@ class VulnerabilityScan:
 
         ecosystems = {key.ecosystem for key in lookup.packages}
         for gap, uses in self._map_gaps_to_uses(
-            vulnerability_gaps(self.matches, self.feeds, ecosystems)
+            iter_vulnerability_gaps(self.matches, self.feeds, ecosystems)
         ):
             raise_to(gap.exposure, uses)
         # An unidentified component with the same name may be the vulnerable package.

@@ -53,7 +53,7 @@ def release_uses(contents: Sequence[tuple[int, SbomLocation]]) -> SbomUses:
     return SbomUses(documents, np.zeros_like(documents), np.arange(len(locations)), locations)
 
 
-async def node_uses(
+async def build_node_uses(
     columns: NodeColumns,
     documents: NodeDocuments,
     rows: IntArray,

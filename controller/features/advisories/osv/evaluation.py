@@ -25,13 +25,13 @@ from controller.features.advisories.osv.ecosystems import (
 from controller.features.advisories.osv.ranges import (
     PARSED_CACHE_SIZE,
     Interval,
-    affected_intervals,
-    version_key,
+    find_affected_intervals,
+    get_version_key,
 )
 from controller.features.advisories.osv.records import Advisory, AffectedEntry
 from controller.features.advisories.osv.severity import SeverityRating
 from controller.features.supply.sboms.distributions import matches_release
-from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, missing_namespace
+from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, find_missing_namespace
 from controller.features.supply.sboms.sbom import SbomComponent
 
 
@@ -77,7 +77,7 @@ _SERIES_PATTERN: Final = re.compile(r"(?:\d+:)?(\d+(?:\.\d+)?)")
 
 def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
     """Evaluates an advisory against a component. See `find_metadata_gap` for causes of false negatives."""
-    key, version = _key_and_version(component)
+    key, version = _get_key_and_version(component)
     if key is None or advisory.is_withdrawn or not (package_entries := advisory.entries.get(key)):
         return NOT_AFFECTED
     scheme, release = component.package.type, component.distro_release
@@ -100,7 +100,7 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
 
 def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
     """Returns whether an advisory has an entry for the component's update stream, such as Red Hat EUS."""
-    key, version = _key_and_version(component)
+    key, version = _get_key_and_version(component)
     return key is not None and any(
         entry.stream.owns_version(version)
         and matches_release(component.distro_release, entry.stream.release)
@@ -116,11 +116,11 @@ def find_metadata_gap(component: SbomComponent) -> UnknownReason | None:
         return UnknownReason.NO_SOURCE
     if ECOSYSTEMS[ecosystem].distribution and not component.distro_release:
         return UnknownReason.NO_RELEASE
-    return UnknownReason.NO_NAMESPACE if missing_namespace(component.package) else None
+    return UnknownReason.NO_NAMESPACE if find_missing_namespace(component.package) else None
 
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
-def _key_and_version(component: SbomComponent) -> tuple[PackageKey | None, str]:
+def _get_key_and_version(component: SbomComponent) -> tuple[PackageKey | None, str]:
     """Returns the package key and version to compare with advisories, using the source package where required."""
     key = package_key(component)
     use_source_version = key and component.source and ECOSYSTEMS[key.ecosystem].uses_source_packages
@@ -155,10 +155,10 @@ def _find_interval(
     entry: AffectedEntry, scheme: str, version: str
 ) -> Interval | UnknownReason | None:
     """Returns the affected interval that contains `version`, an `UnknownReason`, or None if it is not affected."""
-    key = version_key(scheme, version)
+    key = get_version_key(scheme, version)
     reason = None if entry.ranges or entry.versions else UnknownReason.BAD_RANGE
     for range_ in entry.ranges:
-        if (intervals := affected_intervals(scheme, range_)) is None:
+        if (intervals := find_affected_intervals(scheme, range_)) is None:
             reason = UnknownReason.BAD_RANGE
         for interval in intervals or ():
             if interval.is_unbounded if key is None else interval.contains(scheme, key):
@@ -172,8 +172,8 @@ def _is_listed(versions: Sequence[str], scheme: str, version: str) -> bool:
     if version in versions:
         return True
     # Language ecosystems allow several spellings of a version, such as "1.0" and "v1.0.0".
-    key = None if scheme in DISTRIBUTION_TYPES else version_key(scheme, version)
-    listed_keys = (version_key(scheme, candidate) for candidate in versions)
+    key = None if scheme in DISTRIBUTION_TYPES else get_version_key(scheme, version)
+    listed_keys = (get_version_key(scheme, candidate) for candidate in versions)
     return key is not None and any(other is not None and other == key for other in listed_keys)
 
 
@@ -207,7 +207,7 @@ def _lowest_fix(
     """Returns the lowest fixed version that no overlapping entry affects, or an empty string if there is none."""
     tried_versions = {""}
     while fixes := {verdict.fixed_version for verdict in verdicts} - tried_versions:
-        fixed_version = min(sorted(fixes), key=lambda version: version_key(scheme, version))
+        fixed_version = min(sorted(fixes), key=lambda version: get_version_key(scheme, version))
         tried_versions.add(fixed_version)
         verdicts = _evaluate_entries(entries, scheme, release, fixed_version)
         if all(verdict.status is not MatchStatus.AFFECTED for verdict in verdicts):

@@ -44,7 +44,7 @@ class Interval(NamedTuple):
 
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
-def version_key(scheme: str, version: str) -> Any:
+def get_version_key(scheme: str, version: str) -> Any:
     """Returns a version's sort key, or None if the version is invalid in the scheme."""
     try:
         return SCHEMES[scheme].key(version)
@@ -53,7 +53,7 @@ def version_key(scheme: str, version: str) -> Any:
 
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
-def affected_intervals(scheme: str, range_: OsvRange) -> tuple[Interval, ...] | None:
+def find_affected_intervals(scheme: str, range_: OsvRange) -> tuple[Interval, ...] | None:
     """Returns the affected intervals in ascending order, or None if the range cannot be parsed."""
     events = range_.events
     if range_.type not in ("ECOSYSTEM", "SEMVER") or "introduced" not in dict(events):
@@ -61,7 +61,7 @@ def affected_intervals(scheme: str, range_: OsvRange) -> tuple[Interval, ...] | 
     # "0" sorts before all versions, even "0~1". Distributions use "fixed in 0" to mean "never affected".
     sentinels = (("introduced", "0"), ("fixed", "0"), ("limit", "*"))
     keyed_events = [
-        (version_key(scheme, event[1]), *event) for event in events if event not in sentinels
+        (get_version_key(scheme, event[1]), *event) for event in events if event not in sentinels
     ]
     if any(key is None for key, _, _ in keyed_events):
         return None

@@ -12,7 +12,7 @@ from controller.auth.caller import Caller
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.vex.documents import read_document
 from controller.features.advisories.vex.live import DOCUMENT, EXEMPTION, LiveSuppressions
-from controller.features.supply.sboms.purls import missing_namespace, read_purl
+from controller.features.supply.sboms.purls import find_missing_namespace, read_purl
 from controller.fleet.drift_waivers import MAX_WAIVER_DAYS
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import MAX_VALUE_BYTES, MAX_WORD_BYTES, check_text
@@ -56,7 +56,7 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
                 f"is {size_bytes} bytes, but the limit is {MAX_VALUE_BYTES} after gzip compression; "
                 "split the document and sign each part",
             )
-        existing_subjects = set(self._state.subjects_of(request.domain, DOCUMENT.collection))
+        existing_subjects = set(self._state.iter_subjects(request.domain, DOCUMENT.collection))
         existing_subjects.discard(DOCUMENT.subject(request.document_id))
         if (
             sum(
@@ -135,7 +135,9 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
             )
         purl = read_purl(spec.purl)
         if spec.purl and (
-            not purl or purl.package.matches_any_distribution or missing_namespace(purl.package)
+            not purl
+            or purl.package.matches_any_distribution
+            or find_missing_namespace(purl.package)
         ):
             raise InvalidField(
                 "spec.purl", "must be a complete package URL, such as pkg:deb/debian/libssl3"

@@ -10,11 +10,11 @@ from controller.features.advisories.vex.products import ProductIdentity, parse_i
 from controller.features.advisories.vex.statements import (
     Json,
     VexStatement,
-    first_time_ms,
+    build_malformed_error,
     format_reason,
     get_field,
+    get_first_time_ms,
     get_list,
-    malformed_error,
     normalize_ids,
 )
 from controller.features.supply.sboms.distributions import parse_distro_release
@@ -46,8 +46,8 @@ def read_csaf(document: Json) -> Iterator[VexStatement]:
     """Yields a CSAF document's statements, all dated with its current release date. Raises `BadDocument`."""
     tracking = get_field(get_field(document, "document", dict), "tracking", dict)
     if tracking.get("status") == "draft":
-        raise malformed_error("the document is a draft; use the released version")
-    time_ms = first_time_ms((tracking, "current_release_date"))
+        raise build_malformed_error("the document is a draft; use the released version")
+    time_ms = get_first_time_ms((tracking, "current_release_date"))
     products = _parse_product_tree(get_field(document, "product_tree", dict))
     for vulnerability in get_list(document, "vulnerabilities", dict):
         aliases = (

@@ -13,9 +13,9 @@ from controller.features.advisories.vex.products import ProductIdentity, parse_i
 from controller.features.advisories.vex.statements import (
     Json,
     VexStatement,
-    first_time_ms,
     format_reason,
     get_field,
+    get_first_time_ms,
     get_list,
     is_suppressing,
     normalize_ids,
@@ -56,7 +56,7 @@ def read_cyclonedx(document: Json) -> Iterator[VexStatement]:
             normalize_ids(get_field(vulnerability, "id", str), aliases),
             is_suppressing(state, _SUPPRESSES_BY_STATE),
         )
-        time_ms = first_time_ms(
+        time_ms = get_first_time_ms(
             (analysis, "lastUpdated"), (analysis, "firstIssued"), (metadata, "timestamp")
         )
         reason = format_reason(

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from controller.features.advisories.vex.csaf import read_csaf
 from controller.features.advisories.vex.cyclonedx import read_cyclonedx
 from controller.features.advisories.vex.openvex import read_openvex
-from controller.features.advisories.vex.statements import VexStatement, malformed_error
+from controller.features.advisories.vex.statements import VexStatement, build_malformed_error
 from controller.features.supply.signatures import VerifiedSigner, find_signers
 from controller.fleet.supply.certificates import MAX_CHAIN
 from controller.fleet.supply.trust import SupplyTrust
@@ -80,17 +80,19 @@ def read_document(spec: vex_pb2.VexDocumentSpec) -> ParsedVexDocument:
         parsed_json = attestation.predicate
         subjects = [f"sha256:{digest}" for digest in sorted(attestation.subjects)]
         if not subjects:
-            raise malformed_error("the attestation has no subject with a SHA-256 digest")
+            raise build_malformed_error("the attestation has no subject with a SHA-256 digest")
     else:
-        raise malformed_error(
+        raise build_malformed_error(
             "the document is not signed; provide a detached signature or a signed attestation"
         )
     format_name, statement_iter = _parse_statements(parsed_json, subjects)
     statements = list(islice(statement_iter, MAX_STATEMENTS + 1))
     if not statements:
-        raise malformed_error("the document contains no vulnerability statements")
+        raise build_malformed_error("the document contains no vulnerability statements")
     if len(statements) > MAX_STATEMENTS:
-        raise malformed_error(f"the document has more than {MAX_STATEMENTS} statements; split it")
+        raise build_malformed_error(
+            f"the document has more than {MAX_STATEMENTS} statements; split it"
+        )
     return ParsedVexDocument(envelope, format_name, statements, frozenset(subjects))
 
 
@@ -177,7 +179,7 @@ def _parse_statements(
             return "CycloneDX", read_cyclonedx(parsed_json)
         case {"document": {"csaf_version": "2.0"}}:
             return "CSAF", read_csaf(parsed_json)
-    raise malformed_error("the document is not OpenVEX, CycloneDX or CSAF 2.0")
+    raise build_malformed_error("the document is not OpenVEX, CycloneDX or CSAF 2.0")
 
 
 def _decompress(content: bytes) -> bytes:
@@ -187,9 +189,9 @@ def _decompress(content: bytes) -> bytes:
         with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
             content = file.read(MAX_CONTENT_BYTES + 1)
     except (OSError, EOFError, zlib.error) as error:
-        raise malformed_error("the gzip data is corrupt") from error
+        raise build_malformed_error("the gzip data is corrupt") from error
     if len(content) > MAX_CONTENT_BYTES:
-        raise malformed_error(
+        raise build_malformed_error(
             f"the document is larger than {MAX_CONTENT_BYTES} bytes when decompressed; split it"
         )
     return content

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from controller.features.advisories.vex.documents import VexVerdict, verify_document
 from controller.features.advisories.vex.suppressions import Suppressions, SuppressionSource
 from controller.fleet.resource import ResourceKind
-from controller.fleet.supply.trust import load_supply_trust, policy_events_on_path
+from controller.fleet.supply.trust import get_policy_events_on_path, load_supply_trust
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from federation.events.codec import Write
@@ -55,10 +55,12 @@ class LiveSuppressions:
     def is_changed_by(applied: AppliedCommit) -> bool:
         """Returns whether a commit may change the suppressions."""
         return bool(
-            applied.keys_for(
+            applied.select_keys(
                 DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY
             )
-        ) or any(key.subject.startswith(_SUBJECTS) for key in applied.keys_for(aspects.EXISTENCE))
+        ) or any(
+            key.subject.startswith(_SUBJECTS) for key in applied.select_keys(aspects.EXISTENCE)
+        )
 
     async def current(self) -> Suppressions:
         """Returns the active suppressions. The same object is returned until its inputs change or it expires."""
@@ -99,7 +101,7 @@ class LiveSuppressions:
         self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec
     ) -> _CachedVerdict:
         policies, cached_verdict = (
-            policy_events_on_path(self._state, domain),
+            get_policy_events_on_path(self._state, domain),
             self._verdict_cache.get(name),
         )
         if (
@@ -115,13 +117,13 @@ class LiveSuppressions:
     def _read_declarations(self, kind: ResourceKind[Any]) -> list[_Declaration]:
         state, declarations = self._state, []
         by_domain: dict[str, tuple[frozenset[str], tuple[bytes, ...]]] = {}
-        for domain, subject in sorted(state.subjects_in_all_domains(kind.collection)):
+        for domain, subject in sorted(state.iter_subjects_in_all_domains(kind.collection)):
             write = state.winner(Key(domain, subject, kind.aspect))
             if write is None or not kind.exists(state, domain, subject):
                 continue
             if domain not in by_domain:
-                subtree = frozenset(state.authority.subtree_of(domain))
-                by_domain[domain] = subtree, policy_events_on_path(state, domain)
+                subtree = frozenset(state.authority.list_subtree(domain))
+                by_domain[domain] = subtree, get_policy_events_on_path(state, domain)
             subtree, policies = by_domain[domain]
             source = SuppressionSource(kind.name(domain, subject), subtree, write.principal)
             declarations.append(_Declaration(source, domain, write, policies))

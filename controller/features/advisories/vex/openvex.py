@@ -9,9 +9,9 @@ from controller.features.advisories.vex.products import ProductIdentity, parse_i
 from controller.features.advisories.vex.statements import (
     Json,
     VexStatement,
-    first_time_ms,
     format_reason,
     get_field,
+    get_first_time_ms,
     get_list,
     is_suppressing,
     normalize_ids,
@@ -33,7 +33,7 @@ def read_openvex(document: Json, subjects: Sequence[str]) -> Iterator[VexStateme
             get_field(vulnerability, "name", str) or get_field(vulnerability, "@id", str),
             get_list(vulnerability, "aliases", str),
         )
-        time_ms = first_time_ms(
+        time_ms = get_first_time_ms(
             (statement, "last_updated"), (statement, "timestamp"), (document, "timestamp")
         )
         status = get_field(statement, "status", str)

@@ -51,7 +51,7 @@ class VexStatement(NamedTuple):
         return not self.suppresses if result is None else result
 
 
-def malformed_error(message: str) -> BadDocument:
+def build_malformed_error(message: str) -> BadDocument:
     """Returns the error for a malformed VEX document."""
     return BadDocument("VEX_MALFORMED", message)
 
@@ -62,7 +62,7 @@ def get_field(parent: Json, name: str, kind: type[T]) -> T:
     if value is None:
         return kind()
     if not isinstance(value, kind):
-        raise malformed_error(f"{name!r} has the wrong type: {str(value)[:80]}")
+        raise build_malformed_error(f"{name!r} has the wrong type: {str(value)[:80]}")
     return value
 
 
@@ -78,15 +78,15 @@ def normalize_ids(name: str, aliases: Iterable[str]) -> frozenset[str]:
     """
     ids = [id_.rstrip("/").rpartition("/")[2].upper() for id_ in (name, *aliases) if id_]
     if not ids:
-        raise malformed_error("a statement has no vulnerability ID")
+        raise build_malformed_error("a statement has no vulnerability ID")
     if name and ids[0].startswith("CVE-"):
         return frozenset(ids[:1])
     if len(ids) > MAX_IDS:
-        raise malformed_error(f"vulnerability {ids[0][:80]} has more than {MAX_IDS} IDs")
+        raise build_malformed_error(f"vulnerability {ids[0][:80]} has more than {MAX_IDS} IDs")
     return frozenset(ids)
 
 
-def first_time_ms(*fields: tuple[Json, str]) -> int:
+def get_first_time_ms(*fields: tuple[Json, str]) -> int:
     """Returns the first non-empty timestamp among the (object, field name) pairs, in Unix milliseconds.
 
     Timestamps without a time zone are read as UTC. Raises `BadDocument` if the timestamp is missing or invalid.
@@ -98,7 +98,7 @@ def first_time_ms(*fields: tuple[Json, str]) -> int:
         problem = (
             f"{text[:80]!r} is not a valid timestamp" if text else f"{fields[-1][1]!r} is missing"
         )
-        raise malformed_error(
+        raise build_malformed_error(
             f"{problem}; timestamps are required to determine the latest statement"
         ) from error
     return int(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000)
@@ -107,7 +107,7 @@ def first_time_ms(*fields: tuple[Json, str]) -> int:
 def is_suppressing(status: str, statuses: dict[str, bool]) -> bool:
     """Returns whether `status` suppresses findings. Raises `BadDocument` if it is not in `statuses`."""
     if status not in statuses:
-        raise malformed_error(f"status {status[:80]!r} is not one of {', '.join(statuses)}")
+        raise build_malformed_error(f"status {status[:80]!r} is not one of {', '.join(statuses)}")
     return statuses[status]
 
 

@@ -65,7 +65,7 @@ class Suppressions:
             product: The release or host that contains the package.
         """
         names = sorted(map(str.upper, ids))
-        if statements := list(self._matching_statements(domain, names, component, product)):
+        if statements := list(self._iter_matching_statements(domain, names, component, product)):
             latest_statement, source, signature = max(
                 statements, key=lambda entry: (entry[0].time_ms, not entry[0].suppresses)
             )
@@ -89,7 +89,7 @@ class Suppressions:
         )
         return max(exemptions, key=lambda exemption: exemption.expire_time.seconds, default=None)
 
-    def _matching_statements(
+    def _iter_matching_statements(
         self, domain: str, names: Iterable[str], component: SbomComponent, product: Product
     ) -> Iterator[tuple[VexStatement, SuppressionSource, VerifiedSigner]]:
         for name in names:

@@ -11,7 +11,7 @@ from typing import Final
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.commands.messages import delivery_record
+from controller.fleet.commands.messages import get_delivery_record
 from controller.fleet.state_view import (
     StateView,
     committed_state,
@@ -78,12 +78,12 @@ class CommandFailureTracker(Tracker):
 
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the command deliveries that a commit changed."""
-        return [f"{key.domain}/{key.subject}" for key in applied.keys_for(DELIVERY)]
+        return [f"{key.domain}/{key.subject}" for key in applied.select_keys(DELIVERY)]
 
     def all_sources(self) -> Iterator[str]:
         """Yields all command deliveries."""
         for domain in list(get_authority_table(self.state_view).records):
-            for subject in committed_state(self.state_view).subjects_of(domain, "commands"):
+            for subject in committed_state(self.state_view).iter_subjects(domain, "commands"):
                 if subject.count("/") == 2:
                     yield f"{domain}/{subject}"
 
@@ -123,7 +123,7 @@ class CommandFailureTracker(Tracker):
 
     def _record_delivery(self, command: str, source: str) -> None:
         domain, _, subject = source.partition("/")
-        write = delivery_record(self.state_view, Key(domain, subject, DELIVERY))
+        write = get_delivery_record(self.state_view, Key(domain, subject, DELIVERY))
         if write is None:
             return
         node, delivery = source.removeprefix(f"{command}/"), write.body()

@@ -12,10 +12,10 @@ from controller.fleet.pending_audit import SUPERSEDED_WRITE
 from controller.fleet.state_view import (
     StateView,
     committed_state,
-    effective_ms,
     exists,
     get_authority_table,
     get_conflict_ledger,
+    get_effective_ms,
 )
 from federation.events.aspects import (
     AUTHORITY,
@@ -131,7 +131,7 @@ class ConflictTracker(Tracker):
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the encoded keys whose conflict status a commit may have changed."""
         conflicts = get_conflict_ledger(self.state_view)
-        for key in applied.keys_for(CONFLICT):
+        for key in applied.select_keys(CONFLICT):
             recorded_conflict = conflicts.recorded.get(key.subject.partition("/")[2])
             if recorded_conflict is not None:
                 yield "\0".join(recorded_conflict[0])
@@ -242,7 +242,7 @@ def check_transfer(context: CheckContext, domain: str) -> CheckResult:
     write = context.state_view.winner(key)
     if record is None or write is None or not record.next_master:
         return CheckResult()
-    since_ms = effective_ms(context.state_view, key, write)
+    since_ms = get_effective_ms(context.state_view, key, write)
     due_ms = since_ms + int(context.limits.transfer_pending_after_s * 1000)
     if context.now_ms < due_ms:
         return CheckResult(requeue_at_ms=due_ms)

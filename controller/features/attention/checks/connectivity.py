@@ -17,7 +17,7 @@ from controller.features.attention.node_check import (
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.schedule import is_scheduled_connection
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.state_view import effective_ms
+from controller.fleet.state_view import get_effective_ms
 from federation.events.aspects import LINK_STATE
 from souverix.formatting import format_exact_duration
 from souverix.v1 import attention_pb2
@@ -91,11 +91,12 @@ def check_mode(node: CheckedNode) -> Iterator[Condition]:
     if mode == Mode.AUTONOMOUS:
         message = f"offline and running autonomously: {reason}{backlog_note}"
         yield replace(
-            node.condition(NODE_AUTONOMOUS, since_ms, message, _history_command(node)), relay=relay
+            node.condition(NODE_AUTONOMOUS, since_ms, message, _get_history_command(node)),
+            relay=relay,
         )
     elif mode == Mode.DISCONNECTED:
         message = f"disconnected: {reason}{backlog_note}"
-        next_step = _history_command(node)
+        next_step = _get_history_command(node)
         yield replace(
             node.condition(NODE_DISCONNECTED, since_ms, message, next_step, Severity.HIGH),
             relay=relay,
@@ -136,7 +137,7 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
         return
     changes = node.history(node.subject, LINK_STATE)[-MAX_RECENT_CHANGES:]
     times_ms = (
-        effective_ms(node.facts, node.key(LINK_STATE), write)
+        get_effective_ms(node.facts, node.key(LINK_STATE), write)
         for write in changes
         if not is_scheduled_connection(write.body())
     )
@@ -144,8 +145,8 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
     if len(recent_ms) >= flap_threshold:
         node.requeue_at(recent_ms[-flap_threshold] + window_ms)
         message = f"connectivity changed at least {flap_threshold} times within {format_exact_duration(window_s)}"
-        yield node.condition(NODE_FLAPPING, recent_ms[0], message, _history_command(node))
+        yield node.condition(NODE_FLAPPING, recent_ms[0], message, _get_history_command(node))
 
 
-def _history_command(node: CheckedNode) -> str:
+def _get_history_command(node: CheckedNode) -> str:
     return f"get history {node.id} --type connectivity"

@@ -20,8 +20,8 @@ from controller.fleet.state_view import committed_state, get_authority_table
 from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
-    controller_chain,
-    recorded_down_since_ms,
+    get_controller_chain,
+    get_recorded_down_since_ms,
     recorded_link,
 )
 from federation.events import aspects
@@ -47,14 +47,14 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     belongs to that endpoint's domain.
     """
     state_view, authority = context.state_view, get_authority_table(context.state_view)
-    chain = controller_chain(authority, domain)
+    chain = get_controller_chain(authority, domain)
     record = authority.records.get(domain)
     if len(chain) < 2 or chain[-1][0] != domain or record is None:
         return CheckResult()
     (parent_domain, parent), (_, controller) = chain[-2:]
     is_upstream = authority.is_within(context.own_domain, domain)
     hop = Hop(controller, parent, domain) if is_upstream else Hop(parent, controller, domain)
-    since_ms = recorded_down_since_ms(state_view, hop)
+    since_ms = get_recorded_down_since_ms(state_view, hop)
     if since_ms is None:
         return CheckResult()
     link = recorded_link(state_view, hop)
@@ -68,7 +68,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
         subjects = committed_state(state_view).table.subjects
         nodes = sum(
             len(subjects.get((subdomain, "nodes"), ()))
-            for subdomain in authority.subtree_of(domain)
+            for subdomain in authority.list_subtree(domain)
         )
     condition = Condition(
         CONTROLLER_DISCONNECTED,

@@ -18,7 +18,7 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.drift_onset import find_drift_onset, limit_violations, step_times_ms
+from controller.fleet.drift_onset import find_drift_onset, get_step_times_ms, limit_violations
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES
 from controller.fleet.state_view import optional_ms, summarize_names
 from controller.fleet.twin.component_drift import DriftObject
@@ -92,7 +92,7 @@ def _drift_since_ms(node: CheckedNode) -> int:
     times_ms = (
         onset.policies_ms,
         node.written_ms(DESIRED_STATE) if onset.is_per_node else None,
-        *(step_times_ms(node.drift.node.record) if onset.is_per_node else ()),
+        *(get_step_times_ms(node.drift.node.record) if onset.is_per_node else ()),
         # The node's clock may be wrong, so cap this at the time the report took effect.
         None if applied_ms is None else min(report_ms, applied_ms),
     )

@@ -6,7 +6,7 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.state_check import CheckContext, subject_check
 from controller.fleet.attention.rules import Severity
 from controller.fleet.enrollment.enrollments import Record
-from controller.fleet.enrollment.stages import EnrollmentStage, stage_at
+from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
 from federation.events.aspects import ENROLLMENT
 from souverix.v1 import attention_pb2, tpm_pb2
 
@@ -55,7 +55,7 @@ def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckR
     record = ENROLLMENT.read(context.state_view, domain, subject)
     if record is not None and record.HasField("tpm"):
         return _check_tpm(record, domain, subject, context.now_ms)
-    if record is None or stage_at(record, context.now_ms) is not EnrollmentStage.PENDING:
+    if record is None or evaluate_stage(record, context.now_ms) is not EnrollmentStage.PENDING:
         return CheckResult()
     node = subject.partition("/")[2]
     condition = Condition(
@@ -73,7 +73,11 @@ def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckR
 
 def _check_tpm(record: Record, domain: str, subject: str, now_ms: int) -> CheckResult:
     """Reports a TPM enrollment that is pending, comes from a cloned node, or involves a cleared or replaced TPM."""
-    tpm, stage, name = record.tpm, stage_at(record, now_ms), f"{domain}/{subject.partition('/')[2]}"
+    tpm, stage, name = (
+        record.tpm,
+        evaluate_stage(record, now_ms),
+        f"{domain}/{subject.partition('/')[2]}",
+    )
     since_ms, expire_ms = record.request_time.ToMilliseconds(), record.expire_time.ToMilliseconds()
     request_summary = (
         f"TPM {tpm.endorsement_key[:16]} requested enrollment as {tpm.node} from {record.source}"

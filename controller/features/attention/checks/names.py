@@ -20,7 +20,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import (
     COLLECTION,
     collision_key,
-    domains_with_collision,
+    find_domains_with_collision,
     is_declined,
 )
 from souverix.internal.v1 import facts_pb2
@@ -40,15 +40,17 @@ class NameCollisionTracker(Tracker):
 
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields "{domain}/{subject}" for each ID collision that a commit may have changed."""
-        for key in applied.keys_for(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
+        for key in applied.select_keys(
+            aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT
+        ):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
-            for domain in domains_with_collision(committed_state(self.state_view), subject):
+            for domain in find_domains_with_collision(committed_state(self.state_view), subject):
                 yield f"{domain}/{subject}"
 
     def all_sources(self) -> Iterator[str]:
         """Yields "{domain}/{subject}" for every recorded ID collision."""
         for domain in list(get_authority_table(self.state_view).records):
-            for subject in committed_state(self.state_view).subjects_of(domain, COLLECTION):
+            for subject in committed_state(self.state_view).iter_subjects(domain, COLLECTION):
                 yield f"{domain}/{subject.partition('/')[2]}"
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
@@ -65,13 +67,15 @@ def check_collision(
     if collision is None or is_retired(state_view, domain):
         return CheckResult()
     if subject.startswith("nodes/"):
-        condition = _node_collision_condition(state_view, domain, subject, collision)
+        condition = _build_node_collision_condition(state_view, domain, subject, collision)
     else:
-        condition = _domain_collision_condition(state_view, own_domain, domain, subject, collision)
+        condition = _build_domain_collision_condition(
+            state_view, own_domain, domain, subject, collision
+        )
     return CheckResult((condition,) if condition is not None else ())
 
 
-def _node_collision_condition(
+def _build_node_collision_condition(
     state_view: StateView, domain: str, subject: str, collision: facts_pb2.NameCollision
 ) -> Condition | None:
     """Builds the condition for a duplicate node ID. It follows the node across moves until the node is deleted."""
@@ -95,7 +99,7 @@ def _node_collision_condition(
     )
 
 
-def _domain_collision_condition(
+def _build_domain_collision_condition(
     state_view: StateView,
     own_domain: str,
     link_domain: str,

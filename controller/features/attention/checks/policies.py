@@ -12,9 +12,9 @@ from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_s
 from controller.fleet.desired.effective import (
     PolicyAtRevision,
     get_declared_versions,
+    get_policies_at_revisions,
     list_declared_fields,
     merge_policies,
-    policies_at_revisions,
 )
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import (
@@ -72,10 +72,12 @@ class PolicyTracker(Tracker):
         """
         if applied.authority_changed:
             return self.all_sources()
-        changed_domains = {key.domain for key in applied.keys_for(*REVISION_ASPECTS, DOMAIN_SPEC)}
+        changed_domains = {
+            key.domain for key in applied.select_keys(*REVISION_ASPECTS, DOMAIN_SPEC)
+        }
         tree = get_authority_table(self.state_view)
         related_domains = (
-            (*path_to(self.state_view, domain), *tree.subtree_of(domain))
+            (*path_to(self.state_view, domain), *tree.list_subtree(domain))
             for domain in changed_domains
         )
         return self._policies_in(set[str]().union(*related_domains))
@@ -85,11 +87,11 @@ class PolicyTracker(Tracker):
         return self._policies_in(get_authority_table(self.state_view).records)
 
     def _policies_in(self, domains: Iterable[str]) -> list[str]:
-        subjects_of = committed_state(self.state_view).subjects_of
+        iter_subjects = committed_state(self.state_view).iter_subjects
         return [
             f"{domain}/{subject.partition('/')[2]}"
             for domain in domains
-            for subject in subjects_of(domain, "policies")
+            for subject in iter_subjects(domain, "policies")
         ]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
@@ -117,7 +119,7 @@ def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
         outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
         message = f"revision {current.id} was aborted, and {outcome}; fix the policy, undo the edit, or retry"
         since_ms = min(stop.time.ToMilliseconds() for stop in current.marks.stops if stop.abort)
-        yield _policy_condition(
+        yield _build_policy_condition(
             POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status"
         )
 
@@ -135,7 +137,7 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
             f"{summarize_names(sorted(restored_secrets), MAX_LISTED_SECRETS)}; set a new value if the earlier "
             "value must no longer be used"
         )
-        yield _policy_condition(
+        yield _build_policy_condition(
             SECRET_RESTORED, history, Severity.HIGH, since_ms, message, "rollout history"
         )
 
@@ -167,7 +169,7 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
     }
     if not stable_since_ms:
         return
-    other_policies = policies_at_revisions(
+    other_policies = get_policies_at_revisions(
         (other_history, other_history.stable)
         for other_history in histories_on_path(state_view, history.owner)
         if other_history.name != history.name
@@ -184,7 +186,9 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
         ]
         if not inherited_ms:
             return
-        versions_without_patch = _effective_versions(declaring_policies, spec.tags, field.component)
+        versions_without_patch = _get_effective_versions(
+            declaring_policies, spec.tags, field.component
+        )
         if not all(
             fallback == version or is_downgrade(fallback, version)
             for fallback in versions_without_patch
@@ -196,12 +200,12 @@ def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator
         f"the inherited policies now provide at least {version_list}; delete this policy to use the "
         "inherited versions again"
     )
-    yield _policy_condition(
+    yield _build_policy_condition(
         ZONE_PATCH_OBSOLETE, history, Severity.LOW, since_ms, message, "delete policy"
     )
 
 
-def _effective_versions(
+def _get_effective_versions(
     policies: Sequence[PolicyAtRevision], tags: Iterable[str], component: str
 ) -> Iterator[str]:
     """For each policy, yields the merged component version for a node that has both `tags` and that policy's tags."""
@@ -213,7 +217,7 @@ def _effective_versions(
         yield merged_state.desired.components[component].target_version
 
 
-def _policy_condition(
+def _build_policy_condition(
     kind: AttentionKind,
     history: PolicyHistory,
     severity: Severity,

@@ -79,26 +79,26 @@ class HeldBackArtifactTracker(Tracker):
         """Returns the domains whose artifacts a commit may have affected."""
         if applied.authority_changed:
             return self.all_sources()
-        keys = applied.keys_for(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
+        keys = applied.select_keys(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
         changed_domains = {
             key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))
         }
         table = get_authority_table(self.state_view)
-        return self._domains_with_artifacts(
+        return self._find_domains_with_artifacts(
             {
                 subdomain
                 for domain in changed_domains
-                for subdomain in (domain, *table.subtree_of(domain))
+                for subdomain in (domain, *table.list_subtree(domain))
             }
         )
 
     def all_sources(self) -> Iterable[str]:
         """Returns all domains that have artifacts."""
-        return self._domains_with_artifacts(get_authority_table(self.state_view).records)
+        return self._find_domains_with_artifacts(get_authority_table(self.state_view).records)
 
-    def _domains_with_artifacts(self, domains: Iterable[str]) -> list[str]:
+    def _find_domains_with_artifacts(self, domains: Iterable[str]) -> list[str]:
         state = committed_state(self.state_view)
-        return [domain for domain in domains if any(state.subjects_of(domain, "artifacts"))]
+        return [domain for domain in domains if any(state.iter_subjects(domain, "artifacts"))]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Reports the artifacts in domain `source` whose version conflicts with another release."""

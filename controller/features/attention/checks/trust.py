@@ -17,11 +17,15 @@ from controller.features.attention.node_check import (
 )
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attestation.policy import resolve_attestation_policy
-from controller.fleet.attestation.record import format_findings, integrity_at, recorded_integrity
+from controller.fleet.attestation.record import (
+    evaluate_integrity,
+    format_findings,
+    get_recorded_integrity,
+)
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.state_view import StateView, effective_ms, subject_domains
+from controller.fleet.state_view import StateView, get_effective_ms, get_subject_domains
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.supply.installed import list_installed_components, verify_component
@@ -56,13 +60,14 @@ NODE_CLAIMED_TWICE = AttentionKind(
 @node_check(candidates=lambda fleet: fleet.column("conflicted"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_placement(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether two domains claim a node. The item's start time is the time of the later claim."""
-    if not node.located_node.home.disputed:
+    if not node.located_node.placement.disputed:
         return
     keys = (
-        Key(domain, node.subject, PLACEMENT) for domain in subject_domains(node.facts, node.subject)
+        Key(domain, node.subject, PLACEMENT)
+        for domain in get_subject_domains(node.facts, node.subject)
     )
     claims_ms = [
-        effective_ms(node.facts, key, write)
+        get_effective_ms(node.facts, key, write)
         for key in keys
         if (write := node.facts.winner(key)) is not None
     ]
@@ -241,10 +246,10 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     attestation = node.value(ATTESTATION)
     if attestation is None or not _should_report_attestation(node.facts, node.domain):
         return
-    state = integrity_at(attestation, node.now_ms)
+    state = evaluate_integrity(attestation, node.now_ms)
     since_time = (
         attestation.transition_time
-        if state is recorded_integrity(attestation)
+        if state is get_recorded_integrity(attestation)
         else attestation.expire_time
     )
     since_ms = since_time.ToMilliseconds()

@@ -9,7 +9,7 @@ from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import UnknownToParent
 from controller.fleet.recovery import PREVIEW_COMMAND
-from controller.sync.pending_grants import admit_command, lost_children
+from controller.sync.pending_grants import admit_command, find_lost_children
 from federation.sync.grants import Grant
 from souverix.v1 import attention_pb2
 
@@ -41,7 +41,7 @@ def probe_unknown_children(context: ProbeContext) -> Iterator[Condition]:
             "bundles is imported",
             PREVIEW_COMMAND,
         )
-        for record in lost_children(context.replica)
+        for record in find_lost_children(context.replica)
     }
     for grant in context.signals.read(Grant):
         causes[grant.controller] = (

@@ -178,10 +178,10 @@ def probe_backlogs(context: ProbeContext) -> Iterator[Condition]:
             age_ms = int((now_s - in_sync_s) * 1000) if in_sync_s is not None else 0
             in_sync_ms = (context.now_ms - age_ms) // 1000 * 1000
             signal = BacklogSignal(node, placement.domain, report_count, in_sync_ms)
-            yield backlog_condition(signal, context.limits)
+            yield build_backlog_condition(signal, context.limits)
 
 
-def backlog_condition(signal: BacklogSignal, limits: AttentionLimits) -> Condition:
+def build_backlog_condition(signal: BacklogSignal, limits: AttentionLimits) -> Condition:
     """Builds the condition for a connected node with a large report backlog."""
     return Condition(
         NODE_SYNC_DEBT,

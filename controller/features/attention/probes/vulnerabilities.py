@@ -16,6 +16,6 @@ VULNERABILITY = AttentionKind(
 )
 
 
-def vulnerability_condition(item: VulnerabilityItem, now_ms: int) -> Condition:
+def build_vulnerability_condition(item: VulnerabilityItem, now_ms: int) -> Condition:
     """Converts a vulnerability finding to a condition."""
     return Condition(VULNERABILITY, since_ms=now_ms, **item._asdict())

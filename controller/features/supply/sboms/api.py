@@ -29,7 +29,7 @@ from controller.features.supply.sboms.store import PackageMatches
 from controller.fleet.state_view import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import LocatedNode
-from controller.replica.node_rules import current_freshness, require_node
+from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.paging import PageBudget, parse_page
@@ -77,10 +77,10 @@ class SbomQueries(ServicePart):
             mask &= node_ranks != RANK[artifact_pb2.EXPOSURE_AFFECTED]
         rows = self._replica.nodes.columns.ids.next_rows(mask, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
-            counts=exposure_counts(node_ranks),
+            counts=count_nodes_by_exposure(node_ranks),
             version_scheme=query.scheme,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(node_ranks)),
-            as_of_time=current_freshness(self._replica).oldest_as_of(domains),
+            as_of_time=get_current_freshness(self._replica).find_oldest_as_of_time(domains),
         )
         exposures = (
             self._build_node_exposure(row, EXPOSURES_BY_RANK[node_ranks.item(row)], matches, ranks)
@@ -101,7 +101,8 @@ class SbomQueries(ServicePart):
         await self._replica.nodes.catch_up()
         located_node = require_node(self._state, subject)
         lineage = (
-            NODE_SBOM.read(self._state, located_node.home.domain, subject) or facts_pb2.NodeSbom()
+            NODE_SBOM.read(self._state, located_node.placement.domain, subject)
+            or facts_pb2.NodeSbom()
         )
         reply = artifact_pb2.GetSbomLineageResponse(
             versions=lineage.versions,
@@ -142,7 +143,7 @@ class SbomQueries(ServicePart):
         columns, sboms = self._replica.nodes.columns, self._sboms
         domain = columns.values["domain"].values[int(columns.column("domain")[row])]
         node = artifact_pb2.NodeExposure(
-            node=columns.ids.id_at(row), domain=domain, exposure=exposure
+            node=columns.ids.get_id(row), domain=domain, exposure=exposure
         )
 
         def add_component(
@@ -194,11 +195,11 @@ class SbomQueries(ServicePart):
         A release SBOM is available while an artifact references it. A previous host SBOM is available only if it
         consists of a single chunk.
         """
-        domain, digest = located_node.home.domain, version.digest
+        domain, digest = located_node.placement.domain, version.digest
         if version.component:
             # Ignore the recorded artifact name: a child writes the history, and could point to another domain's
             # artifact.
-            path = self._state.authority.path_of(domain) or ()
+            path = self._state.authority.get_path(domain) or ()
             sbom = next(
                 filter(
                     None, (find_declared_sbom(self._state, ancestor, digest) for ancestor in path)
@@ -212,7 +213,7 @@ class SbomQueries(ServicePart):
         return await self._sboms.load_host_sbom(domain, claim)
 
 
-def exposure_counts(result: Ranks) -> artifact_pb2.ExposureCounts:
+def count_nodes_by_exposure(result: Ranks) -> artifact_pb2.ExposureCounts:
     """Counts nodes by exposure. The message has one field per `Exposure` value."""
     counts = {
         artifact_pb2.Exposure.Name(exposure).removeprefix("EXPOSURE_").lower(): int(

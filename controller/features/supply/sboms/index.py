@@ -41,7 +41,7 @@ from controller.features.supply.sboms.sbom import (
 )
 from controller.features.supply.sboms.store import IndexedSbom, SbomStore
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
-from controller.fleet.state_view import find_node_placement, subject_domains
+from controller.fleet.state_view import find_node_placement, get_subject_domains
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.ids import GROWTH_FRACTION
@@ -222,7 +222,7 @@ class LiveSboms:
         state = self._replica.state
         if not any(
             may_have_flags(state, domain, subject, HAS_BLOBS)
-            for domain in subject_domains(state, subject)
+            for domain in get_subject_domains(state, subject)
         ):
             return "", None
         state_view = StateScan(state)
@@ -238,12 +238,12 @@ class LiveSboms:
         self._queue.scan(self._subjects)
 
     def _subjects(self) -> Iterator[str]:
-        return (subject for _, subject in self._replica.state.subjects_in_all_domains("nodes"))
+        return (subject for _, subject in self._replica.state.iter_subjects_in_all_domains("nodes"))
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        keys = applied.keys_for(INVENTORY, PLACEMENT, EXISTENCE)
+        keys = applied.select_keys(INVENTORY, PLACEMENT, EXISTENCE)
         self._queue.add_all(subject for _, subject, _ in keys if subject.startswith("nodes/"))
-        artifacts = applied.keys_for(ARTIFACT, EXISTENCE)
+        artifacts = applied.select_keys(ARTIFACT, EXISTENCE)
         self._queue.add_all(key for key in artifacts if key.subject.startswith("artifacts/"))
         if applied.authority_changed:
             self._requeue_domains(self._releases.invalidate_all())
@@ -270,9 +270,9 @@ class LiveSboms:
     def _requeue_domains(self, domains: set[str]) -> None:
         if domains:
             self._stale_domains |= domains
-            self._queue.scan(self._stale_subjects)
+            self._queue.scan(self._find_stale_subjects)
 
-    def _stale_subjects(self) -> Iterator[str]:
+    def _find_stale_subjects(self) -> Iterator[str]:
         """Returns the nodes with installed components in the domains marked for reindexing, and clears the marks."""
         columns = self._replica.nodes.columns
         domains, self._stale_domains = self._stale_domains, set()

@@ -151,7 +151,7 @@ def with_epoch(version: str, epoch: str) -> str:
     return f"{int(epoch)}:{version}" if needs_epoch else version
 
 
-def missing_namespace(package: Package) -> str:
+def find_missing_namespace(package: Package) -> str:
     """Returns the term for a required but missing namespace, such as "group", or an empty string."""
     return "" if package.namespace else _NAMESPACED.get(package.type, "")
 

@@ -12,7 +12,7 @@ from controller.features.supply.sboms.purls import (
     MAX_RANGE_BYTES,
     Package,
     Purl,
-    missing_namespace,
+    find_missing_namespace,
     purl_version_range,
     read_purl,
     read_range,
@@ -77,7 +77,7 @@ def _parse_package(text: str) -> Purl:
             "purl",
             f"{quoted_text} is neither a name, such as openssl, nor a package URL, such as pkg:deb/debian/openssl",
         )
-    if missing := missing_namespace(purl.package):
+    if missing := find_missing_namespace(purl.package):
         raise InvalidField(
             "purl",
             f"{quoted_text} is missing the {missing}; use "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from controller.fleet.state_view import resource_name
+from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import CORRUPT_DIGEST, InstalledComponent
 from controller.fleet.supply.releases import find_release_by_digest
@@ -51,7 +51,7 @@ class ReleaseSbomCache:
     def invalidate(self, domain: str, subject: str) -> set[str]:
         """Invalidates the entries for a changed artifact. Returns the domains whose nodes must be reindexed."""
         write = self._state.winner(Key(domain, subject, ARTIFACT))
-        name, event = resource_name(domain, subject), write.raw if write is not None else b""
+        name, event = get_resource_name(domain, subject), write.raw if write is not None else b""
         # Digests appear verbatim in the serialized event.
         stale_keys = [
             key

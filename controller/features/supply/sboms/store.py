@@ -201,7 +201,7 @@ class SbomStore:
                 added_documents[digest] = self._insert(document_number, digest, sbom)
                 if isinstance(sbom, Sbom):
                     self._add_to_bitmaps(
-                        document_number, _components_and_markers(sbom), open_bitmaps
+                        document_number, _iter_components_and_markers(sbom), open_bitmaps
                     )
                 document_number += 1
             self._write_bitmaps(document_number - 1, open_bitmaps)
@@ -399,13 +399,13 @@ class SbomStore:
         segment, index_in_segment = divmod(document_number, SEGMENT_SIZE)
         byte, bit = index_in_segment >> 3, 1 << (index_in_segment & 7)
         for component in components:
-            component_id = self._component_id(component)
+            component_id = self._get_component_id(component)
             bits = open_bitmaps.get(component_id)
             if bits is None:
                 bits = open_bitmaps[component_id] = self._load_bitmap(component_id, segment)
             bits[byte] |= bit
 
-    def _component_id(self, component: SbomComponent) -> int:
+    def _get_component_id(self, component: SbomComponent) -> int:
         package = self._package_id(component.package)
         source = (
             self._package_id(component.package._replace(name=component.source))
@@ -496,7 +496,7 @@ class SbomStore:
         )
 
 
-def _components_and_markers(sbom: Sbom) -> Iterator[SbomComponent]:
+def _iter_components_and_markers(sbom: Sbom) -> Iterator[SbomComponent]:
     """Yields an SBOM's components, followed by its coverage markers."""
     yield from sbom.components
     yield from sbom.incomplete

@@ -21,7 +21,13 @@ from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Key, Minor, Wide
 from souverix.cli.output.times import format_time, parse_day, time_ago
 from souverix.cli.requests import apply_options
-from souverix.cli.results import Columns, field_columns, present, show_table, status_cell
+from souverix.cli.results import (
+    Columns,
+    build_field_columns,
+    build_status_cell,
+    present,
+    show_table,
+)
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
@@ -79,7 +85,7 @@ COLUMNS: Columns = {
     "TIME": _format_entry_time,
     "PRINCIPAL": "record.principal",
     "ACTION": lambda entry: entry.record.verb or _format_action(entry),
-    **field_columns("record.resource", "record.outcome"),
+    **build_field_columns("record.resource", "record.outcome"),
     "ORIGIN": _format_entry_origin,
     Wide("METHOD"): _format_action,
     Minor("SOURCE"): "record.source",
@@ -102,7 +108,7 @@ UNAUDITED_WRITE_COLUMNS: Columns = {
     "SUBJECT": "subject",
 }
 VERDICT_COLUMNS: Columns = {
-    "VERDICT": lambda verdict: status_cell(_format_verdict(verdict)),
+    "VERDICT": lambda verdict: build_status_cell(_format_verdict(verdict)),
     **STREAM_KEY_COLUMNS,
     "EVENTS": "events",
     "REMOVED": "removed_events",
@@ -124,7 +130,7 @@ def _format_stream_origin(report: StreamReport) -> str:
 
 
 EXPORT_COLUMNS: Columns = {
-    "VERDICT": lambda report: status_cell(_PROOF_STATUS_LABELS[report.status]),
+    "VERDICT": lambda report: build_status_cell(_PROOF_STATUS_LABELS[report.status]),
     "DOMAIN": lambda report: report.stream.domain,
     "ORIGIN": _format_stream_origin,
     "LANE": lambda report: report.stream.lane.name.lower(),

@@ -11,7 +11,7 @@ from souverix.cli.confirmation import Subtree, confirm, yes_option
 from souverix.cli.output.table import Minor
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, field_columns, present_details, present_write
+from souverix.cli.results import Columns, build_field_columns, present_details, present_write
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
@@ -29,7 +29,7 @@ def _format_winner(conflict: conflict_pb2.Conflict) -> str:
 
 COLUMNS: Columns = {
     "CONFLICT": lambda conflict: conflict.name.removeprefix("conflicts/"),
-    **field_columns("domain", "resource", "aspect"),
+    **build_field_columns("domain", "resource", "aspect"),
     Minor("VALUES"): lambda conflict: str(len(conflict.values)),
     "WINNER": _format_winner,
     "REASON": "win_reason",

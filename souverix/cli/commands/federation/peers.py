@@ -32,9 +32,9 @@ from souverix.cli.requests import send
 from souverix.cli.results import (
     Columns,
     age,
+    build_field_columns,
     enum_cell,
     exact_time,
-    field_columns,
     format_due_time,
     present,
     present_rows,
@@ -78,7 +78,7 @@ STREAM_KEY_COLUMNS: Columns = {
     Key("LANE"): lambda row: enum_field_name(row.stream, "lane").lower() or "log",
 }
 PEER_COLUMNS: Columns = {
-    **field_columns("controller", "domain", "role", "state"),
+    **build_field_columns("controller", "domain", "role", "state"),
     "SEEN": "last_seen_time",
     "NEXT SYNC": lambda peer: format_due_time(peer, "next_sync_time"),
     "BEHIND": "lag.behind",

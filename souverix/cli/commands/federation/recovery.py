@@ -12,7 +12,7 @@ from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.confirmation import dry_run
 from souverix.cli.output.times import format_time
 from souverix.cli.requests import apply_options
-from souverix.cli.results import Columns, field_columns, present_write, show_table
+from souverix.cli.results import Columns, build_field_columns, present_write, show_table
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput
 from souverix.formatting import format_count
@@ -20,7 +20,7 @@ from souverix.settings.options import option
 from souverix.v1 import controller_pb2
 
 MEMBER_COLUMNS: Columns = {
-    **field_columns("controller", "domain", "parent", "state", "events_since_restore"),
+    **build_field_columns("controller", "domain", "parent", "state", "events_since_restore"),
     "GRANT": lambda member: "presented" if member.grant_presented else "",
     "ACTION": lambda member: "exclude" if member.excluded else "admit" if member.admitted else "",
 }

@@ -15,7 +15,7 @@ from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.listing import send_list
 from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
-from souverix.cli.results import Columns, field_columns, present, present_write
+from souverix.cli.results import Columns, build_field_columns, present, present_write
 from souverix.cli.session import Session
 from souverix.formatting import format_count
 from souverix.settings.options import option
@@ -26,7 +26,7 @@ from souverix.v1 import controller_pb2, domain_pb2, signing_key_pb2
 BATCH_COLUMNS: Columns = {
     "NAME": "name",
     "EVENTS": lambda batch: f"{batch.first_sequence}-{batch.last_sequence}",
-    **field_columns("state", "reason"),
+    **build_field_columns("state", "reason"),
     "SIZE": "size_bytes",
     "PEER": "peer",
     "AGE": "receive_time",

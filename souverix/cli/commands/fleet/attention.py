@@ -14,7 +14,13 @@ from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import duration_seconds, format_time, parse_duration
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, field_columns, present_rows, present_write, status_cell
+from souverix.cli.results import (
+    Columns,
+    build_field_columns,
+    build_status_cell,
+    present_rows,
+    present_write,
+)
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
@@ -31,7 +37,7 @@ def _format_state(item: attention_pb2.AttentionItem) -> Cell:
     """Formats an item's state, such as "ACKNOWLEDGED by user:alice", with a marker if the item may be stale."""
     principal_suffix = f" by {item.mark_principal}" if item.mark_principal else ""
     staleness = " (may be stale)" if item.HasField("unreachable_since_time") else ""
-    return status_cell(f"{enum_field_name(item, 'state')}{principal_suffix}{staleness}")
+    return build_status_cell(f"{enum_field_name(item, 'state')}{principal_suffix}{staleness}")
 
 
 def _format_node_count(item: attention_pb2.AttentionItem) -> str:
@@ -50,7 +56,7 @@ COLUMNS: Columns = {
     Minor("AGE"): "since",
     "STATE": _format_state,
     Key("ITEM"): "id",
-    **field_columns("cause", "next_step"),
+    **build_field_columns("cause", "next_step"),
 }
 
 ATTENTION_ITEMS = Resource(

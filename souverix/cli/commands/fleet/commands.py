@@ -17,11 +17,11 @@ from souverix.cli.component_options import (
     ComponentEdits,
     config_options,
     fetch_reported_components,
-    node_component_names,
+    get_node_component_names,
 )
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, dry_run, yes_option
 from souverix.cli.documents import reject_secret
-from souverix.cli.encryption import domain_encryptor, node_encryptor
+from souverix.cli.encryption import build_domain_encryptor, build_node_encryptor
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import (
@@ -363,12 +363,14 @@ def apply_config(session: Session, **option_values: Any) -> None:
     nodes = option_values["nodes"]
     is_single_node = len(nodes) == 1
     encrypt = (
-        node_encryptor(session, options.full_name("nodes/*", nodes[0]))
+        build_node_encryptor(session, options.full_name("nodes/*", nodes[0]))
         if is_single_node
         else reject_secret
     )
     if option_values["domain"]:
-        encrypt = domain_encryptor(session, option_values["domain"], option_values["key_holder"])
+        encrypt = build_domain_encryptor(
+            session, option_values["domain"], option_values["key_holder"]
+        )
     if not (edits := ComponentEdits(option_values, encrypt)):
         raise BadInput(
             "no configuration specified", "use --config-file NAME=FILE or --config NAME:KEY=VALUE"
@@ -387,7 +389,7 @@ def _fetch_target_components(session: Session, option_values: dict[str, Any]) ->
         return {
             component
             for name in names
-            for component in node_component_names(NODES.fetch(session, name)[1])
+            for component in get_node_component_names(NODES.fetch(session, name)[1])
         }
     selection = {name: option_values[name] for name in ("domain", "include_subtree", "filter")}
     return fetch_reported_components(session, **selection)

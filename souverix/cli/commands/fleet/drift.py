@@ -24,18 +24,18 @@ from souverix.cli.output.times import duration_seconds, format_time, time_in
 from souverix.cli.requests import send
 from souverix.cli.results import (
     Columns,
+    build_field_columns,
+    build_status_cell,
     enum_cell,
-    field_columns,
     present,
     present_write,
     print_data_age,
     show_table,
-    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError
-from souverix.client.software import component_field
+from souverix.client.software import get_component_field
 from souverix.formatting import format_count, format_duration, normalize_numbers
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
@@ -66,7 +66,7 @@ DOMAIN_COLUMNS: Columns = {
 NODE_COLUMNS: Columns = {
     "NODE": "id",
     "DOMAIN": "domain",
-    **field_columns("drift.state", "drift.score"),
+    **build_field_columns("drift.state", "drift.score"),
     "OBJECTS": "drift.drifting_object_count",
     Minor("WAIVED"): "drift.waived_objects",
     "SEVERITY": "drift.severity",
@@ -284,7 +284,7 @@ def build_field_rows(drift: drift_pb2.Drift) -> list[list[Cell]]:
         _build_field_row(difference, f"limit set by policy {options.short_name(difference.policy)}")
         for difference in drift.policy_drift.values
     ]
-    rows += [[name, "", "", "", status_cell("UNKNOWN")] for name in drift.unknown_fields]
+    rows += [[name, "", "", "", build_status_cell("UNKNOWN")] for name in drift.unknown_fields]
     for waived_drift in drift.waived:
         waiver = waived_drift.waiver
         expiry = format_time(waiver.expire_time)
@@ -306,7 +306,7 @@ def _build_field_row(
     note: str,
 ) -> list[Cell]:
     if isinstance(difference, drift_pb2.VersionDrift):
-        field = component_field(difference.component, "target_version")
+        field = get_component_field(difference.component, "target_version")
         desired, actual = difference.desired, difference.actual
     elif isinstance(difference, drift_pb2.PolicyDrift):
         field = "policy_version"
@@ -317,7 +317,7 @@ def _build_field_row(
     elif isinstance(difference, drift_pb2.ValueDrift):
         field, desired, actual = f"measured.{difference.value}", difference.limit, difference.actual
     else:
-        field = component_field(difference.component, f"configuration.{difference.field}")
+        field = get_component_field(difference.component, f"configuration.{difference.field}")
         desired = _format_value(difference.desired) if difference.HasField("desired") else ""
         actual = _format_value(difference.actual) if difference.HasField("actual") else ""
     return [field, desired, actual, enum_cell(difference, "severity"), note]

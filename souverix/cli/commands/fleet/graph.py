@@ -29,12 +29,12 @@ from souverix.cli.output.table import Key
 from souverix.cli.requests import apply_options, send
 from souverix.cli.results import (
     Columns,
+    build_status_cell,
     format_row,
     present,
     present_rows,
     print_data_age,
     show_table,
-    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
@@ -269,7 +269,7 @@ def get_paths(session: Session, start: str, end: str, **option_values: Any) -> N
                     "  ",
                     styled(f"{edge_source(edge)} → {edge.to}"),
                     styled(enum_field_name(edge, "type").lower(), "cyan"),
-                    status_cell(edge_health(edge)),
+                    build_status_cell(edge_health(edge)),
                 )
         if not reply.paths:
             session.output.note(

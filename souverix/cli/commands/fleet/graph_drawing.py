@@ -8,7 +8,7 @@ from rich.text import Text
 from rich.tree import Tree
 
 from souverix.cli.output.output import escape_unprintable, styled
-from souverix.cli.results import status_cell
+from souverix.cli.results import build_status_cell
 from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import graph_pb2
 
@@ -112,7 +112,7 @@ def format_vertex(vertex: graph_pb2.Vertex) -> Text:
     if vertex.display_name:
         text.append(f" {escape_unprintable(vertex.display_name)}", style="dim")
     for label in vertex_labels(vertex):
-        text.append("  ").append_text(status_cell(label))
+        text.append("  ").append_text(build_status_cell(label))
     return text
 
 

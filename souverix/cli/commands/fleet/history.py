@@ -18,13 +18,13 @@ from souverix.cli.requests import apply_options
 from souverix.cli.results import (
     Columns,
     age,
+    build_status_cell,
     exact_time,
     format_row,
     present,
     present_rows,
     print_data_age,
     show_table,
-    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
@@ -145,7 +145,7 @@ HISTORY_TABLES: dict[str, tuple[type[Any], Columns]] = {
 }
 
 
-def event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
+def build_event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
     """Returns the table columns for a node's events. DOMAIN is included only if the node has moved."""
     if len({event.domain for event in events}) > 1:
         return EVENT_COLUMNS
@@ -246,7 +246,7 @@ def get_observations(session: Session, **option_values: Any) -> None:
     request = node_pb2.ListNodeEventsRequest()
     apply_options(request, option_values)
     reply = session.connection.fetch_all(request, option_values["limit"])
-    present_rows(session, reply, event_columns(reply.events), reply.events, "no observations")
+    present_rows(session, reply, build_event_columns(reply.events), reply.events, "no observations")
     print_data_age(session, reply)
 
 
@@ -257,7 +257,7 @@ TIMELINE_COLUMNS: Columns = {
     Minor("DOMAIN"): "domain",
     "KIND": lambda event: enum_field_name(event, "kind").lower(),
     Minor("FROM"): "previous_state",
-    "STATE": lambda event: status_cell(event.state),
+    "STATE": lambda event: build_status_cell(event.state),
     Minor("BY"): "principal",
     "MESSAGE": "text",
 }

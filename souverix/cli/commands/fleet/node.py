@@ -18,7 +18,7 @@ from souverix.cli import options, verbs
 from souverix.cli.commands.compliance import format_compliance
 from souverix.cli.commands.fleet.drift import show_differences
 from souverix.cli.commands.fleet.history import (
-    event_columns,
+    build_event_columns,
     format_event_content,
     show_recent_changes,
 )
@@ -36,6 +36,7 @@ from souverix.cli.output.times import format_time
 from souverix.cli.results import (
     Columns,
     age,
+    build_status_cell,
     enum_cell,
     flags_cell,
     labels,
@@ -43,15 +44,14 @@ from souverix.cli.results import (
     present_details,
     print_data_age,
     show_table,
-    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.client.software import (
     build_software_rows,
-    component_field,
     declared_versions,
     describe_step_targets,
+    get_component_field,
     reported_versions,
 )
 from souverix.formatting import enum_field_name, format_count, normalize_numbers
@@ -138,7 +138,7 @@ def _format_last_update(component: node_pb2.ComponentState) -> str:
 ROLLOUT_STEP_COLUMNS: Columns = {
     "ROLLOUT": lambda step: options.short_name(step.source),
     "REVISION": "revision",
-    "STATE": lambda step: status_cell(step.state.upper()),
+    "STATE": lambda step: build_status_cell(step.state.upper()),
     "TARGET": describe_step_targets,
     Minor("STARTED"): "start_time",
     "SINCE": "update_time",
@@ -353,7 +353,7 @@ def _show_software(session: Session, node: node_pb2.Node) -> None:
             item.kind,
             item.version,
             item.short_digest,
-            status_cell(item.verdict),
+            build_status_cell(item.verdict),
             item.origin,
             item.by_node,
         ]
@@ -425,11 +425,11 @@ def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:
     drifting_fields = {
         *(difference.field for difference in drift.component_drifts),
         *(
-            component_field(difference.component, "target_version")
+            get_component_field(difference.component, "target_version")
             for difference in drift.version_drifts
         ),
         *(
-            component_field(difference.component, "configuration")
+            get_component_field(difference.component, "configuration")
             for difference in drift.config_drift.details
         ),
     }
@@ -439,11 +439,11 @@ def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:
         ("configuration", "configuration", _compare_configurations(node)),
     ):
         for name, desired, reported in values:
-            path = component_field(name, field)
+            path = get_component_field(name, field)
             state = "" if desired in ("", reported) else "differs" if reported else "UNKNOWN"
             state = "differs" if path in drifting_fields else state
             source = f" by {sources.pop(path)}" if path in sources else ""
-            rows.append([f"{name} {label}", desired + source, reported, status_cell(state)])
+            rows.append([f"{name} {label}", desired + source, reported, build_status_cell(state)])
     rows += [
         [path, f"by {source}", "", ""]
         for path, source in sorted(sources.items())
@@ -472,7 +472,7 @@ def _build_policy_row(node: node_pb2.Node) -> list[Cell]:
         "policy",
         desired_text,
         active_text,
-        status_cell("" if is_match or is_compliant else difference),
+        build_status_cell("" if is_match or is_compliant else difference),
     ]
 
 
@@ -482,7 +482,9 @@ def _short_hash(digest: str) -> str:
 
 def _show_timeline(session: Session, timeline: node_pb2.ListNodeEventsResponse) -> None:
     session.output.line()
-    show_table(session, event_columns(timeline.events), timeline.events, "no events in the log")
+    show_table(
+        session, build_event_columns(timeline.events), timeline.events, "no events in the log"
+    )
     if timeline.next_page_token:
         session.output.note("older events are not shown; use a larger --events to see them")
     if timeline.earlier_events_missing:

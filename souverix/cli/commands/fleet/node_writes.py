@@ -12,10 +12,10 @@ from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.component_options import (
     ComponentEdits,
     declaration_options,
-    node_component_names,
+    get_node_component_names,
 )
 from souverix.cli.documents import read_resource
-from souverix.cli.encryption import node_encryptor
+from souverix.cli.encryption import build_node_encryptor
 from souverix.cli.requests import (
     apply_options,
     retry_on_etag_mismatch,
@@ -98,7 +98,7 @@ def set_desired_state(
     souverixctl set desired-state a1-gw-1 --secret sip:db.password=password.txt
     souverixctl set desired-state a1-gw-1 --replace   # remove all overrides
     """
-    edits = ComponentEdits(option_values, node_encryptor(session, name))
+    edits = ComponentEdits(option_values, build_node_encryptor(session, name))
 
     def write() -> node_pb2.UpdateNodeResponse:
         request = node_pb2.UpdateNodeRequest()
@@ -114,7 +114,7 @@ def set_desired_state(
                 updated_node.etag = etag or current_node.etag
             edits.apply_to(
                 updated_node.desired_state,
-                lambda: node_component_names(NODES.fetch(session, name)[1]),
+                lambda: get_node_component_names(NODES.fetch(session, name)[1]),
             )
             set_paths.append("components")
         if not set_paths and not replace:

@@ -18,11 +18,11 @@ from souverix.cli.output.output import styled
 from souverix.cli.output.table import Minor
 from souverix.cli.results import (
     Columns,
+    build_status_cell,
     format_due_time,
     present_rows,
     print_data_age,
     show_table,
-    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
@@ -39,7 +39,10 @@ def _format_counts(counts: Iterable[Any], field: str) -> Text:
     """
     parts = [
         Text(" ").join(
-            [status_cell(enum_field_name(count, field) or "UNKNOWN"), Text(str(count.node_count))]
+            [
+                build_status_cell(enum_field_name(count, field) or "UNKNOWN"),
+                Text(str(count.node_count)),
+            ]
         )
         for count in counts
     ]

@@ -10,7 +10,7 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.output.table import Minor
 from souverix.cli.requests import apply_options
-from souverix.cli.results import Columns, field_columns, format_row, present_rows
+from souverix.cli.results import Columns, build_field_columns, format_row, present_rows
 from souverix.cli.session import Session
 from souverix.formatting import format_count, format_duration
 from souverix.settings.options import option
@@ -33,7 +33,7 @@ def _format_time_remaining(replay: reconnect_pb2.Reconnect) -> str:
 
 
 COLUMNS: Columns = {
-    **field_columns("node", "domain", "state"),
+    **build_field_columns("node", "domain", "state"),
     Minor("STARTED"): "start_time",
     "DONE": lambda replay: str(_count_received_reports(replay)),
     "TOTAL": "reports_total",

@@ -92,7 +92,7 @@ group = Verbs(
 _job_option = option("--job", "Treat the name as a job rather than a policy.", "targets_job")
 
 
-def _rollout_name(name: str, targets_job: bool) -> str:
+def _get_rollout_name(name: str, targets_job: bool) -> str:
     _, domain, _, resource_id = name.split("/")
     return f"domains/{domain}/jobs/{resource_id}" if targets_job else name
 
@@ -113,13 +113,13 @@ def status(session: Session, name: str, targets_job: bool, watch: bool, limit: i
     \b
     souverixctl rollout status global/sip --watch
     """
-    name, output = _rollout_name(name, targets_job), session.output
+    name, output = _get_rollout_name(name, targets_job), session.output
     try:
         _, rollout = ROLLOUTS.fetch(session, name)
     except ApiError as error:
         if error.code is StatusCode.NOT_FOUND and not targets_job:
             with suppress(ApiError):
-                ROLLOUTS.fetch(session, _rollout_name(name, targets_job=True))
+                ROLLOUTS.fetch(session, _get_rollout_name(name, targets_job=True))
                 error.next_step = f"{options.short_name(name)} is a job: add --job"
         raise
     if output.is_table:
@@ -187,7 +187,7 @@ def _add_control_command(
     @reason
     @options.change_options
     def run(session: Session, name: str, targets_job: bool, **option_values: Any) -> None:
-        name = _rollout_name(name, targets_job)
+        name = _get_rollout_name(name, targets_job)
         reply = send(
             session, rollout_pb2.ControlRolloutRequest(name=name, action=action), option_values
         )

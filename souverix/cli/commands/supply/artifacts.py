@@ -28,14 +28,14 @@ from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
+    build_field_columns,
+    build_status_cell,
     cell,
-    field_columns,
     labels,
     present,
     present_write,
     scoped_id,
     show_table,
-    status_cell,
 )
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
@@ -61,7 +61,7 @@ _Request = TypeVar("_Request")
 
 
 def _format_verdict_state(verdict: Any) -> Cell:
-    return status_cell(enum_field_name(verdict, "state") or "not verified yet")
+    return build_status_cell(enum_field_name(verdict, "state") or "not verified yet")
 
 
 def _format_satisfied_requirements(artifact: artifact_pb2.Artifact) -> str:
@@ -99,7 +99,7 @@ ARTIFACTS = Resource(
     example="region-a/rempart-1-4-7",
     columns={
         "ARTIFACT": scoped_id,
-        **field_columns("spec.kind", "spec.component", "spec.version"),
+        **build_field_columns("spec.kind", "spec.component", "spec.version"),
         "STATE": lambda artifact: _format_verdict_state(artifact.verdict),
         "SATISFIES": _format_satisfied_requirements,
         Minor("SIGNED BY"): _format_signers,
@@ -113,9 +113,9 @@ ARTIFACTS = Resource(
     ),
     spec_options=(irreversible_reason_option,),
 )
-FINDING_COLUMNS = field_columns("evidence", "valid", "reason", "signer", "proves", "message")
+FINDING_COLUMNS = build_field_columns("evidence", "valid", "reason", "signer", "proves", "message")
 UNVERIFIED_NODE_COLUMNS = {
-    **field_columns("node", "domain", "component", "version", "verdict"),
+    **build_field_columns("node", "domain", "component", "version", "verdict"),
     "ARTIFACT": lambda node: _format_verdict_state(node) if node.artifact else "",
     "REASON": "reason",
 }

@@ -105,7 +105,7 @@ def create_image(
         raise BadInput(f"cannot import {reference}: {error}") from error
 
 
-def default_artifact_id(component: str, version: str) -> str:
+def compute_default_artifact_id(component: str, version: str) -> str:
     """Derives an artifact ID from a component and version, truncating from the left to preserve the version."""
     text = re.sub(r"[^a-z0-9]+", "-", f"{component}-{version}".lower())
     return text[-MAX_ID_LENGTH:].strip("-")
@@ -141,7 +141,7 @@ class _ImageImporter:
             payload_uri=source.uri(self._reader.digest),
             platforms=map(_build_platform_content, self._images),
         )
-        self._id = option_values["artifact_id"] or default_artifact_id(
+        self._id = option_values["artifact_id"] or compute_default_artifact_id(
             self._spec.component, self._spec.version
         )
         self._name = f"{self._domain}/{self._id}"

@@ -19,8 +19,8 @@ from souverix.cli.requests import send
 from souverix.cli.results import (
     Columns,
     age,
+    build_field_columns,
     enum_cell,
-    field_columns,
     present,
     print_data_age,
     show_table,
@@ -58,7 +58,7 @@ def _format_packages(node: artifact_pb2.NodeExposure) -> str:
 
 
 AFFECTED_NODE_COLUMNS: Columns = {
-    **field_columns("node", "domain", "exposure"),
+    **build_field_columns("node", "domain", "exposure"),
     "COMPONENTS": lambda node: ", ".join(
         component.component or HOST_LABEL for component in _find_exposure_sources(node)
     ),

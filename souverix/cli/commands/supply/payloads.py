@@ -21,7 +21,7 @@ from souverix.cli.commands.fleet.blobs import (
     download_and_verify,
     download_to_path,
 )
-from souverix.cli.results import field_columns, present, show_table
+from souverix.cli.results import build_field_columns, present, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
@@ -49,7 +49,7 @@ MAX_PAYLOAD_BYTES = 256 * 1024**3
 
 _RESUMABLE_REASONS = ("UPLOAD_OFFSET", "UPLOAD_STALLED")
 
-COLUMNS = field_columns("digest", "state", "stored_bytes", "size_bytes", "uploaded", "reason")
+COLUMNS = build_field_columns("digest", "state", "stored_bytes", "size_bytes", "uploaded", "reason")
 
 
 @verbs.create.command("payload", short_help="Upload the content of an artifact.")

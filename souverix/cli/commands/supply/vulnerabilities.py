@@ -10,7 +10,7 @@ from souverix.cli.output.table import Minor, Wide
 from souverix.cli.results import (
     Columns,
     age,
-    field_columns,
+    build_field_columns,
     format_due_time,
     print_data_age,
     show_table,
@@ -53,7 +53,7 @@ def _format_reason(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
 
 
 VULNERABILITY_COLUMNS: Columns = {
-    **field_columns("id", "severity", "exposure"),
+    **build_field_columns("id", "severity", "exposure"),
     "NODES": _format_node_counts,
     "FOUND IN": format_affected_components,
     "PACKAGES": format_affected_packages,
@@ -67,7 +67,7 @@ VULNERABILITY_COLUMNS: Columns = {
 FINDING_COLUMNS: Columns = {
     "PACKAGE": lambda finding: format_purl(finding.purl),
     "FOUND IN": format_finding_location,
-    **field_columns("exposure", "nodes"),
+    **build_field_columns("exposure", "nodes"),
     "FIXED IN": format_fixed_version,
     "REASON": _format_reason,
     "ARTIFACT": lambda finding: options.short_name(finding.artifact),

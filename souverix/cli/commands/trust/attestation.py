@@ -17,8 +17,8 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import (
     Columns,
     age,
+    build_field_columns,
     enum_cell,
-    field_columns,
     present,
     present_write,
     show_table,
@@ -41,7 +41,7 @@ REGISTERS = (
 FINDING_COLUMNS = {
     "REGISTER": "register",
     "PROBLEM": "reason",
-    **field_columns("measured", "expected"),
+    **build_field_columns("measured", "expected"),
 }
 
 
@@ -55,7 +55,7 @@ UPDATE_COLUMNS: Columns = {
     "UPDATE TO": lambda update: (
         f"{update.component} {update.version or update.config_hash}".strip()
     ),
-    **field_columns("artifact"),
+    **build_field_columns("artifact"),
     "SENT": "send_time",
     "ACCEPTED": "accept_time",
     "CHANGES": _format_changes,

@@ -301,7 +301,7 @@ def issue_ca(
         public_key or key.public_key(),
         domain,
         _now(),
-        life=lifetime or CA_LIFETIME,
+        lifetime=lifetime or CA_LIFETIME,
         permit_dns=permit_dns,
         may_delegate=not no_delegate,
     )
@@ -369,7 +369,7 @@ def issue(
         Kind(kind),
         name,
         _now(),
-        life=lifetime,
+        lifetime=lifetime,
         servers=ServerNames(dns, ip) if dns or ip else None,
     )
     chain = (certificate, *issuer.intermediates)

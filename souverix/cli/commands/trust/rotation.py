@@ -27,7 +27,7 @@ from souverix.cli.global_options import Format
 from souverix.cli.output.times import duration_seconds, format_time, time_ago
 from souverix.cli.renewal import apply_ca_rotations
 from souverix.cli.requests import apply_options, send
-from souverix.cli.results import field_columns, present, present_write, show_table
+from souverix.cli.results import build_field_columns, present, present_write, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.client import ApiError, Context, WaitedTooLong
 from souverix.client.contexts import ContextsFile
@@ -406,7 +406,7 @@ def _show_rotation(session: Session, rotation: Rotation) -> None:
 def _show_stragglers(session: Session, rotation: Rotation) -> None:
     """Prints the principals that have not completed the current phase of a CA rotation."""
     stragglers, count = rotation.stragglers.listed, rotation.stragglers.count
-    columns = field_columns("domain", "principal", "state", "reason")
+    columns = build_field_columns("domain", "principal", "state", "reason")
     # After a rotation has finished, only controllers keep reporting their status. Other principals that were left
     # behind are listed in the audit log.
     is_running = rotation.state.phase in _NEXT_STEPS

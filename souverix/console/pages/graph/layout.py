@@ -121,7 +121,7 @@ class _Subtree:
         return sum(heights) if self.has_traffic else max(heights)
 
 
-def default_expanded_domains(fleet: FleetGraph) -> set[str]:
+def get_default_expanded_domains(fleet: FleetGraph) -> set[str]:
     """Returns the domains to expand by default.
 
     Domains with subdomains are expanded level by level, up to `MAX_DEFAULT_HEIGHT`. Leaf domains are expanded only if

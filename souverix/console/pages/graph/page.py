@@ -21,7 +21,11 @@ from souverix.console.pages.graph.fleet import (
     sort_by_health,
     vertex_id,
 )
-from souverix.console.pages.graph.layout import CHAR_WIDTH, GraphLayout, default_expanded_domains
+from souverix.console.pages.graph.layout import (
+    CHAR_WIDTH,
+    GraphLayout,
+    get_default_expanded_domains,
+)
 from souverix.console.view import PageView
 from souverix.v1 import domain_pb2, graph_pb2
 
@@ -57,7 +61,7 @@ async def show_graph(
     if not list_reply.domains:
         return PageView("empty", name, {"as_of_time": as_of_time})
     fleet = FleetGraph(list_reply.domains, graph)
-    expanded_ids = (default_expanded_domains(fleet) | _parse_ids(query, "open")) - _parse_ids(
+    expanded_ids = (get_default_expanded_domains(fleet) | _parse_ids(query, "open")) - _parse_ids(
         query, "folded"
     ) | {name}
     layout = GraphLayout(fleet, expanded_ids)

@@ -144,7 +144,7 @@ class ConfigFiles:
         files = MeasuredFiles(
             paths=tuple(sorted({*paths, *journal.written})),
             changed_paths=tuple(
-                sorted(self._directory.find_changed(self._expected_files(current)))
+                sorted(self._directory.find_changed(self._get_expected_files(current)))
             ),
             label_names=current.label_names,
             labels=current.labels,
@@ -194,7 +194,7 @@ class ConfigFiles:
         if not desired_target.version and not update.was_unhealthy:
             is_unchanged = generation.sources == self._journal.current.sources
             is_unchanged = is_unchanged and not self._directory.find_changed(
-                self._expected_files(generation)
+                self._get_expected_files(generation)
             )
             reload = {"SOUVERIX_RELOAD": ":" if is_unchanged else sources.manifest.reload}
             generation = replace(
@@ -227,7 +227,7 @@ class ConfigFiles:
         """Whether the active files were rendered from a configuration that contains secrets."""
         return self._journal.current.is_private
 
-    def _expected_files(self, generation: _Generation) -> dict[str, File | None]:
+    def _get_expected_files(self, generation: _Generation) -> dict[str, File | None]:
         """Returns the expected file at each managed path: the rendered file, the original file, or None."""
         files, journal = generation.files, self._journal
         if self._secret_directory is not None and generation.is_private:
@@ -290,7 +290,7 @@ class ConfigFiles:
         try:
             if sources.manifest.validate:
                 self._directory.copy_to(candidate_directory)
-            Directory(candidate_directory).write(self._expected_files(generation))
+            Directory(candidate_directory).write(self._get_expected_files(generation))
             if not sources.manifest.validate:
                 return CallResult(0, "")
             script.write_text(sources.manifest.validate, "utf-8")
@@ -330,7 +330,7 @@ class ConfigFiles:
         self._write(
             replace(new_journal, written=written, originals=old_journal.originals | originals)
         )
-        self._directory.write(self._expected_files(new_generation))
+        self._directory.write(self._get_expected_files(new_generation))
         self._write(new_journal)
 
     def _write(self, journal: _Journal) -> None:

@@ -18,7 +18,7 @@ from controller.features.rotation.stragglers import PhaseRequirements, Straggler
 from controller.fleet.trust import read_domain_trust
 from federation.events.aspects import ATTESTATION, LINK_STATE, NODE_SPEC, TRUST_CHAIN
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
-from souverix.trust.certificates import certificate_key_hash
+from souverix.trust.certificates import compute_certificate_key_hash
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
@@ -55,7 +55,7 @@ async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site
     )
     for own, taken in ((None, 0), (copied, 0), (node.own, 1)):
         if own is not None:
-            batch.tls_key_hash = certificate_key_hash(own.leaf)
+            batch.tls_key_hash = compute_certificate_key_hash(own.leaf)
         await site.relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
         assert (await site.relay.hear_kind("deposit")).sequence == taken
 
@@ -129,7 +129,9 @@ async def test_rotation_identifies_tpm_enrollments_by_node_name(
     assert not await unseen.enroll()
     await until(lambda: TRUST_CHAIN.read(site.state, DOMAIN, "nodes/n1"))
     demand = PhaseRequirements(await until(lambda: read_domain_trust(site.state, DOMAIN)))
-    monkeypatch.setitem(vars(demand), "outgoing_keys", {certificate_key_hash(node.own.ca_chain[0])})
+    monkeypatch.setitem(
+        vars(demand), "outgoing_keys", {compute_certificate_key_hash(node.own.ca_chain[0])}
+    )
     others = MagicMock(recovery_window=timedelta(days=1))
     search = StragglerSearch(site.zone.replica, others, others, others, others)
     found = [each.straggler.principal async for each in search._check_nodes(demand)]  # noqa: SLF001

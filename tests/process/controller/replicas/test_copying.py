@@ -51,7 +51,9 @@ async def test_acknowledged_content_survives_loss_of_the_leaders_disk(replicas: 
     blob = node_pb2.DownloadBlobRequest(digest=sha256_digest(SBOM))
     assert await joined(stub.DownloadBlob(blob)) == SBOM
     for data in (payload, SBOM):
-        assert await second.blobs.owners.uploaded.owning_domains(sha256_digest(data)) == {DOMAIN}
+        assert await second.blobs.owners.uploaded.find_owning_domains(sha256_digest(data)) == {
+            DOMAIN
+        }
 
 
 async def test_offline_replica_catches_up_without_resurrecting_deleted_payloads(

@@ -47,7 +47,7 @@ def _without(*modules: Any) -> Callable[[], AbstractContextManager[Any]]:
 @contextmanager
 def _tokens_name_any_event() -> Iterator[None]:
     async def event(reader: Any, ref: Any) -> Any:
-        past = await reader.read_event_at(ref.stream, ref.dot.sequence)
+        past = await reader.read_event_by_position(ref.stream, ref.dot.sequence)
         return past and past._replace(ref=ref)
 
     def walk(reader: Any, starts: Any, sees: Any) -> Any:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.supply.images import default_artifact_id
+from souverix.cli.commands.supply.images import compute_default_artifact_id
 from souverix.cli.images.evidence import collect_evidence
 from souverix.cli.images.layout import Layout
 from souverix.cli.images.repository import Repository
@@ -67,5 +67,5 @@ def test_reference_specifies_its_registry(reference: str, uri: str | None) -> No
 
 
 def test_the_default_id_is_valid_and_keeps_the_version() -> None:
-    assert default_artifact_id("My_App", "v1.2.3+b4") == "my-app-v1-2-3-b4"
-    assert default_artifact_id("a" * 100, "1.0") == "a" * 59 + "-1-0"
+    assert compute_default_artifact_id("My_App", "v1.2.3+b4") == "my-app-v1-2-3-b4"
+    assert compute_default_artifact_id("a" * 100, "1.0") == "a" * 59 + "-1-0"

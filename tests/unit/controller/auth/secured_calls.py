@@ -84,7 +84,7 @@ def leaf(
     domain: str,
     kind: Kind = Kind.USER,
     name: str = "alice",
-    life: timedelta | None = None,
+    lifetime: timedelta | None = None,
     at: datetime | None = None,
 ) -> Credentials:
-    return region.tree.leaf(domain, kind, name, life=life, at=at).read()
+    return region.tree.leaf(domain, kind, name, lifetime=lifetime, at=at).read()

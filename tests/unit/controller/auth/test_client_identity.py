@@ -13,7 +13,7 @@ import pytest
 from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import (
     check_client,
-    current_client,
+    get_current_client,
     identity_scope,
     uses_tls,
 )
@@ -124,7 +124,7 @@ def test_ca_cannot_impersonate_another_domain(region: Region) -> None:
 
 
 def test_validity_is_checked_against_the_injected_clock(region: Region) -> None:
-    shown = leaf(region, "region-a", life=timedelta(hours=1))
+    shown = leaf(region, "region-a", lifetime=timedelta(hours=1))
     assert region.authenticator.authenticate(SecuredCall(shown))
     region.now += timedelta(hours=2)
     assert region.refusal(shown) == "CERTIFICATE_EXPIRED"
@@ -190,7 +190,7 @@ def test_caller_identity_comes_from_the_certificate_and_ignores_metadata(
     with identity_scope(region.authenticator.authenticate(call)):
         caller = get_caller(call)
     assert (caller.principal, caller.issued_by) == ("user:alice", "region-a")
-    assert current_client() is None
+    assert get_current_client() is None
     assert get_caller(call).principal == "user:anonymous", "unjudged, and still not user:admin"
 
 
@@ -219,7 +219,7 @@ def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta
 
 
 def test_expired_certificate_is_accepted_within_the_grace_period(region: Region) -> None:
-    node = leaf(region, "region-a", Kind.NODE, "n1", life=timedelta(hours=1))
+    node = leaf(region, "region-a", Kind.NODE, "n1", lifetime=timedelta(hours=1))
     assert region.authenticator.authenticate_der(to_der(node.leaf)).identity.name == "n1"
     region.now += timedelta(days=30)
     assert refusal_of(region, node) == "CERTIFICATE_EXPIRED"
@@ -246,7 +246,9 @@ def test_future_dated_certificate_is_accepted_within_the_grace_period(
 def test_expired_certificate_still_requires_a_trusted_ca(region: Region) -> None:
     sibling = region.tree.authorities["region-b"]
     false = authority_below(sibling, "region-a", region.now)
-    files = region.tree.leaf("region-a", Kind.NODE, "n1", authority=false, life=timedelta(hours=1))
+    files = region.tree.leaf(
+        "region-a", Kind.NODE, "n1", authority=false, lifetime=timedelta(hours=1)
+    )
     region.now += timedelta(days=1)
     assert refusal_of(region, files.read(), timedelta(days=2)) == "CERTIFICATE_ISSUER_UNKNOWN"
 

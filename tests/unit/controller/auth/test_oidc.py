@@ -12,7 +12,7 @@ import pytest
 
 from controller.auth import oidc as module
 from controller.auth.active_calls import ClientRejected
-from controller.auth.client_identity import check_client, current_client, identity_scope
+from controller.auth.client_identity import check_client, get_current_client, identity_scope
 from controller.auth.oidc import OidcAuthenticator
 from controller.rpc.calls import get_caller
 from controller.scheduling.steady_clock import utc_now
@@ -112,7 +112,7 @@ def test_expired_token_is_validated_again(listener: Listener) -> None:
 def test_token_cannot_substitute_for_a_certificate(listener: Listener) -> None:
     """A name that fits does not make it one."""
     with identity_scope(listener.people.authenticate(Call(shown(listener.token("n1"))))):
-        for ask in (current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
+        for ask in (get_current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
             with pytest.raises(ClientRejected) as refused:
                 ask()
             assert refused.value.reason == "CERTIFICATE_MISSING"

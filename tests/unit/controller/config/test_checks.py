@@ -187,7 +187,7 @@ def test_token_authentication_has_defaults(tmp_path: Path) -> None:
     oidc = loaded(tmp_path, with_people()).access.oidc
     assert oidc is not None
     assert (oidc.name_claim, oidc.groups_claim) == ("sub", "groups")
-    assert oidc.rules.max_life == timedelta(hours=12)
+    assert oidc.rules.max_lifetime == timedelta(hours=12)
 
 
 def test_user_listener_does_not_require_an_oidc_provider(tmp_path: Path) -> None:

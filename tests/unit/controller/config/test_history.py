@@ -23,7 +23,7 @@ domain = "edge-zone-a1"
 hold = true
 """
     history = loaded(tmp_path, ROOT + text).history
-    held = history.retention_for(["edge-zone-a1"])
+    held = history.resolve_retention(["edge-zone-a1"])
     assert (history.max_gib, held.hold, held.reports_days) == (50, True, 7)
 
 
@@ -50,10 +50,10 @@ state_days = 3650
 hold = true
 """
     history = loaded(tmp_path, ROOT + text).history
-    assert history.retention_for(["global", "region", "zone", "rack"]) == HistoryRetention(
+    assert history.resolve_retention(["global", "region", "zone", "rack"]) == HistoryRetention(
         2, 3650, hold=True
     )
-    assert not history.retention_for(["global", "other"]).hold
+    assert not history.resolve_retention(["global", "other"]).hold
 
 
 @pytest.mark.parametrize("place", ["s4://x", "memory:///"])

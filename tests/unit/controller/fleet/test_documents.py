@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from controller.fleet.desired.effective import Contribution
 from controller.fleet.desired.sources import contributions_by_key
-from controller.fleet.documents import changed_paths, is_within, leaf_paths, merge, value_at
+from controller.fleet.documents import changed_paths, get_value, is_within, leaf_paths, merge
 from souverix.v1 import node_pb2
 
 Document = dict[str, Any]
@@ -75,10 +75,10 @@ def test_patch_matches_a_model_and_is_idempotent(document: Document, patch: Docu
 def test_changes_list_exactly_the_differing_values(document: Document, patch: Document) -> None:
     old, new = struct(document), struct(merged(document, patch))
     changed = [*changed_paths(old, new), *changed_paths(new, old)]
-    assert all(value_at(old, keys) != value_at(new, keys) for keys in changed)
+    assert all(get_value(old, keys) != get_value(new, keys) for keys in changed)
     for keys in (*leaf_paths(old), *leaf_paths(new)):
         is_named = any(is_within(keys, each) or is_within(each, keys) for each in changed)
-        assert is_named == (value_at(old, keys) != value_at(new, keys))
+        assert is_named == (get_value(old, keys) != get_value(new, keys))
 
 
 @given(st.lists(st.tuples(WITHOUT_NULLS, st.booleans()), min_size=1, max_size=4))
@@ -94,4 +94,4 @@ def test_each_value_comes_from_its_deciding_step(
     by_key = contributions_by_key(steps)
     assert set(by_key) == set(leaf_paths(struct(result)))
     for keys, step in by_key.items():
-        assert value_at(step.value, keys) == value_at(struct(result), keys)
+        assert get_value(step.value, keys) == get_value(struct(result), keys)

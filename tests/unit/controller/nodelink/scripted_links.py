@@ -11,10 +11,10 @@ import grpc
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc, relay_pb2, relay_pb2_grpc
 from souverix.trust.agent_proofs import (
+    build_key_binding_message,
     chain_next,
     chain_start,
     custody_message,
-    key_binding_message,
     proof_message,
     replay_end_message,
 )
@@ -140,7 +140,7 @@ def proof_of(
     proof = nodelink_pb2.AgentProof(signature=key.sign(proof_message(*words, nonce)))
     if vouching is not None:
         proof.voucher.certificate = to_der(vouching.leaf)
-        message = key_binding_message(*words, key.public_key, nonce)
+        message = build_key_binding_message(*words, key.public_key, nonce)
         proof.voucher.signature = sign_with_tls_key(vouching.key, message)
     return proof
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import delivery_key
+from controller.fleet.commands.messages import get_delivery_key
 from federation.events.aspects import (
     DELIVERY,
 )
@@ -33,7 +33,7 @@ async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
     await agent.hear("command")
     await agent.say(result=result(command.id, level=float("nan"), port=1))
     await reached(served, command.name, SUCCEEDED)
-    write = served.replica.state.winner(delivery_key(DeliveryTarget(ROOT, command.id, "n1")))
+    write = served.replica.state.winner(get_delivery_key(DeliveryTarget(ROOT, command.id, "n1")))
     assert write is not None
     assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
 

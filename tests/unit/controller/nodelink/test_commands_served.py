@@ -268,7 +268,7 @@ async def test_invalid_commands_are_rejected_with_a_reason(served: Controller) -
         code, _, message = await refusal(served.stub.IssueCommand(request))
         assert code == expected, message
         assert cause in message
-    assert list(served.replica.state.subjects_of(ROOT, "commands")) == []
+    assert list(served.replica.state.iter_subjects(ROOT, "commands")) == []
 
 
 async def test_command_has_one_record_per_domain_and_waits_for_remote_controllers(

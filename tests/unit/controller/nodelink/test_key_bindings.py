@@ -188,7 +188,7 @@ async def test_corrupt_voucher_is_rejected(
 async def test_expired_or_untrusted_certificate_cannot_endorse_a_key(
     served: Controller, relay: ScriptedRelay, directory: Directory
 ) -> None:
-    short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
+    short = served.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
     served.clock.set_wall_clock(ahead_s=7200)
     answer = await relay.bring(0, "n1", vouching=short)
     assert (
@@ -223,7 +223,7 @@ async def test_renewed_certificate_endorses_the_same_key(
 async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
     served: Controller, relay: ScriptedRelay
 ) -> None:
-    short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
+    short = served.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
     await relay.close(0)
     served.clock.set_wall_clock(ahead_s=7200)
@@ -374,7 +374,7 @@ async def test_different_key_is_rejected_even_with_a_valid_voucher(
 async def test_relayed_node_is_disconnected_when_its_certificate_expires_or_is_withdrawn(
     served: Controller, relay: ScriptedRelay
 ) -> None:
-    short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
+    short = served.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
     served.clock.set_wall_clock(ahead_s=7200)
     assert (await relay.hear_node(0)).response.goodbye.reason == IDENTITY

@@ -6,7 +6,7 @@ from typing import Any
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.agent_proofs import extend_register
@@ -144,5 +144,5 @@ async def test_configuration_is_recorded_before_its_command_is_sent(served: Cont
     await issue(served, "n1", action=command_pb2.Action(apply_config=apply))
     await agent.hear("command")
     (update,) = baseline(served).updates
-    assert update.config_hash == configuration_hash(document)
+    assert update.config_hash == compute_configuration_hash(document)
     assert [each.register for each in update.measurements.registers] == ["configuration"]

@@ -10,7 +10,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.nodelink.command_dispatch import Dispatcher
 from controller.nodelink.link import Link
-from controller.nodelink.reports import inventory_chunk_digests
+from controller.nodelink.reports import get_inventory_chunk_digests
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.components import app_state
@@ -43,7 +43,7 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
         await until(lambda: fact(served, "actual_state") is not None)
         assert fact(served, "node_spec").kind == node_pb2.NODE_KIND_EDGE
         assert fact(served, "inventory").hostname == NODE
-        chunks = inventory_chunk_digests(fact(served, "inventory"))
+        chunks = get_inventory_chunk_digests(fact(served, "inventory"))
         assert chunks
         assert await served.host.node_links.link_manager.blobs.missing(chunks) == []
         await until(lambda: fact(served, "link_state").mode == LIVE)

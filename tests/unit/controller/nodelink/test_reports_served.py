@@ -15,7 +15,7 @@ from controller.nodelink.reports import (
     MAX_REPORT_BYTES,
     MAX_REPORTS_IN_FLIGHT,
     MAX_REQUESTED_CHUNKS,
-    inventory_chunk_digests,
+    get_inventory_chunk_digests,
 )
 from controller.replica.blobs import StoreFull
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
@@ -251,7 +251,7 @@ async def test_chunk_uploaded_only_by_another_domain_is_requested(served: Contro
     assert list((await agent.hear()).want_values.digests) == [digest]
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=digest, data=CHUNKS[0]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
-    assert await served.host.node_links.link_manager.blobs.owners.reported.owning_domains(
+    assert await served.host.node_links.link_manager.blobs.owners.reported.find_owning_domains(
         digest
     ) == {
         "other",
@@ -327,5 +327,5 @@ async def test_too_many_in_flight_reports_close_the_link(served: Controller) -> 
 def test_unchunked_blob_is_one_chunk_and_empty_blob_has_none() -> None:
     whole = observation_pb2.BlobRef(digest=sha256_digest(b"x"), size_bytes=1)
     empty = observation_pb2.BlobRef(digest=sha256_digest(b""))
-    named = inventory_chunk_digests(observation_pb2.Inventory(blobs=[whole, empty, whole]))
+    named = get_inventory_chunk_digests(observation_pb2.Inventory(blobs=[whole, empty, whole]))
     assert named == [sha256_digest(b"x")]

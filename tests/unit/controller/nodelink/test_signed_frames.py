@@ -9,7 +9,7 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import signed_frame_message
+from souverix.trust.agent_proofs import build_signed_frame_message
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
@@ -45,7 +45,7 @@ def signed(
     frame: nodelink_pb2.ConnectRequest, token: bytes, node: str = "n1", number: int = 1
 ) -> nodelink_pb2.SignedFrame:
     raw = frame.SerializeToString()
-    signature = key_of(node).sign(signed_frame_message(token, number, raw))
+    signature = key_of(node).sign(build_signed_frame_message(token, number, raw))
     return nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
 
 
@@ -173,7 +173,7 @@ def unsigned_statement(token: bytes) -> nodelink_pb2.ConnectRequest:
 
 def no_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
     raw = b"\xff\xff"
-    signature = key_of("n1").sign(signed_frame_message(token, 1, raw))
+    signature = key_of("n1").sign(build_signed_frame_message(token, 1, raw))
     return nodelink_pb2.ConnectRequest(
         signed=nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=1)
     )

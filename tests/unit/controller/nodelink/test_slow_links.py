@@ -16,7 +16,7 @@ import pytest
 from google.protobuf.struct_pb2 import Struct
 
 from controller.config.sections import AgentsSection, ConnectivitySection
-from controller.nodelink.reports import inventory_chunk_digests
+from controller.nodelink.reports import get_inventory_chunk_digests
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LINK_STATE
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.fleetsim.host import SyntheticHost
@@ -111,7 +111,7 @@ class Site:
         return f"127.0.0.1:{port}"
 
     def note_modes(self, applied: Any) -> None:
-        for key in applied.keys_for(LINK_STATE):
+        for key in applied.select_keys(LINK_STATE):
             node = key.subject.removeprefix("nodes/")
             self.modes.setdefault(node, []).append(link_state(self.served, node).mode)
 
@@ -184,12 +184,12 @@ async def test_large_frames_resume_across_repeated_disconnects(
         await site.until(lambda: site.inventory("n1"), cut_every_s)
         inventory = site.inventory("n1")
         blobs = site.served.host.node_links.link_manager.blobs
-        assert await blobs.missing(inventory_chunk_digests(inventory)) == []
+        assert await blobs.missing(get_inventory_chunk_digests(inventory)) == []
         assert AUTONOMOUS not in site.modes["n1"]
         await site.configure("n1", 60_000, cut_every_s)
         await site.until(lambda: site.reported_text("n1") == noise(60_000, 60_000), cut_every_s)
         new_bytes = sum(each.ByteSize() for each in reports) + 2 * 60_000
-        for digest in inventory_chunk_digests(inventory):
+        for digest in get_inventory_chunk_digests(inventory):
             new_bytes += len(zlib.compress(await blobs.get(digest) or b""))
         assert site.line.calls > 1
         assert new_bytes >= 0.7 * site.line.sent_bytes
@@ -267,9 +267,9 @@ async def test_high_latency_nodes_do_not_wait_for_the_relay_to_drain_its_buffer(
         site.line.reset()
         for agent in agents:
             agent.report()
-        await site.until(lambda: len(store.stored_batches()) == len(nodes))
+        await site.until(lambda: len(store.get_stored_batches()) == len(nodes))
         site.line.heal()
-        await site.until(lambda: len(store.stored_batches()) < len(nodes))
+        await site.until(lambda: len(store.get_stored_batches()) < len(nodes))
         await site.served.clock.advance(seconds=1.9 * site.line.round_trip_s)
         assert len(site.served.host.node_links.links) >= len(nodes) - MAX_CONCURRENT_DEPOSITS
-        await site.until(lambda: not store.stored_batches())
+        await site.until(lambda: not store.get_stored_batches())

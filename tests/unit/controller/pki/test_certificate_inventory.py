@@ -64,8 +64,8 @@ async def test_inventory_includes_own_ca_and_connected_client_certificates(
     certificate_tree: CertificateTree,
 ) -> None:
     held, authenticator = held_by(certificate_tree.controller(DOMAIN))
-    older = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", life=timedelta(hours=2))
-    newer = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", life=timedelta(hours=9))
+    older = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", lifetime=timedelta(hours=2))
+    newer = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", lifetime=timedelta(hours=9))
     person = certificate_tree.leaf(DOMAIN, Principal.USER, "alice")
     async with contextlib.AsyncExitStack() as calls:
         for files in (newer, older, person):
@@ -98,7 +98,7 @@ async def test_expiring_certificate_raises_an_attention_item(
         Principal.CONTROLLER,
         f"{DOMAIN}-control",
         at=issued,
-        life=timedelta(minutes=4, seconds=40),
+        lifetime=timedelta(minutes=4, seconds=40),
     )
     held, _ = held_by(files)
     async with root_served(tmp_path / "root") as root:

@@ -14,7 +14,7 @@ from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
-from souverix.trust.ca import IssuingCa, renewal_time
+from souverix.trust.ca import IssuingCa, compute_renewal_time
 from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
 from souverix.trust.files import (
     CA_FILE,
@@ -82,7 +82,7 @@ def test_machine_certificates_have_the_configured_lifetime(region: Region) -> No
     region.now += timedelta(days=40)
     leaf = region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
     assert leaf.not_valid_after_utc == region.now.replace(microsecond=0) + timedelta(hours=12)
-    assert renewal_time(leaf) > region.now
+    assert compute_renewal_time(leaf) > region.now
     relay = region.issuer.issue(new_tls_key().public_key(), Kind.RELAY, "r1")
     assert get_dns_names(relay) == ("_nodes.region-a.global.souverix.test",)
 

@@ -78,7 +78,7 @@ async def test_controllers_start_with_the_new_root_only_if_given_its_chain(
             await controller.start()
             roots = controller.state.keys.roots
             assert (roots.root_key, roots.current) == (new.public_key, new.public_key)
-            assert controller.state.authority.path_of("zone") == ("global", "zone")
+            assert controller.state.authority.get_path("zone") == ("global", "zone")
 
 
 async def test_chain_that_forks_from_the_log_is_a_configuration_error(
@@ -107,4 +107,4 @@ async def test_new_zone_with_the_new_root_and_chain_accepts_all_events(
         await zone.start()
         await top.declare(zone.domain, "global", zone.name, master=zone.name, signer=zone.signer)
         await zone.receive_from(top)
-        await until(lambda: zone.state.authority.path_of("zone") == ("global", "zone"))
+        await until(lambda: zone.state.authority.get_path("zone") == ("global", "zone"))

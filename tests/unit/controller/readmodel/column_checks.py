@@ -41,7 +41,7 @@ class Follower:
 
 
 def contents(columns: NodeColumns) -> dict[str, NodeSummary | None]:
-    return {columns.ids.id_at(row): columns.summary(row) for row in columns.rows()}
+    return {columns.ids.get_id(row): columns.summary(row) for row in columns.rows()}
 
 
 def check_totals(columns: NodeColumns) -> None:

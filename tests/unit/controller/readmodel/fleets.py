@@ -6,14 +6,14 @@ from datetime import UTC, datetime
 from random import Random
 from typing import Any
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.effective import effective_state
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.trust_score import fill_trust
 from controller.fleet.twin.component_views import fill_target_versions, target_versions
-from controller.fleet.twin.connectivity import reported_until_ms
+from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node
@@ -175,7 +175,9 @@ class RandomFleet:
             body.components[0].configuration.update(
                 {"a": self.chance.randrange(3), "b": {"c": "x"}}
             )
-            body.components[0].config_hash = configuration_hash(body.components[0].configuration)
+            body.components[0].config_hash = compute_configuration_hash(
+                body.components[0].configuration
+            )
         if self.chance.random() < 0.7:
             end_ms = self.controller.now_ms + self.chance.randrange(2_000_000)
             end = datetime.fromtimestamp(end_ms / 1000, UTC).isoformat()
@@ -281,9 +283,9 @@ def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[
         if at is not None:
             node = compose_node(state, at, freshness)
             drift = analyzer.compute_drift(at)
-            until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
+            until_ms = get_reported_until_ms(node, drift.report_ms or 0, freshness)
             node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
-            effective = effective_state(state, at.home.domain, subject)
+            effective = effective_state(state, at.placement.domain, subject)
             node.effective_desired_state.desired_state.CopyFrom(effective.desired)
             versions = target_versions(
                 effective.desired, node.spec.component_type, node.actual_state

@@ -56,7 +56,7 @@ def fleet() -> tuple[Snapshot, dict[str, node_pb2.Node]]:
 def by_columns(text: str) -> set[str]:
     at, _ = fleet()
     found = compile_filter(text)(at, ALL_ROWS) & at.columns.column("present")
-    return {at.columns.ids.id_at(int(row)) for row in np.flatnonzero(found)}
+    return {at.columns.ids.get_id(int(row)) for row in np.flatnonzero(found)}
 
 
 def by_rows(text: str) -> set[str]:
@@ -64,7 +64,7 @@ def by_rows(text: str) -> set[str]:
     at, _ = fleet()
     wanted = compile_filter(text)
     return {
-        at.columns.ids.id_at(row) for row in at.columns.rows() if wanted(at, np.array([row]))[0]
+        at.columns.ids.get_id(row) for row in at.columns.rows() if wanted(at, np.array([row]))[0]
     }
 
 

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.readmodel.filter_syntax import (
+    build_version_predicate,
     parse_duration,
     parse_time,
     text_predicate,
-    version_predicate,
 )
 
 
@@ -50,7 +50,7 @@ def test_many_wildcards_cost_no_more_than_one() -> None:
 
 
 def test_versions_are_ordered_within_their_component() -> None:
-    below = version_predicate("rempart-1.10.0", "<")
+    below = build_version_predicate("rempart-1.10.0", "<")
     assert below is not None
     assert below("rempart-1.9.0")
     assert not below("rempart-1.10.0")
@@ -58,7 +58,7 @@ def test_versions_are_ordered_within_their_component() -> None:
 
 
 def test_invalid_version_supports_only_equality() -> None:
-    assert version_predicate("latest", "<") is None
-    same = version_predicate("latest", "=")
+    assert build_version_predicate("latest", "<") is None
+    same = build_version_predicate("latest", "=")
     assert same is not None
     assert same("latest")

@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.desired.effective import policies_on_path
+from controller.fleet.desired.effective import get_policies_on_path
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
@@ -127,7 +127,7 @@ def test_nodes_with_different_pins_do_not_share_a_comparison() -> None:
     for subject in ("nodes/n1", "nodes/n2"):
         drift_steps.report(tree, subject=subject, reported_version="1.0")
     drift_steps.put_policy(tree, "global", target_version="2.0", strategy={})
-    (policy,) = policies_on_path(tree.state, "global")
+    (policy,) = get_policies_on_path(tree.state, "global")
     drift_steps.put(
         tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={policy.name: policy.revision})
     )

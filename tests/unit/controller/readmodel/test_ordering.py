@@ -80,9 +80,9 @@ def test_pages_combine_into_all_nodes_in_order(
     now_ms = 10_000
     while True:
         at = Snapshot(made, now_ms, {})
-        mask = np.array([made.ids.id_at(row) in fitting for row in range(len(made))])
+        mask = np.array([made.ids.get_id(row) in fitting for row in range(len(made))])
         rows = next_rows(at, mask, fields, cursor, size)
-        found += [made.ids.id_at(int(row)) for row in rows]
+        found += [made.ids.get_id(int(row)) for row in rows]
         if len(rows) < size:
             break
         cursor = read_cursor(json.dumps(build_cursor(at, int(rows[-1]), fields)), fields)
@@ -106,7 +106,7 @@ def test_cursor_survives_deletion_of_its_row_and_insertions() -> None:
     made.put("aa", NodeSummary("d", drift_score=2.0))
     rows = next_rows(at, made.column("present"), order, cursor, 10)
 
-    assert [made.ids.id_at(int(row)) for row in rows] == ["aa", "a"]
+    assert [made.ids.get_id(int(row)) for row in rows] == ["aa", "a"]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from controller.fleet.desired.effective import policies_on_path
+from controller.fleet.desired.effective import get_policies_on_path
 from controller.readmodel.changes import Changes
 from controller.readmodel.domain_summaries import ScopeSums, cluster_state
 from controller.readmodel.live_columns import LiveColumns
@@ -72,7 +72,7 @@ def test_domain_release_shows_the_most_reported_and_the_desired_version() -> Non
     while live.refresh_slice(1000):
         pass
     found = ScopeSums(live.columns, DOMAINS, CutOff(fleet.state, now_ms, {}))
-    along = policies_on_path(fleet.state, "region-a")
+    along = get_policies_on_path(fleet.state, "region-a")
 
     state = cluster_state(found, along)
 

@@ -17,7 +17,7 @@ from controller.fleet.trust_score import TrustConcern, build_trust_message
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.events import aspects
 from souverix.formatting import enum_field_name
-from souverix.trust.certificates import certificate_key_hash, to_der
+from souverix.trust.certificates import compute_certificate_key_hash, to_der
 from souverix.v1 import node_pb2, observation_pb2, revocation_pb2, supply_chain_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import controller_below
@@ -64,7 +64,7 @@ class Scene:
         self.region.receive_from(self.zone)
 
     def present(self, began_s: int, **fields: Any) -> None:
-        issuer = {"issuer_domain": ZONE, "issuer_key": certificate_key_hash(self.authority)}
+        issuer = {"issuer_domain": ZONE, "issuer_key": compute_certificate_key_hash(self.authority)}
         self.write(aspects.TRUST_CHAIN, lineage_start_time={"seconds": began_s}, **issuer, **fields)
 
     def revoke(self, domain: str, **kind: Any) -> None:
@@ -204,7 +204,7 @@ def test_missing_serial_can_be_accepted_until_a_new_one_appears(scene: Scene) ->
 
 
 KEY = "e" * 64
-ENTRY = hardware.entry_subject(KEY)
+ENTRY = hardware.get_entry_subject(KEY)
 
 
 def bind(scene: Scene, log: str = "MATCHES", **fields: Any) -> None:

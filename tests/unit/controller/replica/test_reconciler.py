@@ -47,10 +47,10 @@ class Copier(Reconciler[str]):
         self.queue.scan(self._originals)
 
     def _originals(self) -> Iterator[str]:
-        return (s for s in self.state.subjects_of(ROOT, "policies") if s.startswith("policies/p"))
+        return (s for s in self.state.iter_subjects(ROOT, "policies") if s.startswith("policies/p"))
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        for key in applied.keys_for(POLICY):
+        for key in applied.select_keys(POLICY):
             if key.subject.startswith("policies/p"):
                 self.queue.add(key.subject)
 

@@ -10,7 +10,7 @@ import pytest
 
 from controller.config.sections import ConfigError, ParentSection
 from controller.replica.tree_position import FILE_NAME, position_problems
-from federation.state.name_collisions import domains_with_collision
+from federation.state.name_collisions import find_domains_with_collision
 from souverix.v1 import domain_pb2
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in
@@ -59,7 +59,9 @@ async def test_region_that_registers_another_regions_zone_is_notified_and_stays_
         domain_id="zone", public_key=tree["zone"].signer.public_key
     )
     await tree["b"].api.register_child(request, as_caller())
-    await until(lambda: domains_with_collision(tree["b"].state, "domains/zone"), "the name clash")
+    await until(
+        lambda: find_domains_with_collision(tree["b"].state, "domains/zone"), "the name clash"
+    )
     reply = await tree["b"].create_policy("b", "after", durable_at="global")
     assert "global" in reply.receipt.durable_at
     assert tree["global"].state.authority.records["zone"].parent == "a"

@@ -312,7 +312,9 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(
         assert "nodes/own" in shown
         assert "foreign" not in shown
         grouped = graph_pb2.GetGroupedGraphRequest(domain=OURS, include_subtree=True)
-        await until(lambda: any(top.replica.state.subjects_of(OURS, "bindings")), "the role above")
+        await until(
+            lambda: any(top.replica.state.iter_subjects(OURS, "bindings")), "the role above"
+        )
         for asked in (zone, top):
             assert "MEDIA" in str(await asked.stub.GetGroupedGraph(grouped, **ADMIN))
             shown = str(await asked.stub.GetGroupedGraph(grouped, **ALICE))

@@ -26,7 +26,7 @@ class Specs:
         self._state = controller.state
 
     def items(self) -> Iterable[str]:
-        return sorted(self._state.subjects_of("global", "nodes"))
+        return sorted(self._state.iter_subjects("global", "nodes"))
 
     def touched(self, applied: AppliedCommit) -> Iterable[str]:
         return [key.subject for key in applied.keys if key.aspect == "node_spec"]

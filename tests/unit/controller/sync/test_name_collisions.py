@@ -23,7 +23,7 @@ from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.peers import get_bundle_peer
-from federation.state.name_collisions import domains_with_collision
+from federation.state.name_collisions import find_domains_with_collision
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
@@ -197,7 +197,7 @@ async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(
         assert not root.knows(zone_of_b, "of-b")
         assert list(reply.receipt.durable_at) == [zone_of_b, "b"]
         assert not any(s.domain == zone_of_b for s in b.replica.durability.vectors()["global"])
-        assert root.replica.state.keys.domains_of("edge-control") == {"edge"}
+        assert root.replica.state.keys.list_granted_domains("edge-control") == {"edge"}
         for place in (root, b, second):
             [item] = await items(place, 1)
             assert item.resource == f"domains/{zone_of_b}"
@@ -227,8 +227,8 @@ async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
     await in_sync(b, "after")
     for place in (root, b):
         keys = place.replica.state.keys
-        assert keys.domains_of("global-control") == {"global"}
-        assert not keys.domains_of("zone-control")
+        assert keys.list_granted_domains("global-control") == {"global"}
+        assert not keys.list_granted_domains("zone-control")
 
 
 async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: Tree) -> None:
@@ -242,7 +242,7 @@ async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: 
     await zone.start()
     said = "is not a known peer of global-control"
     await until(lambda: said in zone.links.peers()[0].last_error, "the refusal")
-    assert not root.replica.state.keys.domains_of("zone-control")
+    assert not root.replica.state.keys.list_granted_domains("zone-control")
 
 
 async def test_duplicate_node_never_displaces_the_original_however_often_it_moves(
@@ -285,7 +285,7 @@ async def test_forwarded_deletion_targets_the_node_in_the_requesting_subtree(
     await create_node(b, "b")
     await in_sync(b, "first")
     await create_node(a, "a")
-    await until(lambda: domains_with_collision(a.replica.state, "nodes/gw-1"), "the clash")
+    await until(lambda: find_domains_with_collision(a.replica.state, "nodes/gw-1"), "the clash")
     await call(
         root, "TransferAuthority", domain="a", to_controller=root.name, force=True, reason="x"
     )

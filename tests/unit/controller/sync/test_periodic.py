@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from controller.config.sections import SyncSection
-from controller.replica.node_rules import current_freshness
+from controller.replica.node_rules import get_current_freshness
 from federation.events.aspects import LIFECYCLE, LINK_STATE, PEER_LINK
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -42,12 +42,13 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
 
 async def sync(tree: Tree) -> None:
     """Makes the region sync now, and waits until the top knows of it."""
-    top, began_ms = tree["global"], current_freshness(tree["global"].replica).now_ms
+    top, began_ms = tree["global"], get_current_freshness(tree["global"].replica).now_ms
     async for _ in tree["region"].links.sync_now(20):
         pass
     due_ms = began_ms + INTERVAL_S * 1000 - 2
     await until(
-        lambda: (current_freshness(top.replica).next_sync_ms("region") or 0) >= due_ms, "the sync"
+        lambda: (get_current_freshness(top.replica).next_sync_ms("region") or 0) >= due_ms,
+        "the sync",
     )
 
 
@@ -101,11 +102,11 @@ async def test_parent_reports_an_overdue_sync_but_a_disconnected_level_does_not(
     await region.stop()
     await top.stop()
     await area.clock.advance(seconds=INTERVAL_S + 125)
-    await until(lambda: not current_freshness(area.replica).schedules("region"), "the record")
+    await until(lambda: not get_current_freshness(area.replica).schedules("region"), "the record")
     peer = await peer_at(area, region.name)
     assert peer.state == controller_pb2.PEER_STATE_DISCONNECTED
     assert "overdue" in peer.last_error
-    assert not current_freshness(area.replica).is_between_syncs("region")
+    assert not get_current_freshness(area.replica).is_between_syncs("region")
     await area.clock.advance(seconds=5)
     assert any("sync overdue" in cause for cause in await cut_off_at(area))
     await area.stop()
@@ -150,7 +151,7 @@ async def test_default_command_ttl_covers_the_next_sync_and_a_shorter_ttl_warns(
 
 
 def has(place: Controller, command: Any) -> bool:
-    return command.name in set(place.state.subjects_of("region", "commands"))
+    return command.name in set(place.state.iter_subjects("region", "commands"))
 
 
 async def test_node_event_freshness_depends_only_on_its_own_domain(tree: Tree) -> None:
@@ -197,7 +198,9 @@ async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
     key = Key("region", f"controllers/{region.name}", PEER_LINK)
     link = facts_pb2.PeerLink(
         state=facts_pb2.PEER_LINK_STATE_DOWN,
-        next_sync_time={"seconds": current_freshness(top.replica).now_ms // 1000 + hours * 3600},
+        next_sync_time={
+            "seconds": get_current_freshness(top.replica).now_ms // 1000 + hours * 3600
+        },
         sync_interval={"seconds": hours * 3600},
     )
     await area.write(key, link, f"controller:{area.name}")
@@ -214,7 +217,7 @@ async def test_region_sync_does_not_refresh_an_air_gapped_zone(tmp_path: Path) -
         zone = tree.add("zone", "region", sync=SyncSection("manual"), dial="127.0.0.1:1")
         for place in (top, region, zone):
             await place.start()
-        await until(lambda: region.state.authority.path_of("zone"), "the zone's declaration")
+        await until(lambda: region.state.authority.get_path("zone"), "the zone's declaration")
         await sync(tree)
         assert not (await domain_at(top, "zone")).HasField("next_sync_time")
         await zone.receive_from(region)
@@ -223,6 +226,6 @@ async def test_region_sync_does_not_refresh_an_air_gapped_zone(tmp_path: Path) -
             await region.receive_from(zone)
             await top.clock.advance(seconds=30)
             await sync(tree)
-            freshness = current_freshness(top.replica)
+            freshness = get_current_freshness(top.replica)
             assert 29_000 < freshness.now_ms - (freshness.as_of_ms("zone") or 0) < 40_000
             assert freshness.next_sync_ms("zone") is None

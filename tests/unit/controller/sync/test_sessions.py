@@ -22,7 +22,7 @@ from tools.lab.waiting import until
 async def test_child_learns_its_tree_position_at_first_contact(pair: Tree) -> None:
     record = pair["zone"].replica.state.authority.records["zone"]
     assert record.master_of_record == "zone-control"
-    assert pair["zone"].replica.state.authority.path_of("zone") == ("global", "zone")
+    assert pair["zone"].replica.state.authority.get_path("zone") == ("global", "zone")
 
 
 async def test_events_flow_both_ways(pair: Tree) -> None:
@@ -39,7 +39,7 @@ async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(
     tree.add("island", "region")
     await top.start()
     await region.start()
-    await until(lambda: region.replica.state.authority.path_of("island"), "the child's domain")
+    await until(lambda: region.replica.state.authority.get_path("island"), "the child's domain")
     await until(lambda: region.links.in_sync_since_s("global-control"), "a sync with the parent")
     await top.stop()
     await until(lambda: region.links.parent is None, "the end of the session")

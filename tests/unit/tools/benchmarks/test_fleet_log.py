@@ -43,5 +43,5 @@ async def test_generated_log_contains_the_nodes_in_their_zones(
     await log.close()
     found = {at.node_id for zone in state.authority.records for at in nodes_in(state, zone)}
     assert found == {each.node for each in fleet(10, NOW_S)}
-    assert list(state.authority.children_of("region-00")) == ["zone-0000", "zone-0001"]
-    assert len(list(state.subjects_of("global", "policies"))) == under_test.BUNDLES
+    assert list(state.authority.list_children("region-00")) == ["zone-0000", "zone-0001"]
+    assert len(list(state.iter_subjects("global", "policies"))) == under_test.BUNDLES

@@ -21,7 +21,7 @@ FIRST = read_pins(generation(1, ALICE, BOB, CAROL).encode())
 
 
 def test_key_is_valid_only_for_its_components() -> None:
-    assert [*FIRST.keys_for("modem")] == ["vendor"]
+    assert [*FIRST.get_signing_keys("modem")] == ["vendor"]
     assert (FIRST.covers("app"), FIRST.covers("other")) == (True, False)
     assert read_pins(pins(VENDOR.pinned("*")).encode()).covers("other")
 

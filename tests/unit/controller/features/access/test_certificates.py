@@ -13,7 +13,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.access import certificates
 from controller.features.access.certificates import CertificateReloader
 from controller.readmodel.changes import Changes
-from souverix.trust.ca import renewal_time
+from souverix.trust.ca import compute_renewal_time
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
@@ -91,7 +91,7 @@ async def test_only_an_overdue_renewal_logs_a_warning(
     lifetime_share: float,
     warnings: int,
 ) -> None:
-    now = renewal_time(followed.held.current.leaf, lifetime_share)
+    now = compute_renewal_time(followed.held.current.leaf, lifetime_share)
     monkeypatch.setattr(certificates, "utc_now", lambda: now)
 
     await Clock.running().advance(seconds=0.1)

@@ -52,7 +52,7 @@ def record_conflicts(controller: MemoryController) -> None:
 def move_authority(by: MemoryController, domain: str, master: str) -> None:
     key = Key(domain, f"domains/{domain}", AUTHORITY)
     current = by.state.authority.records[domain]
-    parent_term = by.state.authority.term_of(current.parent)
+    parent_term = by.state.authority.get_term(current.parent)
     record = next_authority_record(
         current, master, force=True, reason="lost", parent_term=parent_term
     )

@@ -17,27 +17,27 @@ from controller.fleet.attention.signals import CertificateSignal
 BEGIN = datetime(2026, 3, 1, tzinfo=UTC)
 
 
-def judged(life: timedelta, at: timedelta, problem: str = "") -> list[Condition]:
+def judged(lifetime: timedelta, at: timedelta, problem: str = "") -> list[Condition]:
     held = CertificateSignal(
-        "edge-a1", "nodes/n1", BEGIN, BEGIN + life, "souverixctl describe node n1", problem
+        "edge-a1", "nodes/n1", BEGIN, BEGIN + lifetime, "souverixctl describe node n1", problem
     )
     now_ms = int((BEGIN + at).timestamp() * 1000)
     return list(check_certificates([held], AttentionLimits(), now_ms))
 
 
 @pytest.mark.parametrize(
-    ("life", "notice"),
+    ("lifetime", "notice"),
     [(timedelta(hours=24), timedelta(hours=4)), (timedelta(days=1095), timedelta(days=30))],
 )
 def test_expiry_is_reported_in_the_last_sixth_of_the_lifetime_capped_at_one_month(
-    life: timedelta, notice: timedelta
+    lifetime: timedelta, notice: timedelta
 ) -> None:
-    assert judged(life, life - notice - timedelta(minutes=1)) == []
-    [found] = judged(life, life - notice + timedelta(minutes=1))
+    assert judged(lifetime, lifetime - notice - timedelta(minutes=1)) == []
+    [found] = judged(lifetime, lifetime - notice + timedelta(minutes=1))
     assert (found.kind, found.severity, found.nodes) == (CERTIFICATE_EXPIRING, Severity.HIGH, 1)
-    assert found.since_ms == int((BEGIN + life - notice).timestamp() * 1000)
-    assert f"expires at {BEGIN + life:%Y-%m-%dT%H:%M:%SZ}" in found.message
-    [over] = judged(life, life + timedelta(minutes=1))
+    assert found.since_ms == int((BEGIN + lifetime - notice).timestamp() * 1000)
+    assert f"expires at {BEGIN + lifetime:%Y-%m-%dT%H:%M:%SZ}" in found.message
+    [over] = judged(lifetime, lifetime + timedelta(minutes=1))
     assert over.severity == Severity.CRITICAL
     assert "expired at" in over.message
 

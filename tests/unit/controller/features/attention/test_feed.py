@@ -292,7 +292,7 @@ async def declare_zone(root: Controller, zone: MemoryController) -> None:
         controller=zone.name,
         public_key=zone.signer.public_key,
     )
-    term = root.replica.state.authority.term_of(ROOT)
+    term = root.replica.state.authority.get_term(ROOT)
     await root.replica.journal().submit(
         lambda p: declare_domain(
             lambda d, s, a, body: p.write(d, s, a, body, principal="user:test"),

@@ -20,7 +20,7 @@ from controller.features.attention.probes.links import (
     BacklogSignal,
     LimitSignal,
     PeerSignals,
-    backlog_condition,
+    build_backlog_condition,
     check_limits,
     check_peer,
 )
@@ -191,7 +191,7 @@ def test_rejected_runs_are_reported() -> None:
 
 
 def test_a_backlog_belongs_to_the_nodes_domain() -> None:
-    backlog = backlog_condition(BacklogSignal("n1", ZONE, 4000, 7), LIMITS)
+    backlog = build_backlog_condition(BacklogSignal("n1", ZONE, 4000, 7), LIMITS)
     assert (backlog.kind, backlog.domain, backlog.since_ms, backlog.extent) == (
         NODE_SYNC_DEBT,
         ZONE,

@@ -86,7 +86,7 @@ class Fed(Follower):
 
     def plain_items(self) -> set[QueueItem]:
         self._sources.start_slice(self.controller.now_ms)
-        for _, subject in self.state.subjects_in_all_domains("nodes"):
+        for _, subject in self.state.iter_subjects_in_all_domains("nodes"):
             self._plain.put(subject, self._sources.evaluate(subject)[1].conditions)
         self._plain.refresh()
         return set(self._plain.items())

@@ -22,7 +22,7 @@ from controller.fleet.audit import entries
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import delivery_key
+from controller.fleet.commands.messages import get_delivery_key
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import AUDIT, INVENTORY
 from federation.events.identifiers import Key
@@ -237,7 +237,7 @@ async def test_reads_of_logs_and_blobs_are_audited_once_for_each_reader(top: Con
     done = command_pb2.Delivery(
         command_id=command.id, node="n1", state="DELIVERY_STATE_SUCCEEDED", output={"log": "x"}
     )
-    await top.write(delivery_key(DeliveryTarget("north", command.id, "n1")), done)
+    await top.write(get_delivery_key(DeliveryTarget("north", command.id, "n1")), done)
     for _ in range(2):
         await call(top, "ListDeliveries", name=command.name)
         await call(top, "ListCommands", "user:nora", node="n1")

@@ -22,7 +22,7 @@ from federation.events.aspects import (
     ROLE_BINDING,
 )
 from federation.events.identifiers import Key
-from federation.state.name_collisions import domains_with_collision
+from federation.state.name_collisions import find_domains_with_collision
 from souverix.v1 import (
     access_pb2,
     attestation_pb2,
@@ -71,7 +71,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         await bind_alice(ours)
         spec: Any = {"tags": ["pci"]}
         await ours.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="gw-1", spec=spec), **ALICE)
-        await until(lambda: domains_with_collision(ours.replica.state, GATEWAY), "the clash")
+        await until(lambda: find_domains_with_collision(ours.replica.state, GATEWAY), "the clash")
         yield tree
 
 

@@ -97,7 +97,7 @@ async def test_concurrent_retries_register_and_audit_once(
     record = repeat.domain.authority.record
     assert (record.parent, record.master_of_record) == ("global", "zone-control")
     assert (record.level, record.autonomy) == (authority_pb2.AUTHORITY_LEVEL_LOCAL, full_autonomy())
-    assert root.state.keys.domains_of_key("zone-control", KEY.key_id) == {"zone"}
+    assert root.state.keys.find_domains_of_key("zone-control", KEY.key_id) == {"zone"}
     assert published_cas(root.state, "zone") == [ca.certificate]
     [audit] = root.audited("souverix.v1.DomainService/RegisterChild")
     assert (audit.principal, audit.resource) == ("user:alice", "domains/zone")
@@ -175,7 +175,7 @@ async def test_concurrent_requests_cannot_share_a_controller_id(root: Controller
     calls = (register(root, domain, controller="shared") for domain in ("one", "two"))
     _, second = await asyncio.gather(*calls, return_exceptions=True)
     assert isinstance(second, AlreadyExists)
-    assert root.state.keys.domains_of("shared") == {"one"}
+    assert root.state.keys.list_granted_domains("shared") == {"one"}
 
 
 async def test_invalid_requests_create_nothing(

@@ -329,7 +329,7 @@ async def test_retirement_requires_an_upstream_admin_and_clears_conflicts_and_ro
         assert not (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts
         listing.domain = ZONE
         assert (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts
-        assert not top.replica.authorizer.visibility_for(ADMIN)(ZONE)
+        assert not top.replica.authorizer.build_visibility_predicate(ADMIN)(ZONE)
 
 
 async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: Path) -> None:

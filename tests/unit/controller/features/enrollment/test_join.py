@@ -249,7 +249,7 @@ def expired(zone: Enrolling, name: str, days: float, kind: Kind = Kind.NODE) -> 
     """Credentials that ended so many days ago."""
     begun = utc_now() - timedelta(days=days, hours=1)
     directory = zone.federation.certificates.issue(
-        DOMAIN, kind, name, at=begun, life=timedelta(hours=1)
+        DOMAIN, kind, name, at=begun, lifetime=timedelta(hours=1)
     )
     return TrustFiles.in_directory(directory).read()
 

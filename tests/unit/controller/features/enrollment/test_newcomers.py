@@ -17,7 +17,7 @@ from controller.config.file import load_config
 from controller.features.enrollment.api import check_spec
 from controller.features.enrollment.issued_users import queue_for_audit
 from controller.pki.signing import Ed25519Signer
-from controller.replica.children import child_controllers
+from controller.replica.children import get_child_controllers
 from controller.scheduling.steady_clock import utc_now
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.downstream import DownstreamBatcher
@@ -79,7 +79,7 @@ async def reason_of(call: Any) -> str:
 
 
 def children(parent: Enrolling) -> dict[str, str]:
-    return child_controllers(parent.replica.config, parent.replica.state)
+    return get_child_controllers(parent.replica.config, parent.replica.state)
 
 
 async def test_joined_child_is_recorded_and_can_retry_even_after_a_restart(
@@ -96,7 +96,9 @@ async def test_joined_child_is_recorded_and_can_retry_even_after_a_restart(
         state = parent.replica.state
         assert children(parent) == {"region-a-control": "region-a"}
         assert state.authority.records["region-a"].level == level
-        assert state.keys.domains_of_key("region-a-control", child.signer.key_id) == {"region-a"}
+        assert state.keys.find_domains_of_key("region-a-control", child.signer.key_id) == {
+            "region-a"
+        }
         assert published_cas(state, "region-a") == [parse_der(grant.certificates[0])]
         assert list(grant.parent_addresses) == [federation.address(DOMAIN)]
         [audited] = parent.audited("controller.joined")

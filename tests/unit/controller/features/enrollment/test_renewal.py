@@ -56,7 +56,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
 
 def leaf(zone: Enrolling, name: str, age: timedelta, kind: Kind = Kind.NODE) -> Path:
     """A directory with a certificate of a day, made so long ago."""
-    return zone.federation.certificates.issue(DOMAIN, kind, name, at=utc_now() - age, life=DAY)
+    return zone.federation.certificates.issue(DOMAIN, kind, name, at=utc_now() - age, lifetime=DAY)
 
 
 def read(directory: Path) -> Credentials:
@@ -179,7 +179,9 @@ async def test_controller_renews_its_future_dated_certificate(
     monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
-        own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, life=7 * DAY)
+        own = certificates.issue(
+            DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, lifetime=7 * DAY
+        )
         made_ahead = read(own).leaf
         (await renewed_by(zone)).verify(utc_now())
         assert read(own).leaf == made_ahead
@@ -270,7 +272,7 @@ async def test_controller_renews_its_own_certificate_and_follows_a_replaced_ca(
             Kind.CONTROLLER,
             "global-control",
             at=utc_now() - DAY,
-            life=DAY + timedelta(minutes=5),
+            lifetime=DAY + timedelta(minutes=5),
         )
         old = fingerprint(read(own).leaf)
         new = (await renewed_by(zone)).leaf

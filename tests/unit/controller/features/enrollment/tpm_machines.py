@@ -102,7 +102,7 @@ class Site:
         key = machine.swtpm.fingerprints[number]
         entry = endorsement_pb2.EndorsementKeySpec(fingerprint=key, node=node, labels=labels)
         await self._write(
-            domain, hardware.entry_subject(key), ENDORSEMENT_KEY, entry, exists=bool(node)
+            domain, hardware.get_entry_subject(key), ENDORSEMENT_KEY, entry, exists=bool(node)
         )
 
     async def trust(self, machine: Machine, domain: str = DOMAIN) -> None:

@@ -48,7 +48,7 @@ async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 def commands(controller: Controller) -> list[facts_pb2.CommandFact]:
     state = controller.replica.state
-    keys = (Key(ROOT, subject, COMMAND) for subject in state.subjects_of(ROOT, "commands"))
+    keys = (Key(ROOT, subject, COMMAND) for subject in state.iter_subjects(ROOT, "commands"))
     found = [write for key in keys if (write := state.winner(key))]
     return [write.body() for write in sorted(found, key=lambda write: write.stamp)]
 

@@ -14,7 +14,7 @@ from controller.features.attention.conditions import Condition
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.storage import DISK_FULL
 from controller.features.metrics.gauges import GaugeCollector
-from controller.features.rollouts.gauges import rollout_gauges
+from controller.features.rollouts.gauges import iter_rollout_gauges
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import CertificateSignal, Signals
 from controller.replica.blobs import BlobStore
@@ -42,7 +42,7 @@ async def gauging(
         attention.gauges,
         CertificateExpiry(lambda: certificates).gauges,
         SupervisedExport(webhook, Mock()).gauges,
-        lambda: rollout_gauges(root.replica.state),
+        lambda: iter_rollout_gauges(root.replica.state),
     ]
     gauges = GaugeCollector(root.replica, links, ["n1", "n2"], readers)
     looking = asyncio.create_task(gauges.run())

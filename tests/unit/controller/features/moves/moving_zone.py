@@ -9,8 +9,8 @@ import grpc
 import pytest
 
 from controller.features.moves.switch import DomainMoved, complete_switch
-from controller.replica.node_rules import current_freshness
-from federation.state.moves import known_moves
+from controller.replica.node_rules import get_current_freshness
+from federation.state.moves import get_known_moves
 from souverix.v1 import (
     artifact_pb2,
     attention_pb2,
@@ -67,7 +67,7 @@ async def move_when(root: Controller, said: str) -> move_pb2.Move:
 
 async def in_sync(root: Controller, domain: str) -> None:
     await until(
-        lambda: current_freshness(root.replica).is_reachable(domain), f"the link of {domain}"
+        lambda: get_current_freshness(root.replica).is_reachable(domain), f"the link of {domain}"
     )
 
 
@@ -97,4 +97,4 @@ async def moved(tree: Tree) -> Controller:
 
 async def closed(root: Controller) -> None:
     """Waits until no former parent can write for a successor."""
-    await until(lambda: not any(m.open_writers for m in known_moves(root.state)), "the ends")
+    await until(lambda: not any(m.open_writers for m in get_known_moves(root.state)), "the ends")

@@ -56,7 +56,7 @@ def is_copied(root: Controller, version: str) -> list[bool]:
     return [
         any(each.body().version == version for each in policies),
         any(each.body().components["app"].target_version == version for each in desired),
-        f"nodes/{version}" in root.state.subjects_of("zone-b", "nodes"),
+        f"nodes/{version}" in root.state.iter_subjects("zone-b", "nodes"),
     ]
 
 

@@ -19,7 +19,7 @@ from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, TRUST_CHAIN
 from federation.events.identifiers import Key
-from federation.state.moves import known_moves, move_key, read_reply, reply_key
+from federation.state.moves import get_known_moves, move_key, read_reply, reply_key
 from souverix.internal.v1.facts_pb2 import EnrollmentRecord
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
 from souverix.v1 import (
@@ -62,8 +62,8 @@ async def test_move_preserves_acknowledged_writes_and_history(tree: Tree) -> Non
     successor = await start_successor(tree)
     await move_when(root, "DONE")
 
-    assert successor.state.authority.path_of("zone-b") == ("global", "b", "zone-b")
-    assert successor.state.authority.path_of("a") is None
+    assert successor.state.authority.get_path("zone-b") == ("global", "b", "zone-b")
+    assert successor.state.authority.get_path("a") is None
     assert all(exists(successor.state, "zone-b", f"policies/{each}") for each in acknowledged)
     for place in (root, tree["b"], successor):
         home = find_node_placement(place.state, "nodes/n1")
@@ -248,7 +248,7 @@ async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cance
     # The zone holds a certificate for the path of the successor. So nobody else gets that id.
     region = tree["b"]
     await until(
-        lambda: known_moves(region.state)[0].phase == move_pb2.MOVE_PHASE_CANCELLED, "the end"
+        lambda: get_known_moves(region.state)[0].phase == move_pb2.MOVE_PHASE_CANCELLED, "the end"
     )
     for place in (root, region):
         taken = await refusal(
@@ -300,7 +300,7 @@ async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(
             phase=phase,
         )
         await region.write(move_key("zone", made_up), made_up)
-    await until(lambda: len(known_moves(root.state)) == 2, "the facts at the root")
+    await until(lambda: len(get_known_moves(root.state)) == 2, "the facts at the root")
     await call(root, "CreateDomain", domain_id="wanted", spec={"parent": "global"})
     await call(root, "StartMove", **MOVE)
     assert (await move_when(root, "COPIED")).controller == root.name

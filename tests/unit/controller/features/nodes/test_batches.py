@@ -145,7 +145,7 @@ async def test_empty_oversized_or_duplicate_node_batch_is_rejected(root: Control
         )
         assert code is grpc.StatusCode.INVALID_ARGUMENT
         assert info.metadata["field"].startswith("items")
-    assert not list(root.replica.state.subjects_of("global", "nodes"))
+    assert not list(root.replica.state.iter_subjects("global", "nodes"))
 
 
 async def test_validate_only_checks_each_item_and_writes_nothing(root: Controller) -> None:

@@ -249,7 +249,7 @@ async def test_drift_events_match_the_twin_at_every_point_in_time(
             expected = next(
                 (e.state for at, e in dated if (at, e.node) == (time_ms, node)), expected
             )
-            facts = await history.nodes_at(root.replica, [subject], time_ms)
+            facts = await history.read_past_nodes(root.replica, [subject], time_ms)
             try:
                 then = build_full_node(facts, subject, Freshness(facts.state, "global", time_ms))
             except NotFound:

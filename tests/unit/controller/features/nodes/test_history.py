@@ -246,7 +246,7 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(
 
     for now_ms, nodes in remembered:
         for subject, wanted in nodes.items():
-            facts = await node_past.nodes_at(replica, [subject], now_ms)
+            facts = await node_past.read_past_nodes(replica, [subject], now_ms)
             freshness = Freshness(replica.state, "global", now_ms)
             found = build_full_node(facts, subject, freshness)
             assert found == wanted, (now_ms, subject)
@@ -273,7 +273,7 @@ async def test_historical_list_matches_the_list_at_that_time(root: Controller, s
 
     subjects = [s for s in replica.state.domains_of_subject if s.startswith("nodes/")]
     for now_ms, wanted in remembered:
-        facts = await node_past.nodes_at(replica, subjects, now_ms, prefetch=True)
+        facts = await node_past.read_past_nodes(replica, subjects, now_ms, prefetch=True)
         freshness = Freshness(replica.state, "global", now_ms, historical_state=facts)
         for subject in subjects:
             with contextlib.suppress(NotFound):

@@ -40,7 +40,7 @@ async def declare_zone(root: Controller) -> MemoryController:
         lambda p: declare_domain(
             partial(p.write, principal="user:test"),
             declaration,
-            p.state.authority.term_of(ROOT),
+            p.state.authority.get_term(ROOT),
             p.wall_ms,
         )
     )

@@ -37,7 +37,7 @@ async def test_the_genesis_is_written_once(tmp_path: Path) -> None:
         top = tree.add("global")
         await top.start()
         state = top.replica.state
-        assert state.authority.path_of("global") == ("global",)
+        assert state.authority.get_path("global") == ("global",)
         spec = top.body("global", "domains/global", DOMAIN_SPEC)
         assert spec.conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
         control = {s: h.received for s, h in state.streams.items() if s.lane is Lane.CONTROL}

@@ -128,7 +128,7 @@ async def test_interrupted_import_is_audited_and_resumes(
         assert 0 < taken < COMMITS * POLICIES_A_COMMIT
         assert f" {taken} events applied" in broken_off.message
         # Until all of it is here, the peer's word of what it holds is not taken down either.
-        assert BundleLedger(zone.directory / "bundles").latest_create_time_ms(OTHERS) == 0
+        assert BundleLedger(zone.directory / "bundles").get_latest_create_time_ms(OTHERS) == 0
 
         held = zone.directory / "bundles"
         await until(lambda: not list(held.glob("import-*")), "the end of the import")
@@ -139,4 +139,4 @@ async def test_interrupted_import_is_audited_and_resumes(
         again = await result_of(brought(zone.stub, data))
         assert again.outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
         assert [record.reason for record in zone.audited(IMPORT)] == ["INTERRUPTED", "", ""]
-        assert BundleLedger(zone.directory / "bundles").latest_create_time_ms(OTHERS) == MADE_MS
+        assert BundleLedger(zone.directory / "bundles").get_latest_create_time_ms(OTHERS) == MADE_MS

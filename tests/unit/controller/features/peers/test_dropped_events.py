@@ -37,7 +37,7 @@ def items(at: Controller, later_ms: int = 0) -> list[Condition]:
     sources.start_slice(time.time_ns() // 1_000_000 + later_ms)
     return [
         each
-        for source in sources.resource_sources()
+        for source in sources.iter_resource_sources()
         for each in sources.evaluate(source)[1].conditions
     ]
 

@@ -187,7 +187,7 @@ async def test_pending_run_is_listed_and_can_be_endorsed(tree: Tree) -> None:
 
     assert reply.receipt.domain
     assert await held(tree.region) == []
-    assert "nodes/n1" in set(tree.region.state.subjects_of(ZONE, "nodes"))
+    assert "nodes/n1" in set(tree.region.state.iter_subjects(ZONE, "nodes"))
     [audited] = tree.region.audited("souverix.v1.ControllerService/DecideUnappliedBatch")
     assert audited.principal
 

@@ -135,7 +135,8 @@ def assigned(controller: Controller, node: str) -> node_pb2.DesiredState:
 def updating(controller: Controller, version: str = "2.0") -> list[str]:
     """Returns the nodes that are assigned a version."""
     nodes = sorted(
-        each.removeprefix("nodes/") for each in controller.replica.state.subjects_of(ROOT, "nodes")
+        each.removeprefix("nodes/")
+        for each in controller.replica.state.iter_subjects(ROOT, "nodes")
     )
     return [node for node in nodes if app_of(assigned(controller, node)).target_version == version]
 

@@ -286,9 +286,9 @@ async def test_a_job_with_a_version_waits_for_a_required_approval(served: Contro
     )
     assert waits(await until_shown(served, lambda each: each.state, JOB))
     assert (await refusal(approve(served, ALICE, JOB)))[0] is DENIED
-    assert not list(served.replica.state.subjects_of("zone", "commands"))
+    assert not list(served.replica.state.iter_subjects("zone", "commands"))
     await approve(served, name=JOB)
-    await until(lambda: any(served.replica.state.subjects_of("zone", "commands")))
+    await until(lambda: any(served.replica.state.iter_subjects("zone", "commands")))
 
 
 async def test_forwarded_approval_requires_a_second_user(tmp_path: Path) -> None:

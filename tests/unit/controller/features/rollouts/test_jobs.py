@@ -50,7 +50,7 @@ def deliveries(controller: Controller) -> list[tuple[str, str]]:
     """The command of each node that got one, in the order in which they were issued."""
     state = controller.replica.state
     found = []
-    for subject in state.subjects_of(ROOT, "commands"):
+    for subject in state.iter_subjects(ROOT, "commands"):
         write = state.winner(Key(ROOT, subject, COMMAND))
         if write is not None:
             found += [(write.stamp, write.body().command_id, node) for node in write.body().nodes]

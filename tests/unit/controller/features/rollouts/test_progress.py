@@ -9,7 +9,7 @@ import pytest
 from controller.features.rollouts.counts import Counts
 from controller.features.rollouts.progress import MAX_CANARIES, advance_waves
 from controller.features.rollouts.rollout import Rollout
-from controller.features.rollouts.verdict import why_unsafe
+from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.rollouts.runs import DomainRun
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
@@ -85,13 +85,18 @@ def test_failure_limits_are_enforced(
     limits: Any, first: Counts, rest: Counts, is_safe: bool
 ) -> None:
     assert (
-        bool(why_unsafe(RolloutStrategy(waves=[limits], max_failures=2), [first, rest])) != is_safe
+        bool(
+            describe_exceeded_failure_limit(
+                RolloutStrategy(waves=[limits], max_failures=2), [first, rest]
+            )
+        )
+        != is_safe
     )
 
 
 def test_subtree_enforces_absolute_failure_limits_but_not_percentages() -> None:
     waves = [Counts(failed=1), Counts()]
-    assert why_unsafe(RolloutStrategy(waves=[{}]), waves, is_whole=False)
-    assert not why_unsafe(
+    assert describe_exceeded_failure_limit(RolloutStrategy(waves=[{}]), waves, is_whole=False)
+    assert not describe_exceeded_failure_limit(
         RolloutStrategy(waves=[{"max_failed_percent": 10}]), waves, is_whole=False
     )

@@ -570,7 +570,7 @@ async def test_an_unstaged_policy_has_no_record_and_is_complete(controller: Cont
     )
     await controller.clock.advance(seconds=10)
     assert (await rollout(controller)).complete
-    assert not list(controller.replica.state.subjects_of(ROOT, "runs"))
+    assert not list(controller.replica.state.iter_subjects(ROOT, "runs"))
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from controller.install.restore import restore_command
 from souverix.cli.exit_codes import ExitCode
 from souverix.node.link.joining import fetch_wipe_order
-from souverix.trust.certificates import certificate_key_hash, parse_pem
+from souverix.trust.certificates import compute_certificate_key_hash, parse_pem
 from souverix.trust.files import write_ca
 from souverix.trust.keys import to_pem
 from souverix.v1 import lifecycle_pb2, node_pb2
@@ -43,7 +43,7 @@ async def run(tree: Tree, *words: object, at: str = "") -> None:
 
 
 def key_in(directory: Path) -> bytes:
-    return certificate_key_hash(parse_pem((directory / "ca.pem").read_bytes())[0])
+    return compute_certificate_key_hash(parse_pem((directory / "ca.pem").read_bytes())[0])
 
 
 async def rotate(tree: Tree, domain: str) -> None:
@@ -62,7 +62,7 @@ async def test_offline_root_ca_signs_through_files(tree: Tree, tmp_path: Path) -
     await run(tree, "pki", "rotation", "sign", ROOT, "--certificate", signed / "ca.pem", at=ROOT)
     for step in (SWITCH, FINISH):
         await to_thread(tree.operator.advance, ROOT, step)
-    assert key_in(signed) in map(certificate_key_hash, tree.credentials(ZONE).ca_chain)
+    assert key_in(signed) in map(compute_certificate_key_hash, tree.credentials(ZONE).ca_chain)
 
 
 async def test_controller_without_a_ca_gets_its_certificate_manually(
@@ -83,7 +83,7 @@ async def test_controller_without_a_ca_gets_its_certificate_manually(
     issue = ("pki", "issue", "controller", f"{ZONE}-control", "--ca-dir", signed)
     await run(tree, *issue, "--replace", "--out", files.directory)
     await to_thread(tree.operator.advance, ZONE, FINISH)
-    assert certificate_key_hash(tree.credentials(ZONE).ca_chain[0]) == key_in(signed)
+    assert compute_certificate_key_hash(tree.credentials(ZONE).ca_chain[0]) == key_in(signed)
 
 
 async def test_node_that_missed_a_rotation_still_receives_its_wipe_order(tree: Tree) -> None:

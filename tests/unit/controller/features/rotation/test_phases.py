@@ -14,7 +14,7 @@ from controller.fleet.trust import MAX_CAS, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.ca import IssuingCa, new_root
-from souverix.trust.certificates import certificate_key_hash, find_issuer, to_der
+from souverix.trust.certificates import compute_certificate_key_hash, find_issuer, to_der
 from souverix.trust.keys import new_tls_key
 from souverix.trust.succession import find_reachable_roots, sign_succession
 from souverix.v1.rotation_pb2 import NewRoot
@@ -70,8 +70,11 @@ def test_no_sequence_of_steps_leaves_a_domain_without_a_ca(
         trust = domain.trust
         assert 0 < len(trust.certificates) <= MAX_CAS
         assert before.withdrawn.keys() <= trust.withdrawn.keys()
-        known = {*map(certificate_key_hash, (*trust.certificates, *trust.roots)), *trust.withdrawn}
-        assert set(map(certificate_key_hash, before.certificates)) <= known
+        known = {
+            *map(compute_certificate_key_hash, (*trust.certificates, *trust.roots)),
+            *trust.withdrawn,
+        }
+        assert set(map(compute_certificate_key_hash, before.certificates)) <= known
         if trust.roots:
             assert find_issuer(trust.certificates[0], trust.roots)
         if not trust.is_rotating:
@@ -90,7 +93,7 @@ def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession()
     trust = domain.trust
     assert RotationPhase(trust.rotation.phase) is RotationPhase.ROLLED_BACK
     assert (trust.certificates, trust.roots, list(trust.fact.successions)) == (before, (old,), [])
-    assert list(trust.withdrawn) == [certificate_key_hash(new)]
+    assert list(trust.withdrawn) == [compute_certificate_key_hash(new)]
 
 
 def test_compromised_root_signs_no_succession() -> None:

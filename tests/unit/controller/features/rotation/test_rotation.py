@@ -24,7 +24,7 @@ from souverix.join.listener import PinnedRoots
 from souverix.join.token import read_token_options
 from souverix.node.link.joining import enroll, recover
 from souverix.trust.ca import new_csr
-from souverix.trust.certificates import certificate_key_hash, fingerprint
+from souverix.trust.certificates import compute_certificate_key_hash, fingerprint
 from souverix.trust.files import Credentials, add_roots, write_identity
 from souverix.trust.identity import Kind
 from souverix.trust.keys import SigningKey, new_tls_key, to_pem
@@ -58,7 +58,7 @@ async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 def keys_above(credentials: Credentials) -> list[bytes]:
-    return [certificate_key_hash(each) for each in credentials.ca_chain]
+    return [compute_certificate_key_hash(each) for each in credentials.ca_chain]
 
 
 async def until_refused(person: Operator, at: str) -> None:

@@ -22,7 +22,7 @@ from souverix.node.join import _is_ca_rotated_out
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.trust.ca import new_csr
-from souverix.trust.certificates import certificate_key_hash, fingerprint
+from souverix.trust.certificates import compute_certificate_key_hash, fingerprint
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials, TrustFiles
@@ -70,7 +70,9 @@ async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Tree) 
         connect = sync_pb2_grpc.SyncServiceStub(channel).Connect
         earlier = connect()
         await until(
-            lambda: fingerprint(leaf) in [c.fingerprint for c in authenticator.active_clients()],
+            lambda: (
+                fingerprint(leaf) in [c.fingerprint for c in authenticator.get_active_clients()]
+            ),
             "the thief's session",
         )
         await to_thread(tree.operator.start, ZONE, compromise_time=since)
@@ -146,7 +148,7 @@ async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(
     assert authenticator is not None
     bundle = authenticator.trust_bundle()
     assert bundle is not None
-    assert certificate_key_hash(old.ca_chain[0]) in bundle.withdrawn_keys
+    assert compute_certificate_key_hash(old.ca_chain[0]) in bundle.withdrawn_keys
     files = TrustFiles.in_directory(tree.federation.certificates.leaf(ZONE, Kind.NODE, "away"))
     certificate = AgentCertificate(files, EventLog("away"))
     certificate.replace(await recovered(tree, old, agent_key))

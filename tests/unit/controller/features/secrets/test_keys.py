@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet.secret_keys import (
     count_exclusions,
-    current_secret_key,
+    get_current_secret_key,
     published_key,
     wrapped_key,
 )
@@ -48,7 +48,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
         await tree.start()
-        await until(lambda: tree["global"].state.authority.path_of("zone"), "the zone at the root")
+        await until(lambda: tree["global"].state.authority.get_path("zone"), "the zone at the root")
         yield tree
 
 
@@ -57,7 +57,7 @@ async def key_of(place: Controller, domain: str) -> secret_pb2.SecretKey:
         secret_pb2.RequestSecretKeyRequest(domain=domain), metadata=PRINCIPAL
     )
     key: secret_pb2.SecretKey = await until(
-        lambda: current_secret_key(place.state, domain), f"the key of {domain}"
+        lambda: get_current_secret_key(place.state, domain), f"the key of {domain}"
     )
     return key
 

@@ -108,7 +108,7 @@ async def test_region_forwards_a_payload_only_to_its_owners(tmp_path: Path) -> N
         await until(lambda: len(top.replica.state.authority.records) == 4, "the domains")
         await upload(top, THEIRS)
         await declare(tree[OURS], ALICE, OURS)
-        await until(lambda: region.replica.state.subjects_of(OURS, "artifacts"), "the artifact")
+        await until(lambda: region.replica.state.iter_subjects(OURS, "artifacts"), "the artifact")
         assert await gets(region, THEIRS, "controller")
         assert not await gets(region, OURS, "controller")
 

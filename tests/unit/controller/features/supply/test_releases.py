@@ -243,7 +243,7 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(
         await add_node(zone, "za", "za")
         await policy(zone, "za")
         await create(zone, "za/app", release(A))
-        subject = next(zone.state.subjects_of("za", "releases"))
+        subject = next(zone.state.iter_subjects("za", "releases"))
         for key, body in (
             (Key("za", f"artifacts/{other_id}", EXISTENCE), facts_pb2.Existence(exists=True)),
             (Key("za", f"artifacts/{other_id}", ARTIFACT), release(B)),

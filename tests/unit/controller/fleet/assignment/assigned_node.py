@@ -15,7 +15,7 @@ from controller.fleet.assignment.rules import choose_revision, id_or_empty
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_step
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
@@ -165,7 +165,7 @@ class Site:
                 name=name, version=each.target_version, health=health, version_was_declared=declared
             )
             if each.HasField("configuration"):
-                state.config_hash = configuration_hash(each.configuration)
+                state.config_hash = compute_configuration_hash(each.configuration)
                 state.configuration_was_declared = declared
             if fell_back:
                 attempt = self.sent().terms.attempt

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.assignment.membership import assignment_after_reparenting
+from controller.fleet.assignment.membership import get_assignment_after_reparenting
 from federation.events.aspects import NODE_ASSIGNMENT
 from souverix.internal.v1 import assignment_pb2
 from tests.unit.controller.fleet.assignment.assigned_node import (
@@ -107,7 +107,7 @@ def test_reparenting_keeps_the_zones_pins_and_adds_the_new_parents_policies() ->
     site = with_zone_policies()
     site.root.declare("a2", "b")
     pins = site.node.record.pins
-    record = assignment_after_reparenting(site.root.state, NODE, "a", "a2")
+    record = get_assignment_after_reparenting(site.root.state, NODE, "a", "a2")
     assert record is not None
     assert record.pins == {
         name_of("base"): pins[name_of("base")],

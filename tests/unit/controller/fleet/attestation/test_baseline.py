@@ -12,7 +12,7 @@ from controller.fleet.attestation.baseline import (
     Update,
     accept_installed_updates,
     add_planned_update,
-    configuration_value,
+    compute_configuration_value,
 )
 from controller.fleet.attestation.policy import accept_measurements, appraise
 from controller.fleet.attestation.statement import Measurements, format_digest
@@ -40,7 +40,7 @@ class Host(NamedTuple):
         configs = ({"db": self.db} if self.db else {}) | {"gateway": value(self.config)}
         registers = {
             "agent.program": value(self.program),
-            "configuration": configuration_value(configs),
+            "configuration": compute_configuration_value(configs),
             "files": format_digest(extend_register(bytes.fromhex(d[7:]) for _, d in files)),
         }
         parts = {"files": files, "configuration": [*configs.items()]}

@@ -16,8 +16,8 @@ from controller.fleet.attestation.record import (
     MAX_PARTS_SHOWN,
     build_next_record,
     build_quarantine_request,
-    integrity_at,
-    recorded_integrity,
+    evaluate_integrity,
+    get_recorded_integrity,
     verified_ms,
 )
 from controller.fleet.attestation.statement import Measurements
@@ -60,7 +60,7 @@ def verified(now_ms: int = NOW_MS) -> attestation_pb2.NodeAttestation:
 
 def test_success_is_recorded_initially_and_after_half_its_validity() -> None:
     entry = verified()
-    assert recorded_integrity(entry) is Integrity.VERIFIED
+    assert get_recorded_integrity(entry) is Integrity.VERIFIED
     assert entry.reason == "AS_EXPECTED"
     assert entry.expire_time.ToMilliseconds() == NOW_MS + MAX_AGE_MS
     half_ms = NOW_MS + MAX_AGE_MS // 2
@@ -83,7 +83,7 @@ def test_recorded_time_never_leads_and_lags_by_at_most_half_the_validity() -> No
         entry = made if made is not None else entry
         recorded_ms = entry.last_verified_time.ToMilliseconds()
         assert 0 <= truth_ms - recorded_ms < MAX_AGE_MS / 2
-        assert integrity_at(entry, now_ms) is Integrity.VERIFIED
+        assert evaluate_integrity(entry, now_ms) is Integrity.VERIFIED
 
 
 def test_shortened_validity_is_recorded_immediately() -> None:
@@ -97,9 +97,9 @@ def test_shortened_validity_is_recorded_immediately() -> None:
 def test_verification_expires_even_if_the_expiry_is_not_recorded() -> None:
     entry = verified()
     end_ms = NOW_MS + MAX_AGE_MS
-    assert integrity_at(entry, end_ms - 1) is Integrity.VERIFIED
+    assert evaluate_integrity(entry, end_ms - 1) is Integrity.VERIFIED
     assert verified_ms(entry, end_ms - 1) == NOW_MS
-    assert integrity_at(entry, end_ms) is Integrity.EXPIRED
+    assert evaluate_integrity(entry, end_ms) is Integrity.EXPIRED
     assert verified_ms(entry, end_ms) is None
     assert record(entry, AttestationVerdict(AttestationEvidence.AGED), end_ms - 1) is None
     aged = record(entry, AttestationVerdict(AttestationEvidence.AGED), end_ms)

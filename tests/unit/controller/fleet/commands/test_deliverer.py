@@ -233,7 +233,7 @@ def test_at_least_once_and_newer_commands_are_sent_after_log_rollback() -> None:
     core = deliverer(rewound_ms=NOW_MS)
     core.step(opened("n1", "zone"), NOW_MS)
     assert len(sent(core.step(seen(command()), NOW_MS))) == 1
-    newer = replace(command(Semantics.AT_MOST_ONCE, "c2"), stamp_ms=NOW_MS)
+    newer = replace(command(Semantics.AT_MOST_ONCE, "c2"), timestamp_ms=NOW_MS)
     assert len(sent(core.step(seen(newer), NOW_MS))) == 1
 
 
@@ -408,7 +408,7 @@ def test_delivery_is_neither_ended_nor_resent_while_its_outcome_may_be_recovered
     ignorant = Ticking(TOKEN, NOW_MS, lambda: 0.0, has_recovered=False)
     ignorant.step(opened("n1", "zone"), NOW_MS)
     assert ignorant.step(seen(command()), NOW_MS) == []
-    fresh = replace(command(command_id="c2"), stamp_ms=NOW_MS)
+    fresh = replace(command(command_id="c2"), timestamp_ms=NOW_MS)
     assert sent(ignorant.step(seen(fresh), NOW_MS)) == [("n1", "c2", 1)]
     assert states(ignorant.tick(EXPIRE_MS)) == []
     assert states(deliverer().step(seen(command()), EXPIRE_MS)) == [("n1", S.EXPIRED, "NOT_SENT")]

@@ -6,7 +6,11 @@ import pytest
 
 from controller.fleet.commands.delivery import Delivery, DeliveryState, DeliveryTarget
 from controller.fleet.commands.issuing import build_command_facts
-from controller.fleet.commands.messages import build_command_view, delivery_key, delivery_to_message
+from controller.fleet.commands.messages import (
+    build_command_view,
+    delivery_to_message,
+    get_delivery_key,
+)
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
@@ -97,6 +101,6 @@ def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:
 def test_unknown_delivery_state_counts_as_pending(root: MemoryController, state: int) -> None:
     issue(root, **{ROOT: ("n0",)})
     delivery = command_pb2.Delivery(command_id="c1", node="n0", state=state)  # type: ignore[arg-type]
-    key = delivery_key(DeliveryTarget(ROOT, "c1", "n0"))
+    key = get_delivery_key(DeliveryTarget(ROOT, "c1", "n0"))
     root.submit(lambda p: p.write(*key, delivery, principal="controller:a"))
     assert (seen(root).deliveries.pending, seen(root).done) == (1, False)

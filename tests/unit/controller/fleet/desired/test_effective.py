@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.desired.effective import EffectiveState, effective_state, policy_to_follow
+from controller.fleet.desired.effective import EffectiveState, effective_state, get_policy_to_follow
 from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
@@ -141,18 +141,18 @@ def test_names_break_priority_ties_regardless_of_write_order(
     put_policy(tree, "edge-a1", "zz", components=app("v3"))
     state = effective(tree)
     assert app_of(state.desired).target_version == "v3"
-    assert policy_to_follow(state) == state.policies[-1]
+    assert get_policy_to_follow(state) == state.policies[-1]
 
 
 def test_policy_with_only_limits_is_not_the_desired_policy(tree: MemoryController) -> None:
     limit = policy_pb2.ValueLimit(value="gateway.calls", max=100)
     put_policy(tree, "edge-a1", "limits", version="v1", value_limits=[limit])
-    assert policy_to_follow(effective(tree)) is None
+    assert get_policy_to_follow(effective(tree)) is None
     put_policy(tree, ROOT, "base", components=app("v1"))
     put_policy(tree, "edge-a1", "strict", drift_rules=drift_pb2.DriftRules())
     state = effective(tree)
     assert [at.policy for at in state.policies] == ["base", "limits", "strict"]
-    assert policy_to_follow(state) == state.policies[0]
+    assert get_policy_to_follow(state) == state.policies[0]
 
 
 def test_priority_takes_precedence_over_name(tree: MemoryController) -> None:
@@ -171,7 +171,7 @@ def test_priority_and_name_also_order_enforced_policies(tree: MemoryController) 
     put_policy(tree, ROOT, "d", components=app("v4"), priority=9)
     state = effective(tree)
     assert app_of(state.desired).target_version == "v2"
-    assert policy_to_follow(state) == state.policies[0]
+    assert get_policy_to_follow(state) == state.policies[0]
 
 
 def agent(version: str = "", **configuration: str) -> dict[str, node_pb2.ComponentSpec]:

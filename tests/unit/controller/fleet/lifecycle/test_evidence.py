@@ -14,9 +14,9 @@ from controller.fleet.lifecycle.evidence import (
     CURRENT_REPORT_MODES,
     Automation,
     LifecycleEvidence,
+    find_pending_transition,
     immediate_transitions,
     is_stable,
-    pending_transition,
     will_report_become_current,
 )
 from controller.fleet.lifecycle.stages import (
@@ -42,7 +42,7 @@ def at_once(facts: LifecycleEvidence, **automation: Any) -> list[LifecycleTrigge
 
 
 def lean(facts: LifecycleEvidence, **automation: Any) -> LifecycleTrigger | None:
-    towards = pending_transition(facts, Automation(**automation))
+    towards = find_pending_transition(facts, Automation(**automation))
     return towards.transition if towards is not None else None
 
 
@@ -87,7 +87,7 @@ def test_reasons_describe_the_evidence() -> None:
     enroll, activate = immediate_transitions(known(LifecycleStage.PROVISIONING), Automation())
     assert enroll.reason == "agent admitted: LIVE, first_contact"
     assert activate.reason == "agent reported health OK, app 1.2.3"
-    towards = pending_transition(
+    towards = find_pending_transition(
         known(LifecycleStage.ACTIVE, health=FAILED), Automation(degrade_after_s=5)
     )
     assert towards is not None

@@ -167,7 +167,7 @@ def test_other_fields_apply_immediately_and_do_not_restart_an_aborted_rollout(ow
     history = owner.history
     assert owner.ids("current", "target") == [aborted, stable]
     assert history.strategy.max_unavailable == 7
-    spec = history.effective_spec(history.revisions[1])
+    spec = history.get_effective_spec(history.revisions[1])
     assert (app_of(spec).target_version, spec.constraints.min_battery_pct) == ("1", 9)
 
 

@@ -17,7 +17,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import KEY_GRANT, REVOCATION
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.state.timestamp_caps import build_cap, cap_key
-from federation.writes.pending_records import pending_timestamp_caps
+from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant
 from souverix.v1 import revocation_pb2
@@ -192,7 +192,7 @@ def test_future_dated_revocation_does_not_affect_later_certificates() -> None:
     assert index.find((), ROOT, "node:n1", in_an_hour_s) is not None
 
     def admit(proposal: Proposal) -> None:
-        for key, record in pending_timestamp_caps(root.state, ROOT, true_ms):
+        for key, record in find_pending_timestamp_caps(root.state, ROOT, true_ms):
             proposal.write(*key, record, principal="controller:test")
 
     root.submit(admit)

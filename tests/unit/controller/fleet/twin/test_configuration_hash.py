@@ -7,7 +7,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.configuration_drift import (
     MAX_CACHED_BYTES,
-    configuration_hash,
+    compute_configuration_hash,
 )
 from federation.errors import InvalidWrite
 from souverix.trust.canonical_json import MAX_DEPTH
@@ -34,7 +34,7 @@ def struct(document: dict[str, object]) -> Struct:
 def test_document_is_hashed_in_canonical_form(document: dict[str, object], spelled: str) -> None:
     expected = "sha256:" + hashlib.sha256(spelled.encode()).hexdigest()
 
-    assert configuration_hash(struct(document)) == expected
+    assert compute_configuration_hash(struct(document)) == expected
 
 
 def test_document_without_a_json_representation_is_rejected() -> None:
@@ -45,7 +45,7 @@ def test_document_without_a_json_representation_is_rejected() -> None:
     empty.fields["a"].SetInParent()
     for made in (struct(endless), struct({"a": float("nan")}), empty):
         with pytest.raises(InvalidWrite):
-            configuration_hash(made)
+            compute_configuration_hash(made)
 
 
 def test_large_and_repeated_documents_hash_consistently() -> None:
@@ -53,4 +53,7 @@ def test_large_and_repeated_documents_hash_consistently() -> None:
         made = struct({"a": "x" * size})
         spelled = '{"a":"' + "x" * size + '"}'
         expected = "sha256:" + hashlib.sha256(spelled.encode()).hexdigest()
-        assert [configuration_hash(made), configuration_hash(made)] == [expected, expected]
+        assert [compute_configuration_hash(made), compute_configuration_hash(made)] == [
+            expected,
+            expected,
+        ]

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.configuration_drift import configuration_hash
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.twin.drift import MAX_DETAILS
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -344,7 +344,7 @@ def test_components_differ_in_version_and_configuration(tree: MemoryController) 
     assert [(e.component, e.field) for e in found.config_drift.details] == [("agent", "log")]
     assert (found.policy_drift.violations, found.policy_drift.compliance_score) == (2, 0)
 
-    digest = configuration_hash(agent("", log="debug")["agent"].configuration)
+    digest = compute_configuration_hash(agent("", log="debug")["agent"].configuration)
     there = node_pb2.ComponentState(name="agent", version="v1.5", config_hash=digest)
     report(tree, components=[there])
     assert drift(tree).state == IN_SPEC

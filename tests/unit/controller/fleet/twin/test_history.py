@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.fleet.twin.history import Histories
 from federation.events.aspects import LIFECYCLE
-from federation.writes.pending_records import pending_timestamp_caps
+from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.proposal import Proposal
 from souverix.v1 import lifecycle_pb2
 from tests.federation_fixture import ROOT, root_controller
@@ -23,7 +23,7 @@ def test_future_dated_transition_is_ordered_correctly() -> None:
         histories.record_commit(root.last_applied)
 
     def admit(proposal: Proposal) -> None:
-        for key, record in pending_timestamp_caps(root.state, ROOT, root.now_ms):
+        for key, record in find_pending_timestamp_caps(root.state, ROOT, root.now_ms):
             proposal.write(*key, record, principal="controller:test")
 
     enter("first")

@@ -10,7 +10,7 @@ from controller.fleet.connectivity.peer_links import InSyncPeriod, known_until_s
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.twin.freshness import PROPAGATION_DELAY_S, Freshness, LiveView
-from controller.fleet.twin.hops import Hop, hops_between, link_key, recorded_down_since_ms
+from controller.fleet.twin.hops import Hop, get_link_key, get_recorded_down_since_ms, hops_between
 from souverix.internal.v1 import facts_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
@@ -76,7 +76,9 @@ def record(
     link = facts_pb2.PeerLink(state=state)  # type: ignore[arg-type]
     link.last_heard_time.FromMilliseconds(heard_ms)
     link.time.FromMilliseconds(decided_ms)
-    writer.submit(lambda p: p.write(*link_key(hop), link, principal=f"controller:{writer.name}"))
+    writer.submit(
+        lambda p: p.write(*get_link_key(hop), link, principal=f"controller:{writer.name}")
+    )
 
 
 def freshness(controller: MemoryController, seen: Seen | None) -> Freshness:
@@ -178,7 +180,7 @@ def test_clock_skew_never_makes_data_fresher_than_its_arrival(three: Three, ahea
     decided_ms = three.region.now_ms
     record(three.region, TO_ZONE, DOWN, heard_ms=decided_ms - MINUTE_MS, decided_ms=decided_ms)
     three.top.receive_from(three.region)
-    since_ms = recorded_down_since_ms(three.top.state, TO_ZONE)
+    since_ms = get_recorded_down_since_ms(three.top.state, TO_ZONE)
     assert since_ms is not None
     assert since_ms <= arrived_ms
     if ahead_ms > 0:
@@ -188,7 +190,7 @@ def test_clock_skew_never_makes_data_fresher_than_its_arrival(three: Three, ahea
 def test_only_a_link_endpoint_is_trusted_to_report_its_state(three: Three) -> None:
     now_ms = three.zone.now_ms
     record(three.zone, TO_ZONE, DOWN, heard_ms=now_ms, decided_ms=now_ms)
-    assert recorded_down_since_ms(three.zone.state, TO_ZONE) is None
+    assert get_recorded_down_since_ms(three.zone.state, TO_ZONE) is None
 
 
 def test_freshness_is_never_in_the_future_after_a_clock_jump(
@@ -276,7 +278,7 @@ def test_replica_disconnected_from_its_log_reports_no_domain_as_current(
         region.state, "region-a", region.now_ms, log_age_ms=MINUTE_MS, is_log_stale=True
     )
     assert old.as_of_ms("region-a") == old.known_ms == cut_ms
-    assert old.oldest_as_of(["region-a"]).ToMilliseconds() == cut_ms  # type: ignore[union-attr]
+    assert old.find_oldest_as_of_time(["region-a"]).ToMilliseconds() == cut_ms  # type: ignore[union-attr]
     assert old.unreachable_domains(["region-a", "edge-a1"]) == {
         "region-a": cut_ms,
         "edge-a1": cut_ms,

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from controller.fleet.state_view import find_node_placement, timestamp
-from controller.fleet.twin.connectivity import explain_unknown, reported_until_ms
+from controller.fleet.twin.connectivity import explain_unknown, get_reported_until_ms
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.node import compose_node, find_node, node_etag
+from controller.fleet.twin.node import compose_node, compute_node_etag, find_node
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
@@ -91,21 +91,21 @@ def test_report_is_current_as_of_the_last_contact(mode: Any, seen_ms: int, until
     # The uptime goes on only up to a contact that is known.
     assert node.actual_state.runtime.uptime.ToMilliseconds() == 100_000 + min(until_ms, 10_000)
     freshness = Freshness(root.state, "global", START_MS + 60_000)
-    assert reported_until_ms(node, START_MS, freshness) == START_MS + until_ms
+    assert get_reported_until_ms(node, START_MS, freshness) == START_MS + until_ms
 
 
 def test_etag_changes_with_client_writes_but_not_node_reports() -> None:
     root = root_controller()
     create(root, "global")
-    first = node_etag(root.state, "global", NODE)
+    first = compute_node_etag(root.state, "global", NODE)
 
     report = node_pb2.ActualState(components=running_app("v1"))
     root.submit(lambda p: p.write("global", NODE, ACTUAL_STATE, report, principal="node:n1"))
-    assert node_etag(root.state, "global", NODE) == first
+    assert compute_node_etag(root.state, "global", NODE) == first
 
     spec = node_pb2.NodeSpec(region="south")
     root.submit(lambda p: p.write("global", NODE, NODE_SPEC, spec, principal="user:a"))
-    assert node_etag(root.state, "global", NODE) != first
+    assert compute_node_etag(root.state, "global", NODE) != first
 
 
 def test_proposal_overlay_reads_like_committed_records() -> None:

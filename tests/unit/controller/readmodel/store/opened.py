@@ -77,7 +77,7 @@ class Opened:
         table = self.state.table
         return sum(
             table.mark(domain, subject) is not None
-            for domain, subject in self.state.subjects_in_all_domains("nodes")
+            for domain, subject in self.state.iter_subjects_in_all_domains("nodes")
         )
 
 

@@ -15,7 +15,7 @@ from federation.rules.key_proofs import KeyName, collect_endorsements
 from federation.state.state import FederationState
 from federation.writes.stream_revocation import build_key_grant
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
-from souverix.formats.bundle.layout import header, signed_form
+from souverix.formats.bundle.layout import encode_for_signing, header
 from souverix.internal.v1 import bundle_pb2
 from souverix.internal.v1.facts_pb2 import KeyEndorsement
 from souverix.trust.keys import Ed25519Verifier
@@ -62,7 +62,7 @@ async def rejection(
         key_endorsements=proof,
     ).SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=manifest, key_id=key.key_id, signature=key.sign(signed_form(manifest))
+        manifest=manifest, key_id=key.key_id, signature=key.sign(encode_for_signing(manifest))
     ).SerializeToString()
     try:
         await open_bundle(io.BytesIO(header(len(signed)) + signed), importer.state, None)

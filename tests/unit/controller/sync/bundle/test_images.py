@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.supply.platforms import required_payloads
+from controller.fleet.supply.platforms import get_required_payloads
 from controller.sync.bundle.payloads import select_payloads
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
@@ -71,8 +71,8 @@ async def publish(tree: Tree, version: str, domain: str = "global") -> artifact_
 
 
 async def arrived(place: Controller, domain: str, collection: str, name: str) -> None:
-    subjects_of = place.replica.state.subjects_of
-    await until(lambda: f"{collection}/{name}" in subjects_of(domain, collection), name)
+    iter_subjects = place.replica.state.iter_subjects
+    await until(lambda: f"{collection}/{name}" in iter_subjects(domain, collection), name)
 
 
 async def add_node(tree: Tree, name: str, machine: str, version: str = "") -> None:
@@ -107,7 +107,7 @@ async def carry(
 
 
 def payloads(*contents: release_pb2.PlatformContent) -> set[str]:
-    return {digest for content in contents for digest in required_payloads(content)}
+    return {digest for content in contents for digest in get_required_payloads(content)}
 
 
 async def test_bundle_contains_the_node_platform_and_later_only_the_changed_layer(
@@ -123,7 +123,7 @@ async def test_bundle_contains_the_node_platform_and_later_only_the_changed_laye
     await carry(tree, OURS, "region")
     await roll_out(tree["region"], "region", "2")
     carried, summary = await carry(tree, "region", OURS)
-    *documents, _, changed = required_payloads(second.platforms[1])
+    *documents, _, changed = get_required_payloads(second.platforms[1])
     assert carried == {*documents, changed}
     assert [each.release for each in summary.images] == ["web 2"]
 

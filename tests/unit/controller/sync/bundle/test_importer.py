@@ -125,7 +125,7 @@ async def test_bundle_declares_the_root_chain_and_carries_its_records(gap: Gap) 
     assert await gap.imported(path) == controller_pb2.IMPORT_OUTCOME_APPLIED
     roots = gap.zone.state.keys.roots
     assert list(roots.successions) == gap.chain[:1]
-    assert gap.zone.state.authority.path_of(ZONE) == (ROOT, ZONE)
+    assert gap.zone.state.authority.get_path(ZONE) == (ROOT, ZONE)
 
 
 async def test_future_dated_bundle_does_not_expire_later_bundles(gap: Gap) -> None:
@@ -153,7 +153,7 @@ async def test_exporter_with_an_outdated_chain_is_trusted(gap: Gap) -> None:
         path = await gap.carried(shorter)
         assert await gap.imported(path, check_only=True) == controller_pb2.IMPORT_OUTCOME_VALID
     assert await gap.imported(await gap.carried()) == controller_pb2.IMPORT_OUTCOME_APPLIED
-    assert gap.zone.state.authority.path_of(ZONE) == (ROOT, ZONE)
+    assert gap.zone.state.authority.get_path(ZONE) == (ROOT, ZONE)
 
 
 async def test_newer_root_without_its_chain_is_rejected_with_a_remedy(gap: Gap) -> None:

@@ -20,7 +20,7 @@ from tests.unit.controller.sync.blob_steps import acknowledged, describe, observ
 from tools.lab.waiting import until
 
 
-def path_of(place: Controller, digest: str) -> Path:
+def get_path(place: Controller, digest: str) -> Path:
     name = digest.partition(":")[2]
     return place.config.controller.data_dir / "values" / name[:2] / name
 
@@ -63,7 +63,7 @@ async def test_event_whose_chunk_cannot_be_stored_is_acknowledged_once_space_is_
 ) -> None:
     monkeypatch.setattr(blobs, "RETRY_S", 0.05)
     zone, top = pair["zone"], pair["global"]
-    blocked = path_of(top, sha256_digest(b"blocked"))
+    blocked = get_path(top, sha256_digest(b"blocked"))
     blocked.parent.parent.mkdir(parents=True, exist_ok=True)
     blocked.parent.write_text("a file where the store's directory should be")
     stream = await observe(zone, "n1", b"free")
@@ -92,7 +92,7 @@ async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
     zone, top = pair["zone"], pair["global"]
     other = Following(top.host.blobs.additions)
     stream = await observe(zone, "n1", b"one")
-    await until(path_of(top, sha256_digest(b"one")).exists, "the chunk")
+    await until(get_path(top, sha256_digest(b"one")).exists, "the chunk")
     await zone.create_policy("zone", "later")
     await until(lambda: top.knows("zone", "later"), "what comes later")
     await store_of(top).put(sha256_digest(b"two"), b"two")  # It waits for the earlier write.

@@ -55,7 +55,7 @@ async def release(root: Controller, *versions: str, **spec: Any) -> None:
 async def runs(
     root: Controller, node: str, version: str, domain: str = "global", **fields: Any
 ) -> None:
-    if not any(each == f"nodes/{node}" for each in root.state.subjects_of(domain, "nodes")):
+    if not any(each == f"nodes/{node}" for each in root.state.iter_subjects(domain, "nodes")):
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
     report = node_pb2.ActualState(
         components=[web(version, is_application=True, health="RUNTIME_HEALTH_OK", **fields)],

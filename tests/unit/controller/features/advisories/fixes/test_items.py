@@ -167,7 +167,7 @@ async def test_a_zone_patches_an_inherited_version_unless_it_is_enforced(
 
     commands = FixCommands(root.state, AdmissionPolicy(root.state, 0), home)
 
-    assert shlex.join(commands.command_for(Fix("zone", "web", "2"), ["n1"])) == expected
+    assert shlex.join(commands.suggest_command(Fix("zone", "web", "2"), ["n1"])) == expected
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ async def test_no_zone_patch_replaces_a_later_inherited_version(
 
     commands = FixCommands(root.state, AdmissionPolicy(root.state, 0), "zone")
 
-    assert shlex.join(commands.command_for(Fix("zone", "web", "2"), ["n1"])[:3]) == expected
+    assert shlex.join(commands.suggest_command(Fix("zone", "web", "2"), ["n1"])[:3]) == expected
 
 
 async def test_lowest_newer_verified_and_unaffected_release_is_suggested(root: Controller) -> None:

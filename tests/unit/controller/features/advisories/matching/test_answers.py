@@ -208,7 +208,7 @@ async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_rest
         await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
         await declare(top, "global", "2")
         await zone.start()
-        await until(lambda: len(list(zone.state.subjects_of("global", "artifacts"))) == 2, "both")
+        await until(lambda: len(list(zone.state.iter_subjects("global", "artifacts"))) == 2, "both")
         await until(zone.session_up, "the session")
         await learn(zone, LOG4SHELL)
 

@@ -70,7 +70,7 @@ async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
             await sync_now(zone)
             both = (VULNERABLE, b" " + VULNERABLE)
             stored = [
-                p.host.blobs.owners.uploaded.owning_domains(sha256_digest(d))
+                p.host.blobs.owners.uploaded.find_owning_domains(sha256_digest(d))
                 for p in (top, zone)
                 for d in both
             ]
@@ -140,7 +140,7 @@ async def test_referencing_another_zones_sbom_grants_no_access(tmp_path: Path) -
         tree.add("theirs", "global", master=top.name)
         await top.start()
         await ours.start()
-        await until(lambda: ours.replica.state.authority.path_of("ours"), "the zone")
+        await until(lambda: ours.replica.state.authority.get_path("ours"), "the zone")
         await declare(top, "theirs", "9", sbom=(foreign := await upload(top, VULNERABLE, "theirs")))
         await declare(ours, "ours", "1", sbom=foreign)
         # An SBOM of its own, which is said to consist of the foreign chunks.
