@@ -55,7 +55,7 @@ from souverix.v1 import enrollment_pb2
 @token_options
 @option(
     "--admin NAME",
-    "User who has the fleet-admin role on this controller before role bindings have synced. Required "
+    "Grant this user the fleet-admin role on this controller, without a role binding. Required "
     "to import the first bundle. May be repeated.",
     "admins",
     multiple=True,

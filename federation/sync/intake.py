@@ -48,19 +48,22 @@ class ReplaySlot:
         self._limit = limit
         self._peer = peer
         self._remaining_events = events
-        self._busy_ms = now_ms
+        self._last_active_at_ms = now_ms
 
     def record_events(self, events: int, waiting_bytes: int, now_ms: int) -> None:
         """Deducts received events from the backlog. `waiting_bytes` is the amount received but not yet durable."""
         self._remaining_events -= events
         if waiting_bytes >= MAX_JOINED_BYTES:
-            self._busy_ms = now_ms
+            self._last_active_at_ms = now_ms
         if self._remaining_events <= 0:
             self.release()
 
     def tick(self, waiting_bytes: int, now_ms: int) -> None:
         """Releases the slot if the child is limited by a slow link."""
-        if waiting_bytes < MAX_JOINED_BYTES and now_ms - self._busy_ms >= SLOW_LINK_AFTER_MS:
+        if (
+            waiting_bytes < MAX_JOINED_BYTES
+            and now_ms - self._last_active_at_ms >= SLOW_LINK_AFTER_MS
+        ):
             self.release()
 
     def release(self) -> None:

@@ -97,6 +97,7 @@ def plan_transfer(
         raise unknown_target_error(to_controller)
     if not state.authority.is_within(domain, target_domain):
         raise InvalidWrite(
+            f"cannot transfer authority over {domain}: "
             f"{to_controller} serves {target_domain}, which is neither {domain} nor one of its ancestors; "
             "choose the controller of one of these domains: "
             f"{', '.join(reversed(state.authority.get_path(domain) or ()))}",

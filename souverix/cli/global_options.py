@@ -113,7 +113,7 @@ _GLOBAL_OPTIONS = {
     ),
     "--current": (
         "Fail instead of returning data that may be stale. Data may be stale if the replica cannot "
-        "reach its event log, the queried domain, or a domain whose policies apply. By default, "
+        "reach its event log, the queried domain, or an ancestor of that domain. By default, "
         "stale reads succeed and report the age of the data."
     ),
     "--no-color": "Disable coloured output. Equivalent to setting NO_COLOR.",

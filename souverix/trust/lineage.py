@@ -57,8 +57,8 @@ class Lineage(NamedTuple):
 def get_lineage(certificate: x509.Certificate) -> Lineage:
     """Returns a certificate's lineage. Raises `CertificateRejected` if it is malformed.
 
-    For a non-canonical certificate, its plain hash is added, so that the fingerprint shown by other tools can revoke
-    it.
+    If the certificate is not in canonical form, the result also includes the hash of its original encoding. Users can
+    then revoke the certificate by the fingerprint that other tools show.
     """
     lineage = _parse_lineage(certificate)
     if canonicalize(certificate) == certificate:

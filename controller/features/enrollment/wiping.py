@@ -76,7 +76,8 @@ class WipeHandler(ServicePart):
             ):
                 raise EnrollmentRejected(
                     "WIPE_PROOF_INVALID",
-                    f"the wipe confirmation from {target.principal} has an invalid signature or order ID",
+                    f"the wipe confirmation from {target.principal} has an invalid signature, "
+                    "or does not match the wipe request",
                 )
             # A clone of an old disk may wipe itself, but must not confirm the wipe on the node's behalf.
             check_bound_key(self._state, target.client)

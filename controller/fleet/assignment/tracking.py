@@ -324,7 +324,7 @@ class _StepTracker:
         return True
 
     def _has_effect(self, step: Step) -> bool:
-        """Returns whether a step's revision still makes a difference to one of the step's components."""
+        """Returns whether a step's revision still affects any of the step's components."""
         node, policy = self._node, step.source
         if policy not in node.assignments.staged or not node.is_at_revision(policy, step.revision):
             return False

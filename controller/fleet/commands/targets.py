@@ -112,7 +112,7 @@ def _resolve_domain(
     if domain not in state.authority.records:
         raise NotFound(
             f"domain {domain} not found; create it, or issue the command at an upstream controller if "
-            "it belongs to another subtree",
+            "the domain belongs to another subtree",
             domain=domain,
         )
     if not state.authority.is_within(domain, own_domain):

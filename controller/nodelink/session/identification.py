@@ -248,7 +248,9 @@ class Identification:
         """
         budgets, node = self._link_manager.budgets, self.hello.node
         if wait_s := budgets.upload_wait_s(placement.domain, node):
-            message = f"node {node} has exceeded its budget for handshakes and blobs (agents.budget_kib_per_s)"
+            message = (
+                f"node {node} has exceeded its upload bandwidth limit (agents.budget_kib_per_s)"
+            )
             raise ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, max(1.0, wait_s))
         budgets.charge_upload(placement.domain, node, self.encryption_key.ByteSize())
 

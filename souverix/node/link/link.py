@@ -228,7 +228,7 @@ class Link:
                     LinkTrigger.PROTOCOL_ERROR, "received a frame without a fencing token", now_s
                 )
             if self._fence is not None and is_stale_fence(frame.fence, self._fence):
-                detail = f"fencing token {format_fence(frame.fence)} is lower than {format_fence(self._fence)}"
+                detail = f"stale fencing token {format_fence(frame.fence)} (current: {format_fence(self._fence)})"
                 return self.close_stream(LinkTrigger.STALE_FENCE, detail, now_s)
             if frame.fence != self._fence:
                 effects.append(StoreFence(frame.fence))

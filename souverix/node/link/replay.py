@@ -71,7 +71,7 @@ class Replay:
         return cls(backlog, identity, None, turn)
 
     def next_chunk(self, max_bytes: int) -> nodelink_pb2.ReplayChunk:
-        """Returns the next chunk, with as many reports as fit in `max_bytes`, or a single larger report.
+        """Returns the next chunk, with as many reports as fit in `max_bytes`, but at least one.
 
         The last chunk is signed. A batch for a relay's store is always a single chunk. Raises StateUnavailable.
         """

@@ -117,7 +117,9 @@ class Pins:
 def read_pins(text: bytes) -> Pins:
     """Parses a TOML file of pinned release signers and validates their keys. Raises `ValueError`."""
     if len(text) > MAX_PINS_BYTES:
-        raise ValueError(f"the signer pins exceed the size limit of {MAX_PINS_BYTES} bytes")
+        raise ValueError(
+            f"the list of pinned signers exceeds the size limit of {MAX_PINS_BYTES} bytes"
+        )
     try:
         table = tomllib.loads(text.decode())
     except (ValueError, RecursionError) as error:

@@ -151,7 +151,7 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
 
     async def _flag_unknown_id(self, reply: Any) -> Any:
         if self._feeds.current and (id_ := reply.exemption.spec.vulnerability):
-            # The write has already succeeded, and a corrupt store raises its own attention item.
+            # Ignore lookup errors: the write has succeeded, and store corruption is reported separately.
             with suppress(sqlite3.Error):
                 advisories = await asyncio.to_thread(self._feeds.store.find_by_any_id, [id_])
                 reply.exemption.not_in_feeds = not advisories

@@ -17,7 +17,7 @@ CONFIG_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONFIG_MISMATCH,
     weight=5,
     title="Setting {id} differs from the effective value in {domain}",
-    group_title="{count} controller settings in {domain} differ from their effective values",
+    group_title="{count} controller settings in {domain} are configured but not in effect",
     group_next_step="get attention --kind config-mismatch --domain {domain}",
     has_start_time=False,
     from_log=False,

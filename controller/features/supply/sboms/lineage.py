@@ -87,7 +87,9 @@ class LineageRecorder(Reconciler[str]):
         ):
             return "", []
         lineage = NODE_SBOM.read(state_view, placement.domain, subject) or facts_pb2.NodeSbom()
-        return placement.domain, [sbom for sbom in observed if not _is_newest(lineage, sbom)]
+        return placement.domain, [
+            sbom for sbom in observed if not _matches_latest_entry(lineage, sbom)
+        ]
 
     def _write(self, proposal: Proposal, subject: str, observed: Sequence[SbomObservation]) -> None:
         domain, new_observations = self._find_unrecorded(proposal, subject, observed)
@@ -113,7 +115,7 @@ class LineageRecorder(Reconciler[str]):
         proposal.write(domain, subject, NODE_SBOM, lineage, principal=self.principal)
 
 
-def _is_newest(lineage: facts_pb2.NodeSbom, observed: SbomObservation) -> bool:
+def _matches_latest_entry(lineage: facts_pb2.NodeSbom, observed: SbomObservation) -> bool:
     newest_entries = sbom_history(lineage, observed.component)[:1]
     return [(entry.digest, entry.artifact) for entry in newest_entries] == [
         (observed.digest, observed.artifact)

@@ -185,7 +185,7 @@ _issue_options = combined(
         "--ttl DURATION",
         "Time until the command expires, up to 30d. Default: 5m plus the expected delivery delay "
         "from periodic syncs and scheduled connections. Delays over 25h (1h with --at-most-once) are "
-        "ignored.",
+        "not added to the default.",
         type=parse_duration,
     ),
     option(

@@ -513,7 +513,7 @@ POLICIES = Resource(
     spec_options=(
         option(
             "--gate",
-            "How to handle desired versions that are not verified.",
+            "What to do if a component's desired version has not passed verification.",
             "enforcement",
             type=options.EnumChoice(artifact_pb2.EnforcementMode),
         ),

@@ -305,7 +305,7 @@ def _advance_rotation(
         f"timed out waiting for all principals to catch up with the CA rotation in {request.domain}; "
         "nothing was changed",
         "retry later, use --skip-offline to ignore OFFLINE nodes and relays, or use --force to "
-        "ignore all stragglers",
+        "continue without waiting for any of them",
     )
 
 
