@@ -11,6 +11,7 @@ from tools.benchmarks.report import line, say
 
 #: All benchmarks in the order in which they run: name -> module with `run`.
 BENCHMARKS = {
+    "growth": "tools.benchmarks.growth.parts",
     "zone": "tools.benchmarks.zone",
     "reports": "tools.benchmarks.reports",
     "commands": "tools.benchmarks.commands",

@@ -63,20 +63,30 @@ class BenchmarkFederation(LocalFederation):
 
 @dataclass(slots=True)
 class Deployment(BenchmarkFederation):
-    """The controller of the last plan has a core for itself. Each other one is bound to one of the remaining cores."""
+    """The controller of the `measured` domain has a dedicated core. The others share the remaining cores."""
+
+    measured: str = ""
 
     def start_controller(
         self, domain: str, replica: int = 1, module: str = "controller.main"
     ) -> RunningProcess:
         """Starts one replica on its core."""
         position = self.plans.index(self.plan(domain))
-        is_last = position == len(self.plans) - 1
-        with _on_cores([_OWN_CORE if is_last else _OTHER_CORES[position % len(_OTHER_CORES)]]):
+        shared_core = _OTHER_CORES[position % len(_OTHER_CORES)]
+        with _on_cores([_OWN_CORE if domain == self.measured else shared_core]):
             return LocalFederation.start_controller(self, domain, replica, module)
 
     def controller(self, domain: str, replica: int = 1) -> RunningProcess:
         """Returns the process of a replica."""
         return self.processes[f"{domain}/r{replica}"]
+
+    def count_logged(self, domain: str, message: str) -> int:
+        """Returns how often a domain's first replica has logged a message, including before restarts."""
+        return self.controller(domain).log_path.read_text().count(message)
+
+    def count_lost_leases(self, domain: str) -> int:
+        """Returns how often a domain's first replica has stepped down. A kill does not count."""
+        return self.count_logged(domain, "leadership ended")
 
     @contextmanager
     def stub(self, domain: str, replica: int = 1) -> Iterator[Stub]:
@@ -125,16 +135,26 @@ def settle(
 
 
 @contextmanager
-def deployed(plans: Sequence[DomainPlan]) -> Iterator[Deployment]:
+def deployed(
+    plans: Sequence[DomainPlan], measured: str = "", enrolling: Sequence[str] = ()
+) -> Iterator[Deployment]:
     """Lays out a deployment in a temporary directory. Nothing runs yet. Programs that the block starts keep off the
     core of the measured controller, and may have as many connections as the system allows.
+
+    `measured` defaults to the last plan's domain. The controllers of the `enrolling` domains hold their CA's key.
     """
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     with (
         tempfile.TemporaryDirectory(prefix="souverix-bench-") as path,
         _on_cores(_OTHER_CORES),
-        Deployment(Path(path), plans, setup=Setup.OFFLINE_CA) as deployment,
+        Deployment(
+            Path(path),
+            plans,
+            measured=measured or plans[-1].domain,
+            setup=Setup.OFFLINE_CA,
+            enrolling=enrolling,
+        ) as deployment,
     ):
         for plan in plans:
             deployment.configure(plan.domain, f'agents.enrollment = "{AgentsSection().enrollment}"')

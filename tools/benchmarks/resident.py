@@ -1,4 +1,4 @@
-"""Memory and CPU time of a process."""
+"""Memory, CPU time and disk writes of a process."""
 
 from __future__ import annotations
 
@@ -13,6 +13,13 @@ def resident_mib(pid: int | str = "self") -> int:
     found = re.search(r"^VmRSS:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.M)
     assert found
     return int(found[1]) // 1024
+
+
+def written_bytes(pid: int) -> int:
+    """Returns how many bytes a process has sent to the storage layer, which the kernel counts in whole pages."""
+    found = re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.M)
+    assert found
+    return int(found[1])
 
 
 @dataclass(frozen=True, slots=True)

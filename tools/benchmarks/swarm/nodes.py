@@ -69,7 +69,7 @@ def description(number: int, authority: IssuingCa) -> dict[str, str]:
             certificates=map(certificates.to_der, chain),
             signature=keys.sign_with_tls_key(key, encryption_key_message(node, public_key)),
         ),
-        "State": _state(number),
+        "State": actual_state(number),
         "Inventory": _inventory(number),
     }
     return {
@@ -107,7 +107,8 @@ def _desired_state(which: int) -> node_pb2.DesiredState:
     return node_pb2.DesiredState(components={"gateway": desired})
 
 
-def _state(number: int) -> node_pb2.ActualState:
+def actual_state(number: int) -> node_pb2.ActualState:
+    """Returns the state that a node reports, without measurements."""
     desired = _desired_state(number % DECLARATIONS).components["gateway"]
     chance = random.Random(number)
     config_hash = compute_configuration_hash(desired.configuration)

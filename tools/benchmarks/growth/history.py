@@ -1,0 +1,87 @@
+"""The idle CPU usage of a controller after many completed rollouts, relative to its usage before them.
+
+One controller is the master-of-record of all domains. Each rollout belongs to a separate policy that stays in effect,
+and changes the configuration of two real agents. The other nodes are registered but never connect.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+
+from souverix.client import Client
+from souverix.v1 import domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from tools.benchmarks.client import BATCH_ITEMS, check_batches
+from tools.benchmarks.deployment import deployed, used_cores
+from tools.benchmarks.growth.common import REST_S, TIMEOUT_S, Figures, count_indexed_nodes
+from tools.benchmarks.reports import PLANS, ROOT
+from tools.benchmarks.rollout_levels import IN_MEMORY
+from tools.lab.waiting import wait_until
+
+AGENTS = (f"{ROOT}-n1", f"{ROOT}-n2")
+TAG = "connected"
+
+
+def measure(
+    rollouts: int = 100, domains: int = 11, nodes: int = 1_000, duration_s: float = 20.0
+) -> Figures:
+    """Measures the idle controller for `duration_s` before and after the rollouts."""
+    with deployed(PLANS[:1]) as deployment, deployment.client(ROOT) as client:
+        deployment.start_all()
+        _register_fleet(client, domains, nodes)
+        deployment.create_nodes(ROOT, AGENTS, node_pb2.NodeSpec(kind="NODE_KIND_EDGE", tags=[TAG]))
+        deployment.start_simulated_agents(ROOT, len(AGENTS), 1, *IN_MEMORY)
+        wait_until(
+            lambda: (
+                count_indexed_nodes(deployment, ROOT, "mode = LIVE AND health = OK") == len(AGENTS)
+            ),
+            "healthy agents",
+        )
+        idle_cores: list[float] = []
+        for count in (0, rollouts):
+            _roll_out(client, (f"release-{number:04}" for number in range(count)))
+            time.sleep(REST_S)
+            idle_cores += used_cores([deployment.controller(ROOT)], duration_s)
+            yield f"rollouts_{count}_idle_cores", idle_cores[-1]
+        yield "history_ratio", idle_cores[1] / idle_cores[0]
+
+
+def _register_fleet(client: Client, domains: int, nodes: int) -> None:
+    names = [ROOT, *(f"site-{number}" for number in range(1, domains))]
+    for name in names[1:]:
+        client.call(domain_pb2.CreateDomainRequest(domain_id=name, spec={"parent": ROOT}))
+    items = [
+        node_pb2.CreateNodeRequest(
+            node_id=f"n{number}",
+            domain=names[number * domains // nodes],
+            spec={"kind": "NODE_KIND_EDGE"},
+        )
+        for number in range(nodes)
+    ]
+    for start in range(0, nodes, BATCH_ITEMS):
+        request = node_pb2.BatchCreateNodesRequest(items=items[start : start + BATCH_ITEMS])
+        check_batches([client.call(request).SerializeToString()])
+
+
+def _roll_out(client: Client, policies: Iterable[str]) -> None:
+    pending = []
+    for policy in policies:
+        spec = policy_pb2.PolicySpec(tags=[TAG], strategy={"soak_time": {"seconds": 0}})
+        spec.components["app"].configuration.update({policy: True})
+        request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy, spec=spec)
+        pending.append(client.call(request).policy.name)
+
+    def have_completed() -> bool:
+        while pending and _has_completed(client, pending[-1]):
+            pending.pop()
+        return not pending
+
+    wait_until(have_completed, "the completion of all rollouts", TIMEOUT_S)
+
+
+def _has_completed(client: Client, name: str) -> bool:
+    rollout = client.call(rollout_pb2.GetRolloutRequest(name=name)).rollout
+    if rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED:
+        raise RuntimeError(f"the rollout of {name} has paused: {rollout.reason}")
+    updated_nodes = sum(wave.succeeded for wave in rollout.waves)
+    return rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED and updated_nodes == len(AGENTS)

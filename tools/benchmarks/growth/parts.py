@@ -1,0 +1,56 @@
+"""Runs the parts of the growth benchmark, and combines their figures in one report."""
+
+from __future__ import annotations
+
+import time
+import traceback
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import grpc
+
+from souverix.client import ApiError
+from tools.benchmarks.growth import commands, disk, history, stalls, storm, width
+from tools.benchmarks.growth.common import Figures
+from tools.benchmarks.report import rounded, say
+
+PARTS: dict[str, Callable[..., Figures]] = {
+    "width": width.measure,
+    "history": history.measure,
+    "commands": commands.measure,
+    "disk": disk.measure,
+    "stalls": stalls.measure,
+    "storm": storm.measure,
+}
+
+#: Every report has these keys. A figure that was not measured is null.
+MAIN_FIGURES = (
+    "idle_wide_cores",
+    "width_ratio",
+    "history_ratio",
+    "command_root_ms",
+    "report_disk_bytes",
+    "stall_lease_share",
+)
+
+
+def run(parts: Iterable[str] = PARTS, **options: Any) -> dict[str, Any]:
+    """Runs the parts with `options`, and returns the report.
+
+    An overloaded controller is a result too. A part that cannot finish keeps the figures that it has measured, and is
+    listed with its error under `failures`.
+    """
+    figures: dict[str, float | None] = dict.fromkeys(MAIN_FIGURES)
+    failures = {}
+    for part in parts:
+        started_s = time.monotonic()
+        try:
+            for name, value in PARTS[part](**options):
+                figures[name] = value if isinstance(value, int) else rounded(value)
+                say(f"{part} [{time.monotonic() - started_s:.0f} s]: {name} = {figures[name]}")
+        except (ApiError, AssertionError, OSError, RuntimeError, grpc.RpcError) as error:
+            traceback.print_exc()
+            failures[part] = f"{type(error).__name__}: {error}"
+    unit = MAIN_FIGURES[0]
+    header = {"benchmark": "growth", "value": figures[unit], "unit": unit, "baseline": {}}
+    return {**header, **figures, "failures": failures}

@@ -1,0 +1,209 @@
+"""A real root and region with simulated zones, which run on an event loop in a background thread."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, TypeVar
+
+import uvloop
+
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
+from tools.benchmarks.deployment import Deployment, deployed
+from tools.benchmarks.growth.common import TIMEOUT_S, count_indexed_nodes, pace
+from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone
+from tools.benchmarks.growth.stall_probe import enable_health_listener
+from tools.benchmarks.report import say
+from tools.benchmarks.reports import PLANS, REGION, ROOT
+from tools.benchmarks.swarm.nodes import actual_state, creation, node_id
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
+
+T = TypeVar("T")
+
+#: The number of zones that register, or connect for the first time, concurrently.
+SETUP_BATCH = 50
+
+NODES_PER_COMMIT = 100
+
+#: At higher report rates, several reports share a commit, as they do in a real zone.
+MAX_COMMITS_PER_S = 50
+
+
+class Region:
+    """Controls the simulated zones. Node `n` belongs to zone `n % len(zones)`. All methods block."""
+
+    def __init__(
+        self, deployment: Deployment, plans: Sequence[DomainPlan], loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self.deployment = deployment
+        self.zones = [SimulatedZone(deployment, plan) for plan in plans]
+        self._loop = loop
+        self._links: list[Future[None]] = []
+        self._nodes = 0
+        self._random = random.Random(1)
+        self._last_reports: dict[SimulatedZone, Fact] = {}
+
+    @property
+    def dials(self) -> int:
+        """The number of connection attempts of all zones so far."""
+        return sum(zone.dials for zone in self.zones)
+
+    def connect(self, zones: Sequence[SimulatedZone]) -> None:
+        """Makes zones dial at once, and waits until they are in sync. Raises `TimeoutError`."""
+        self._links += [asyncio.run_coroutine_threadsafe(zone.run(), self._loop) for zone in zones]
+        self.wait_for(zones, SimulatedZone.is_in_sync, "connect")
+
+    def disconnect(self) -> None:
+        """Closes the connections of all zones without a goodbye."""
+        while self._links:
+            self._links.pop().cancel()
+        self.wait_for(self.zones, lambda zone: not zone.is_in_sync(), "disconnect")
+
+    def wait_for(
+        self,
+        zones: Sequence[SimulatedZone],
+        condition: Callable[[SimulatedZone], bool],
+        action: str,
+    ) -> None:
+        """Waits until all `zones` meet a condition. Raises `TimeoutError`, which names the expected `action`."""
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while late := self._call(lambda: [zone for zone in zones if not condition(zone)]):
+            for link in filter(Future.done, self._links):
+                link.result()
+            if time.monotonic() > deadline_s:
+                raise TimeoutError(
+                    f"{len(late)} of {len(zones)} zones failed to {action}, and the region lost its lease "
+                    f"{self.deployment.count_lost_leases(REGION)} times; last error: {late[0].last_error}"
+                )
+            time.sleep(0.1)
+
+    def grow(self, nodes: int) -> None:
+        """Adds nodes until there are `nodes`, and waits until the root has indexed them."""
+        added, self._nodes = range(self._nodes, nodes), nodes
+        for index, first in enumerate(added[: len(self.zones)]):
+            zone, numbers = self.zones[first % len(self.zones)], added[index :: len(self.zones)]
+            for start in range(0, len(numbers), NODES_PER_COMMIT):
+                batch = numbers[start : start + NODES_PER_COMMIT]
+                self._call(
+                    zone.write,
+                    [fact for number in batch for fact in self._build_node(zone, number)],
+                )
+        for domain in (REGION, ROOT):
+            self._wait_until_indexed(domain)
+
+    def send_reports(self, per_s: int, duration_s: float) -> int:
+        """Writes reports of random nodes at a steady rate, and returns their number."""
+        batch_size = max(1, per_s // MAX_COMMITS_PER_S)
+        commits = round(per_s * duration_s / batch_size)
+        for _ in pace(commits, per_s / batch_size):
+            index = self._random.randrange(len(self.zones))
+            numbers = self._random.sample(range(index, self._nodes, len(self.zones)), batch_size)
+            self.report(self.zones[index], numbers)
+        return commits * batch_size
+
+    def report(self, zone: SimulatedZone, numbers: Sequence[int]) -> None:
+        """Writes one report with new measurements for each of the given nodes of a zone."""
+        reports = [self._build_report(number) for number in numbers]
+        self._call(zone.write, reports)
+        self._last_reports[zone] = reports[-1]
+
+    def wait_for_reports(self) -> None:
+        """Waits until the root shows every zone's last report, which implies that it has the earlier reports."""
+        with self.deployment.client(ROOT) as root:
+
+            def have_arrived() -> bool:
+                for zone, (node, _, report) in list(self._last_reports.items()):
+                    shown = root.call(node_pb2.GetNodeRequest(name=f"nodes/{node}")).node
+                    if shown.actual_state.report_time != report.report_time:
+                        return False
+                    del self._last_reports[zone]
+                return True
+
+            wait_until(have_arrived, "all reports at the root", TIMEOUT_S)
+
+    def _wait_until_indexed(self, domain: str) -> None:
+        wait_until(
+            lambda: count_indexed_nodes(self.deployment, domain) == self._nodes,
+            f"all nodes at {domain}",
+            TIMEOUT_S,
+        )
+
+    def _build_node(self, zone: SimulatedZone, number: int) -> Iterator[Fact]:
+        request, now = creation(number), {"seconds": int(time.time())}
+        node, live = request.node_id, connectivity_pb2.CONNECTIVITY_MODE_LIVE
+        yield node, "placement", facts_pb2.Placement(domain=zone.domain, epoch=1)
+        yield node, "existence", facts_pb2.Existence(exists=True, time=now)
+        yield node, "node_spec", request.spec
+        yield node, "desired_state", request.desired_state
+        yield self._build_report(number)
+        yield node, "lifecycle", lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")
+        yield (
+            node,
+            "link_state",
+            connectivity_pb2.LinkState(mode=live, since=now, last_seen_time=now),
+        )
+
+    def _build_report(self, number: int) -> Fact:
+        state = node_pb2.ActualState.FromString(_serialize_state(number))
+        state.report_time.GetCurrentTime()
+        state.components[0].values["sessions"] = str(self._random.randrange(5000))
+        return node_id(number), "actual_state", state
+
+    def _call(self, function: Callable[..., T], *arguments: Any) -> T:
+        async def call() -> T:
+            return function(*arguments)
+
+        return asyncio.run_coroutine_threadsafe(call(), self._loop).result()
+
+
+@cache
+def _serialize_state(number: int) -> bytes:
+    return actual_state(number).SerializeToString()
+
+
+@contextmanager
+def start_region(zones: int, measured: str = REGION) -> Iterator[Region]:
+    """Runs a region with connected zones that have no nodes yet. The `measured` controller has a dedicated core."""
+    started_s = time.monotonic()
+    plans = [DomainPlan(f"z{number:04}", REGION, replicas=0) for number in range(zones)]
+    with deployed([*PLANS[:2], *plans], measured) as deployment, _run_event_loop() as loop:
+        enable_health_listener(deployment, REGION)
+        for domain in (ROOT, REGION):
+            deployment.start_etcd(domain)
+            deployment.start_controller(domain)
+        region = Region(deployment, plans, loop)
+        deployment.wait_for_authority(REGION)
+        with deployment.client(REGION) as client, ThreadPoolExecutor(SETUP_BATCH) as callers:
+            list(callers.map(client.call, [deployment.registration(plan.domain) for plan in plans]))
+        say(f"registered {zones} zones after {time.monotonic() - started_s:.0f} s")
+        for start in range(0, zones, SETUP_BATCH):
+            region.connect(region.zones[start : start + SETUP_BATCH])
+        pids = {domain: deployment.controller(domain).pid for domain in (ROOT, REGION)}
+        say(
+            f"connected {zones} zones after {time.monotonic() - started_s:.0f} s; process IDs: {pids}"
+        )
+        yield region
+
+
+@contextmanager
+def _run_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
+    loop, stopped = uvloop.new_event_loop(), asyncio.Event()
+
+    def run() -> None:
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:
+            runner.run(stopped.wait())
+
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(run)
+        try:
+            yield loop
+        finally:
+            loop.call_soon_threadsafe(stopped.set)
+            running.result()

@@ -1,0 +1,216 @@
+"""A zone controller reduced to the real state machine and sync session, so that one process can run a thousand.
+
+Each zone has its own keys, mTLS connection and in-memory log. This is the only module of the growth benchmark that
+depends on the sync internals. It mirrors `controller/sync/driver.py` and `controller/sync/dialer.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import time
+from collections.abc import Iterable
+from typing import Any
+
+import grpc
+
+from controller.auth.key_proofs import create_proofs
+from controller.pki.signing import Ed25519Signer
+from controller.sync.dialer import CHANNEL_OPTIONS, STABLE_AFTER_S
+from controller.sync.driver import TICK_S, monotonic_ms, wall_ms
+from federation.events.clock import HybridClock
+from federation.events.codec import ASPECTS, stream_from_message
+from federation.events.identifiers import Identity
+from federation.state.state import FederationState
+from federation.sync.backoff import Backoff
+from federation.sync.effects import Close, Compare, Effect, Ingest, Send
+from federation.sync.link.transport import PeerPath
+from federation.sync.name_claims import receive_on_link
+from federation.sync.outbox import ReadLog
+from federation.sync.pacing import has_only_reports
+from federation.sync.session import SyncSession
+from federation.sync.settings import PeerRole, SyncSessionSettings
+from federation.writes.proposal import Proposal
+from federation.writes.run_verification import RunVerifier
+from souverix.dial.dialer import Dialer, Unreachable
+from souverix.internal.v1 import event_pb2, sync_pb2, sync_pb2_grpc
+from souverix.trust.certificates import fingerprint
+from souverix.trust.channels import ClientTls
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
+from souverix.trust.keys import Ed25519Verifier
+from tools.lab.layout import DomainPlan, LocalLayout
+
+#: A node ID, an aspect name and the aspect's value.
+Fact = tuple[str, str, Any]
+
+
+class SimulatedZone:
+    """The controller of `plan`, which must be registered at its parent. Not thread-safe."""
+
+    def __init__(self, layout: LocalLayout, plan: DomainPlan) -> None:
+        self.domain = plan.domain
+        self.dials = 0
+        self.last_error = ""
+        #: While set, the zone ignores its connection but keeps it open, like a host that has lost power.
+        self.is_silent = False
+        #: The time between the last frame sent and the end of the most recent session.
+        self.closed_after_s: float | None = None
+        self._last_sent_s = 0.0
+        self._identity = Identity(plan.controller, plan.domain, 1)
+        self._signer = Ed25519Signer.load(layout.signing_key(plan.domain))
+        root_key = Ed25519Signer.load(layout.root_key).public_key
+        self._state = FederationState(plan.controller, Ed25519Verifier(), root_key)
+        self._clock = HybridClock(self._state.clock)
+        self._log: list[event_pb2.Commit] = []
+        directory = layout.certificates.leaf(plan.domain, Kind.CONTROLLER, plan.controller)
+        credentials = TrustFiles.in_directory(directory).read()
+        self._tls = ClientTls.from_credentials(
+            credentials, credentials.controller_name(levels_up=1)
+        )
+        self._proofs = tuple(create_proofs([self._signer], fingerprint(credentials.leaf)))
+        self._addresses = layout.addresses(plan.parent)
+        path = PeerPath()
+        self._settings = SyncSessionSettings(
+            controller=plan.controller,
+            replica="r1",
+            domain=plan.domain,
+            incarnation=1,
+            peer_role=PeerRole.PARENT,
+            peers={layout.plan(plan.parent).controller: ""},
+            sync_interval_ms=0,
+            get_peer_path=lambda _: path,
+        )
+        self._session = SyncSession(self._state, self._settings)
+        self._close: Close | None = None
+        self._may_have_frames = asyncio.Event()
+
+    def is_in_sync(self) -> bool:
+        """Returns whether the zone is connected, may write, and has had all its events acknowledged."""
+        return self._session.is_in_sync and self._state.authority.is_master_of_record(
+            self._identity.controller, self.domain
+        )
+
+    def has_policy(self, domain: str, policy: str) -> bool:
+        """Returns whether the zone has applied an ancestor domain's policy."""
+        return f"policies/{policy}" in self._state.iter_subjects(domain, "policies")
+
+    def write(self, facts: Iterable[Fact]) -> None:
+        """Writes facts about the zone's nodes in one commit."""
+        proposal = self._propose()
+        for node, aspect, body in facts:
+            proposal.write(
+                self.domain, f"nodes/{node}", ASPECTS[aspect], body, principal=f"node:{node}"
+            )
+        self._commit(proposal)
+
+    async def run(self) -> None:
+        """Maintains the link to the parent until cancelled, or until the parent drops a silent zone."""
+        attempt = 0
+        async with Dialer(CHANNEL_OPTIONS, environment={}) as dialer:
+            while not self.is_silent:
+                self.dials += 1
+                self._close, started_s = None, time.monotonic()
+                try:
+                    async with await dialer.open(self._addresses, self._tls) as connection:
+                        await self._run_session(connection.channel)
+                except* (
+                    Unreachable,
+                    ConnectionError,
+                    grpc.RpcError,
+                    asyncio.InvalidStateError,
+                ) as errors:
+                    self.last_error = str(errors.exceptions[0])
+                if time.monotonic() - started_s > STABLE_AFTER_S:
+                    attempt = 0
+                await asyncio.sleep(self._retry_delay_ms(attempt) / 1000)
+                attempt += 1
+
+    def _retry_delay_ms(self, attempt: int) -> int:
+        requested_ms = self._close.retry_after_ms if self._close else 0
+        return requested_ms or Backoff().delay_ms(attempt, random.random())
+
+    async def _run_session(self, channel: grpc.aio.Channel) -> None:
+        call = sync_pb2_grpc.SyncServiceStub(channel).Connect(metadata=self._proofs)
+        self._session = SyncSession(self._state, self._settings)
+        self._execute(self._session.on_open(*self._read_clocks()))
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._send(call))
+                tasks.create_task(self._receive(call))
+                tasks.create_task(self._tick())
+        finally:
+            self.closed_after_s = time.monotonic() - self._last_sent_s
+            self._session.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "")
+            call.cancel()
+
+    async def _send(self, call: Any) -> None:
+        while self._close is None:
+            await self._may_have_frames.wait()
+            self._may_have_frames.clear()
+            while (frame := self._session.transport.next_frame(monotonic_ms())) is not None:
+                self._last_sent_s = time.monotonic()
+                await call.write(sync_pb2.ConnectRequest(frame=frame))
+        raise ConnectionError(self._close.message)
+
+    async def _receive(self, call: Any) -> None:
+        async for response in call:
+            if not self.is_silent:
+                self._execute(self._session.on_frame(response.frame, *self._read_clocks()))
+                self._execute(self._session.announce_in_sync(*self._read_clocks()))
+                self._may_have_frames.set()
+        raise ConnectionError("the parent closed the stream")
+
+    async def _tick(self) -> None:
+        # Real zones do not share a clock, so their timers must not fire together.
+        await asyncio.sleep(random.uniform(0, TICK_S))
+        while not self.is_silent:
+            self._execute(self._session.tick(*self._read_clocks()))
+            self._execute(self._session.announce_in_sync(*self._read_clocks()))
+            await asyncio.sleep(TICK_S)
+
+    def _execute(self, effects: Iterable[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, Send):
+                self._session.transport.put(effect.frame, is_backlog=effect.is_backlog)
+                self._may_have_frames.set()
+            elif isinstance(effect, ReadLog):
+                commits = self._log[effect.first_offset :]
+                self._execute(self._session.on_log_read(commits, monotonic_ms()))
+            elif isinstance(effect, Ingest):
+                self._ingest(effect)
+            elif isinstance(effect, Compare):
+                # No log is ever restored, so there are no forks to search for.
+                self._execute(self._session.on_compared(*self._read_clocks()))
+            elif isinstance(effect, Close):
+                self._close = effect
+                self._may_have_frames.set()
+
+    def _ingest(self, effect: Ingest) -> None:
+        proposal, verifier = self._propose(), RunVerifier(self._state)
+        for verified in [verifier.verify_run(run) for run in effect.runs]:
+            receive_on_link(proposal, self._session.scope, verified.run, verified)
+        self._commit(proposal)
+        streams = [stream_from_message(run.stream) for run in effect.runs]
+        self._execute(self._session.on_ingested(streams, effect.size, monotonic_ms()))
+
+    def _propose(self) -> Proposal:
+        return Proposal(self._state, self._identity, self._clock, self._signer, wall_ms())
+
+    def _commit(self, proposal: Proposal) -> None:
+        if proposal.is_empty:
+            return
+        built = proposal.build(os.urandom(16), "r1", 1)
+        applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
+        self._log.append(built.commit)
+        self._execute(
+            self._session.on_commit(
+                monotonic_ms(),
+                tree_changed=applied.authority_changed,
+                only_reports=has_only_reports(applied),
+            )
+        )
+
+    def _read_clocks(self) -> tuple[int, int]:
+        return monotonic_ms(), self._clock.read(wall_ms())
