@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from federation.errors import CorruptStore
 from federation.events.codec import UNKNOWN_ASPECTS, EventDecoder, Write
-from federation.events.identifiers import Origin
+from federation.events.identifiers import Aspect, Origin
 from federation.state.table import Aspects
 from souverix.internal.v1 import snapshot_pb2
 
@@ -55,6 +55,18 @@ def pack_aspects(aspects: Aspects) -> bytes:
     return pack_writes(
         write for siblings in aspects.values() for write in siblings
     ).SerializeToString()
+
+
+def pack_aspects_split(aspects: Aspects, last: Aspect) -> tuple[bytes, bytes]:
+    """Packs a subject in two parts, whose concatenation `unpack_aspects` accepts.
+
+    The second part contains the values of `last`. The first part does not change when their writer replaces them.
+    """
+    others = [write for aspect, siblings in aspects.items() if aspect != last for write in siblings]
+    stored = pack_writes([*others, *aspects.get(last, ())])
+    suffix = snapshot_pb2.StoredWrites(writes=stored.writes[len(others) :]).SerializeToString()
+    del stored.writes[len(others) :]
+    return stored.SerializeToString(), suffix
 
 
 def unpack_aspects(data: bytes, decoder: EventDecoder) -> Aspects:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from controller.fleet.twin.component_views import get_component_version
+from controller.readmodel.store.compression import Compression
 from controller.readmodel.stored_summary import unpack
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2
@@ -151,11 +152,13 @@ def _parse(row: tuple[Any, ...]) -> None:
 def _rows(store: Path, tags: list[tuple[str, str]]) -> Iterator[tuple[Any, ...]]:
     held = sqlite3.connect(f"file:{store}?mode=ro", uri=True)
     try:
+        meta = dict(held.execute("SELECT name, value FROM meta"))
+        decompress = Compression(meta.get("summaries_dictionary", b"")).unpack
         for domain, subject, data in held.execute(
-            "SELECT name, subjects.subject, data FROM summaries JOIN subjects ON subjects.id = summaries.subject"
+            "SELECT name, subjects.subject, data FROM summaries JOIN subjects ON subjects.id = summaries.owner"
             " JOIN domains ON domains.id = subjects.domain"
         ):
-            node, (summary, _) = subject.removeprefix("nodes/"), unpack(domain, data)
+            node, (summary, _) = subject.removeprefix("nodes/"), unpack(domain, decompress(data))
             tags += ((tag, node) for tag in summary.tags)
             version = read_version(get_component_version(summary.release[0]))
             release = version.release if version is not None else (0, 0, 0)

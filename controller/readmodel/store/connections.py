@@ -10,6 +10,8 @@ import errno
 import fcntl
 import os
 import sqlite3
+from collections.abc import Iterable, Sequence
+from itertools import chain, islice
 from pathlib import Path
 
 from controller.eventlog.disk import close_on_error, is_unwritable_error, open_read_only
@@ -49,6 +51,10 @@ BUSY_TIMEOUT_S = 5.0
 #: Size to which the write-ahead log is truncated after a large batch.
 JOURNAL_BYTES = 64 * 1024 * 1024
 
+#: Number of rows per statement. Each statement releases the GIL, and reacquiring it takes milliseconds when the event
+#: loop is busy.
+ROWS_PER_STATEMENT = 500
+
 
 class StoreConnections:
     """The connections to one file, and the lock that excludes other processes."""
@@ -77,6 +83,16 @@ class StoreConnections:
             self._previous_reader = None
         assert self._reader is not None  # noqa: S101
         return self._reader
+
+    def write_rows(self, statement: str, rows: Iterable[Sequence[object]]) -> None:
+        """Executes a multi-row statement in batches. "{rows}" in `statement` stands for the value placeholders."""
+        remaining_rows = iter(rows)
+        while chunk := list(islice(remaining_rows, ROWS_PER_STATEMENT)):
+            row = f"({', '.join('?' * len(chunk[0]))})"
+            self.writer.execute(
+                statement.format(rows=", ".join([row] * len(chunk))),
+                list(chain.from_iterable(chunk)),
+            )
 
     def lock(self) -> None:
         """Acquires the file lock. Raises `StoreInUse` if another process holds it, or `OSError` on an I/O error."""

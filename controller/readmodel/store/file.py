@@ -5,97 +5,39 @@ Only point reads may run on the event loop. Everything else must run on a worker
 There is one row per domain and subject. A batch's changes, its log offset and the replication core's checkpoint are
 written in one transaction, so the file is consistent after a crash. With `synchronous = NORMAL`, a power failure can
 lose the latest batches, but never part of a batch. Lost batches are replayed from the event log.
+
+A report changes only a node's actual state and its summary. Both are stored in ring tables, so that a report does not
+rewrite the page that contains the node's row.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
-
-import zstandard
 
 from controller.eventlog.disk import is_unwritable_error
 from controller.fleet.node_flags import compute_flags
 from controller.fleet.twin.history import Transitions, trim_transitions
+from controller.readmodel.store.compression import ColumnCodec
 from controller.readmodel.store.connections import StoreConnections
-from federation.events.aspects import LINK_STATE
+from controller.readmodel.store.ring_table import RingTable
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.codec import EventDecoder, Write
 from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointDelta
-from federation.storage.stored_writes import pack_aspects, pack_history, unpack_history
-
-#: The zstd level. Gives a good ratio at about 10 µs per row; higher levels are not worth their cost.
-COMPRESSION_LEVEL = 3
-
-#: Size of the zstd dictionary. A larger dictionary gains little and slows down decompression.
-DICTIONARY_BYTES = 32 * 1024
-
-#: Minimum and maximum number of rows for training the dictionary. Fewer samples produce a poor dictionary.
-MIN_SAMPLES = 500
-MAX_SAMPLES = 2_000
-
-#: Rows shorter than this are not worth compressing.
-MIN_BYTES = 64
-
-_PLAIN, _WITHOUT_DICTIONARY, _WITH_DICTIONARY = b"\0", b"\1", b"\2"
-
-
-class Compression:
-    """A zstd codec that prefixes its output with a format byte. Not thread-safe."""
-
-    def __init__(self, dictionary: bytes = b"") -> None:
-        self.dictionary = dictionary
-        zstd_dictionary = zstandard.ZstdCompressionDict(dictionary) if dictionary else None
-        self._kind = _WITH_DICTIONARY if zstd_dictionary else _WITHOUT_DICTIONARY
-        self._compress = zstandard.ZstdCompressor(
-            level=COMPRESSION_LEVEL,
-            dict_data=zstd_dictionary,
-            write_checksum=False,
-            write_dict_id=False,
-        ).compress
-        self._with_dictionary = zstandard.ZstdDecompressor(dict_data=zstd_dictionary).decompress
-        self._without_dictionary = zstandard.ZstdDecompressor().decompress
-
-    def pack(self, data: bytes) -> bytes:
-        """Compresses data, or stores it uncompressed if that is smaller."""
-        if len(data) >= MIN_BYTES:
-            packed = self._compress(data)
-            if len(packed) < len(data):
-                return self._kind + packed
-        return _PLAIN + data
-
-    def unpack(self, packed: bytes) -> bytes:
-        """Returns the original data. Raises `ValueError` if the data was not packed with this dictionary."""
-        kind, data = packed[:1], packed[1:]
-        if kind == _PLAIN:
-            return data
-        if kind == _WITHOUT_DICTIONARY:
-            decompress = self._without_dictionary
-        elif kind == _WITH_DICTIONARY and self.dictionary:
-            decompress = self._with_dictionary
-        else:
-            raise ValueError(f"unsupported compression format {kind!r}")
-        try:
-            return decompress(data)
-        except zstandard.ZstdError as error:
-            raise ValueError(str(error)) from error
-
-
-def train_dictionary(samples: Sequence[bytes]) -> bytes:
-    """Trains a zstd dictionary on sample rows. Returns empty bytes if training fails."""
-    try:
-        zstd_dictionary = zstandard.train_dictionary(DICTIONARY_BYTES, list(samples[:MAX_SAMPLES]))
-    except zstandard.ZstdError:
-        return b""
-    return bytes(zstd_dictionary.as_bytes())
-
+from federation.storage.stored_writes import (
+    pack_aspects,
+    pack_aspects_split,
+    pack_history,
+    unpack_history,
+)
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 5
+SCHEMA_VERSION = 6
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
@@ -115,7 +57,6 @@ CREATE TABLE subjects (
     history BLOB,
     UNIQUE (domain, subject)
 ) STRICT;
-CREATE TABLE summaries (subject INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 """
 
 #: Multi-row statements. "{rows}" is replaced with the value placeholders.
@@ -123,25 +64,15 @@ _PUT_SUBJECTS = """
 INSERT INTO subjects (domain, subject, pinned, mark, link, aspects) VALUES {rows}
 ON CONFLICT (domain, subject) DO UPDATE SET pinned = excluded.pinned, mark = excluded.mark,
     link = excluded.link, aspects = excluded.aspects
+WHERE (pinned, mark, aspects) != (excluded.pinned, excluded.mark, excluded.aspects)
 """
 
 _PUT_HISTORIES = """
 UPDATE subjects SET history = column3 FROM (VALUES {rows}) WHERE domain = column1 AND subject = column2
 """
 
-_DROP_SUMMARIES = """
-DELETE FROM summaries WHERE subject IN
-    (SELECT id FROM (VALUES {rows}) JOIN subjects ON domain = column1 AND subject = column2)
-"""
-
-_PUT_SUMMARIES = """
-INSERT OR REPLACE INTO summaries SELECT id, column3
-FROM (VALUES {rows}) JOIN subjects ON domain = column1 AND subject = column2 WHERE NOT pinned
-"""
-
-#: Number of rows per statement. Each statement releases the GIL, and reacquiring it takes milliseconds when the event
-#: loop is busy.
-ROWS_PER_STATEMENT = 500
+#: The two columns that together contain all aspects of a subject.
+_ASPECT_COLUMNS = "aspects, (SELECT data FROM reports WHERE owner = id)"
 
 
 class Provenance(NamedTuple):
@@ -193,14 +124,42 @@ class IndexRow(NamedTuple):
     aspects: bytes | None
 
 
+class _EncodedSubject(NamedTuple):
+    domain: str
+    subject: str
+    is_pinned: bool
+    flags: int
+    link: bytes | None
+    aspects: bytes
+    #: The actual state, which `aspects` then omits. Empty if there is none, or if the subject is pinned.
+    report: bytes
+
+
+def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubject:
+    has_conflict = any(len(siblings) > 1 for siblings in aspects.values())
+    is_pinned = has_conflict or subject.partition("/")[0] not in EVICTABLE_KINDS
+    if is_pinned:
+        return _EncodedSubject(domain, subject, is_pinned, 0, None, pack_aspects(aspects), b"")
+    link = aspects.get(LINK_STATE)
+    return _EncodedSubject(
+        domain,
+        subject,
+        is_pinned,
+        compute_flags(domain, aspects),
+        link[0].raw if link else None,
+        *pack_aspects_split(aspects, ACTUAL_STATE),
+    )
+
+
 class StoreFile:
     """The store's database file. Only point reads may run on the event loop; other methods need the worker thread."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._connections = StoreConnections(path)
-        self._writer_codec = Compression()
-        self._reader_codec = Compression()
+        self._codec = ColumnCodec("dictionary")
+        self._reports = RingTable("reports", self._connections)
+        self._summaries = RingTable("summaries", self._connections)
         self._domains: dict[str, int] = {}
         self._decoder = EventDecoder()
 
@@ -262,10 +221,10 @@ class StoreFile:
 
         Raises `KeyError` if the subject is not stored, and `sqlite3.Error` or `ValueError` if the file is corrupt.
         """
-        row = self._select_one("aspects, mark", domain, subject)
+        row = self._select_one(f"{_ASPECT_COLUMNS}, mark", domain, subject)
         if row is None:
             raise KeyError(f"{subject} not found in domain {domain}")
-        return self._reader_codec.unpack(row[0]), row[1]
+        return self._join_aspects(row[0], row[1]), row[2]
 
     def load_all(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
         """Returns the serialized aspects of the given subjects. Raises `sqlite3.Error` or `ValueError` on
@@ -273,15 +232,19 @@ class StoreFile:
         """
         placeholders = ", ".join("?" * len(subjects))
         rows = self._connections.reader.execute(
-            f"SELECT subject, aspects FROM subjects WHERE domain = ? AND subject IN ({placeholders})",  # noqa: S608 placeholders only
+            f"SELECT subject, {_ASPECT_COLUMNS} FROM subjects WHERE domain = ? AND subject IN ({placeholders})",  # noqa: S608 placeholders only
             (self._domains.get(domain, -1), *subjects),
         )
-        return {subject: self._reader_codec.unpack(aspects) for subject, aspects in rows}
+        return {subject: self._join_aspects(aspects, report) for subject, aspects, report in rows}
+
+    def _join_aspects(self, aspects: bytes, report: bytes | None) -> bytes:
+        data = self._codec.reader.unpack(aspects)
+        return data if report is None else data + self._reports.codec.reader.unpack(report)
 
     def history(self, domain: str, subject: str) -> bytes | None:
         """Returns a subject's serialized transitions, if any. Raises `sqlite3.Error` or `ValueError` on corruption."""
         row = self._select_one("history", domain, subject)
-        return self._reader_codec.unpack(row[0]) if row is not None and row[0] is not None else None
+        return self._codec.reader.unpack(row[0]) if row is not None and row[0] is not None else None
 
     def _select_one(self, columns: str, domain: str, subject: str) -> Any:
         return self._connections.reader.execute(
@@ -292,7 +255,7 @@ class StoreFile:
     def parts(self) -> dict[str, bytes]:
         """Returns all parts of the checkpoint."""
         rows = self._connections.writer.execute("SELECT name, data FROM parts")
-        return {name: self._writer_codec.unpack(data) for name, data in rows}
+        return {name: self._codec.writer.unpack(data) for name, data in rows}
 
     def index(self, after_id: int, limit: int) -> list[IndexRow]:
         """Returns a page of subjects, in the order in which they were added."""
@@ -308,7 +271,7 @@ class StoreFile:
                 names[domain],
                 subject,
                 mark,
-                self._writer_codec.unpack(aspects) if aspects is not None else None,
+                self._codec.writer.unpack(aspects) if aspects is not None else None,
             )
             for row_id, domain, subject, mark, aspects in rows
         ]
@@ -323,13 +286,23 @@ class StoreFile:
         )
 
     def summaries(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
-        """Returns a page of (row ID, domain, subject, summary) for all subjects. A missing summary is None."""
-        return self._read_page(
-            "SELECT id, domain, subjects.subject, data FROM subjects"
-            " LEFT JOIN summaries ON summaries.subject = id WHERE id > ? ORDER BY id LIMIT ?",
+        """Returns a page of (row ID, domain, subject, summary). A missing or corrupt summary is None."""
+        rows = self._read_page(
+            "SELECT id, domain, subject, (SELECT data FROM summaries WHERE owner = id) FROM subjects"
+            " WHERE id > ? ORDER BY id LIMIT ?",
             after_id,
             limit,
         )
+        return [
+            (row_id, domain, subject, self._unpack_summary(data))
+            for row_id, domain, subject, data in rows
+        ]
+
+    def _unpack_summary(self, data: bytes | None) -> bytes | None:
+        try:
+            return None if data is None else self._summaries.codec.writer.unpack(data)
+        except ValueError:
+            return None
 
     def _read_page(
         self, query: str, after_id: int, limit: int
@@ -346,7 +319,7 @@ class StoreFile:
         ).fetchone()
         if stored_format != (format_id.encode(),):
             connection.execute("BEGIN IMMEDIATE")
-            connection.execute("DELETE FROM summaries")
+            self._summaries.clear()
             self._put_meta(summaries=format_id.encode())
             connection.execute("COMMIT")
 
@@ -356,28 +329,26 @@ class StoreFile:
         """Writes a batch atomically and returns the flags of its subjects. Raises `sqlite3.Error` on failure."""
         self._connections.reopen_for_writing()
         connection = self._connections.writer
-        packed = [pack_aspects(aspects) for _, _, aspects in batch.rows]
+        subjects = [_encode_subject(*row) for row in batch.rows]
         connection.execute("BEGIN IMMEDIATE")
         try:
-            if not self._writer_codec.dictionary and len(packed) >= MIN_SAMPLES:
-                self._train_dictionary(packed[:MAX_SAMPLES])
-            rows = [self._encode_row(*pair) for pair in zip(batch.rows, packed, strict=True)]
-            self._write_rows(_PUT_SUBJECTS, rows)
-            self._write_rows(_DROP_SUMMARIES, (row[:2] for row in rows))
-            summaries = (
-                (self._get_or_add_domain(domain), *rest) for domain, *rest in batch.summaries()
+            self._put_subjects(subjects)
+            self._summaries.put(
+                [
+                    (self._get_or_add_domain(domain), subject, data)
+                    for domain, subject, data in batch.summaries()
+                ]
             )
-            self._write_rows(_PUT_SUMMARIES, summaries)
             histories = (
                 self._merge_history(*history_key, new_writes)
                 for history_key, new_writes in batch.histories.items()
             )
-            self._write_rows(_PUT_HISTORIES, histories)
+            self._connections.write_rows(_PUT_HISTORIES, histories)
             encoded = ((name, encode()) for name, encode in batch.parts.encode.items())
             for name, data in chain(batch.parts.put.items(), encoded):
                 connection.execute(
                     "INSERT OR REPLACE INTO parts VALUES (?, ?)",
-                    (name, self._writer_codec.pack(data)),
+                    (name, self._codec.writer.pack(data)),
                 )
             for name in batch.parts.dropped:
                 connection.execute("DELETE FROM parts WHERE name = ?", (name,))
@@ -391,30 +362,23 @@ class StoreFile:
                 connection.execute("ROLLBACK")
             self._load_metadata()
             raise
-        return {
-            (domain, subject): row[3]
-            for (domain, subject, _), row in zip(batch.rows, rows, strict=True)
-        }
+        return {(row.domain, row.subject): row.flags for row in subjects}
 
-    def _write_rows(self, statement: str, rows: Iterable[Sequence[Any]]) -> None:
-        """Executes a multi-row statement in batches."""
-        remaining_rows = iter(rows)
-        while chunk := list(islice(remaining_rows, ROWS_PER_STATEMENT)):
-            row = f"({', '.join('?' * len(chunk[0]))})"
-            self._connections.writer.execute(
-                statement.format(rows=", ".join([row] * len(chunk))),
-                list(chain.from_iterable(chunk)),
-            )
-
-    def _encode_row(self, subject_row: SubjectRow, data: bytes) -> tuple[Any, ...]:
-        domain, subject, aspects = subject_row
-        has_conflict = any(len(siblings) > 1 for siblings in aspects.values())
-        is_pinned = has_conflict or subject.partition("/")[0] not in EVICTABLE_KINDS
-        flags = 0 if is_pinned else compute_flags(domain, aspects)
-        link = None if is_pinned else aspects.get(LINK_STATE)
-        raw_link = link[0].raw if link else None
-        packed = self._writer_codec.pack(data)
-        return (self._get_or_add_domain(domain), subject, is_pinned, flags, raw_link, packed)
+    def _put_subjects(self, subjects: Sequence[_EncodedSubject]) -> None:
+        """Writes the subjects with their reports, and drops their outdated summaries."""
+        self._codec.train(self._connections.writer, (row.aspects for row in subjects))
+        pack = self._codec.writer.pack
+        rows = {(self._get_or_add_domain(row.domain), row.subject): row for row in subjects}
+        self._connections.write_rows(
+            _PUT_SUBJECTS,
+            (
+                (*key, row.is_pinned, row.flags, row.link, pack(row.aspects))
+                for key, row in rows.items()
+            ),
+        )
+        self._reports.drop(key for key, row in rows.items() if not row.report)
+        self._reports.put([(*key, row.report) for key, row in rows.items() if row.report])
+        self._summaries.drop(rows)
 
     def _merge_history(
         self, domain: str, subject: str, new_writes: Sequence[Write]
@@ -425,19 +389,11 @@ class StoreFile:
         ).fetchone()
         writes: list[Write] = []
         if row is not None and row[0] is not None:
-            writes = unpack_history(self._writer_codec.unpack(row[0]), self._decoder)
+            writes = unpack_history(self._codec.writer.unpack(row[0]), self._decoder)
         return (
             *history_key,
-            self._writer_codec.pack(pack_history(trim_transitions([*writes, *new_writes]))),
+            self._codec.writer.pack(pack_history(trim_transitions([*writes, *new_writes]))),
         )
-
-    def _train_dictionary(self, samples: Sequence[bytes]) -> None:
-        """Trains the compression dictionary, once. From then on, both connections use it."""
-        dictionary = train_dictionary(samples)
-        if dictionary:
-            self._put_meta(dictionary=dictionary)
-            self._writer_codec = Compression(dictionary)
-            self._reader_codec = Compression(dictionary)
 
     def _get_or_add_domain(self, name: str) -> int:
         domain_id = self._domains.get(name)
@@ -471,7 +427,7 @@ class StoreFile:
         connect()
         with closing(self._connections.writer.cursor()) as cursor:
             cursor.execute("BEGIN IMMEDIATE")
-            for statement in _SCHEMA.split(";"):
+            for statement in (_SCHEMA + self._reports.schema + self._summaries.schema).split(";"):
                 cursor.execute(statement)
             cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
             cursor.execute(
@@ -481,12 +437,10 @@ class StoreFile:
         self._load_metadata()
 
     def _load_metadata(self) -> Mapping[str, bytes]:
-        """Reloads the metadata, the domains and the dictionary from the file."""
+        """Reloads the metadata, the domains and the dictionaries from the file."""
         connection = self._connections.writer
         meta = dict(connection.execute("SELECT name, value FROM meta"))
         self._domains = dict(connection.execute("SELECT name, id FROM domains"))
-        dictionary = meta.get("dictionary", b"")
-        if dictionary != self._writer_codec.dictionary:
-            self._writer_codec = Compression(dictionary)
-            self._reader_codec = Compression(dictionary)
+        for codec in (self._codec, self._reports.codec, self._summaries.codec):
+            codec.load(meta)
         return meta

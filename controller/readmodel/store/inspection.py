@@ -9,8 +9,9 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from controller.readmodel.store.compression import Compression
 from controller.readmodel.store.connections import StoreError
-from controller.readmodel.store.file import SCHEMA_VERSION, Compression, Provenance
+from controller.readmodel.store.file import SCHEMA_VERSION, Provenance
 from controller.readmodel.store.store import MERGE_RULES_DIGEST
 from federation.errors import CorruptStore
 from federation.state.state import FederationState

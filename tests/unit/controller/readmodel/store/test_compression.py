@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from controller.readmodel.store.file import Compression, train_dictionary
+from controller.readmodel.store.compression import Compression, train_dictionary
 
 ROWS = [
     f"node {number} of the zone reports version 2.{number % 7} and is healthy, as it was before".encode()

@@ -1,0 +1,99 @@
+"""Stores frequently replaced values in SQLite with little write amplification.
+
+SQLite writes every modified page twice: to the WAL, and later to the database. Nodes report in random order, so an
+update in place costs two whole pages per report. A ring table appends new values instead, so that a batch fills
+consecutive pages. Only a narrow table of pointers, with about 700 subjects per page, is updated in place.
+
+Space is reclaimed from the oldest end, as in a log-structured file system. Values that are still current are appended
+again, and the rest are deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from controller.readmodel.store.compression import ColumnCodec
+from controller.readmodel.store.connections import StoreConnections
+
+#: Entries per current value above which space is reclaimed. With random updates, 6% of the oldest entries are then
+#: still current and must be copied.
+ENTRIES_PER_VALUE = 3
+
+#: Maximum entries reclaimed per appended value, which keeps the work proportional to the batch.
+RECLAIMED_PER_APPEND = 4
+
+_SCHEMA = """
+CREATE TABLE {name}_entries (id INTEGER PRIMARY KEY, owner INTEGER NOT NULL, data BLOB NOT NULL) STRICT;
+CREATE TABLE {name}_pointers (owner INTEGER PRIMARY KEY, entry INTEGER NOT NULL) STRICT;
+CREATE VIEW {name} AS SELECT {name}_pointers.owner, data FROM {name}_pointers JOIN {name}_entries ON id = entry;
+"""
+
+_MEASURE = """
+SELECT (SELECT ifnull(min(id), 0) FROM {name}_entries), (SELECT ifnull(max(id), 0) FROM {name}_entries),
+    (SELECT count(*) FROM {name}_pointers)
+"""
+
+_COPY_CURRENT = """
+INSERT INTO {name}_entries (owner, data)
+SELECT owner, data FROM {name}_entries CROSS JOIN {name}_pointers USING (owner) WHERE id < ? AND entry = id
+"""
+
+_APPEND = """
+INSERT INTO {name}_entries (owner, data)
+SELECT id, column3 FROM (VALUES {{rows}}) JOIN subjects ON domain = column1 AND subject = column2 WHERE NOT pinned
+"""
+
+_UPDATE_POINTERS = """
+INSERT INTO {name}_pointers SELECT owner, id FROM {name}_entries WHERE id > ? ORDER BY id
+ON CONFLICT DO UPDATE SET entry = excluded.entry
+"""
+
+_DROP_POINTERS = """
+DELETE FROM {name}_pointers WHERE owner IN
+    (SELECT id FROM (VALUES {{rows}}) JOIN subjects ON domain = column1 AND subject = column2)
+"""
+
+
+class RingTable:
+    """Holds at most one value for each unpinned row of `subjects`. Call its methods within a transaction.
+
+    Read the current values from the view `name`, whose column `owner` is the subject's row ID, and decompress `data`
+    with `codec`.
+    """
+
+    def __init__(self, name: str, connections: StoreConnections) -> None:
+        self.schema = _SCHEMA.format(name=name)
+        self.codec = ColumnCodec(f"{name}_dictionary")
+        self._name = name
+        self._connections = connections
+
+    def put(self, values: Sequence[tuple[int, str, bytes]]) -> None:
+        """Stores (domain row ID, subject, value) tuples. Unknown and pinned subjects are ignored."""
+        if not values:
+            return
+        self.codec.train(self._connections.writer, (data for _, _, data in values))
+        [(first_id, last_id, value_count)] = self._execute(_MEASURE)
+        excess = last_id - first_id + len(values) - ENTRIES_PER_VALUE * value_count
+        if excess > 0:
+            # Reclaim first, so that the new values reuse the freed pages, which SQLite writes in any case. The last
+            # entry is retained, because an empty table would restart its IDs.
+            end_id = min(first_id + min(excess, RECLAIMED_PER_APPEND * len(values)), last_id)
+            self._execute(_COPY_CURRENT, end_id)
+            self._execute("DELETE FROM {name}_entries WHERE id < ?", end_id)
+        rows = ((domain, subject, self.codec.writer.pack(data)) for domain, subject, data in values)
+        self._connections.write_rows(_APPEND.format(name=self._name), rows)
+        self._execute(_UPDATE_POINTERS, last_id)
+
+    def drop(self, subjects: Iterable[tuple[int, str]]) -> None:
+        """Removes the values of the given (domain row ID, subject) pairs."""
+        self._connections.write_rows(_DROP_POINTERS.format(name=self._name), subjects)
+
+    def clear(self) -> None:
+        """Removes all values."""
+        self._execute("DELETE FROM {name}_pointers")
+        self._execute("DELETE FROM {name}_entries")
+
+    def _execute(self, statement: str, *parameters: int) -> list[tuple[int, ...]]:
+        return self._connections.writer.execute(
+            statement.format(name=self._name), parameters
+        ).fetchall()

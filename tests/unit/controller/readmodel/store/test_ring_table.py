@@ -1,0 +1,118 @@
+"""Tests that appended reports and summaries read back like updates in place, but modify far fewer pages."""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from functools import cache
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.readmodel.store.connections import PAGE_BYTES
+from controller.readmodel.store.file import LogPosition, Provenance, StoreBatch, StoreFile
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
+from federation.events.codec import EventDecoder
+from federation.state.table import Aspects
+from federation.storage.checkpoint import CheckpointDelta
+from federation.storage.stored_writes import unpack_aspects
+from souverix.v1 import node_pb2
+from tests.components import running_app
+from tests.federation_fixture import ROOT
+from tests.unit.controller.readmodel.store.opened import NONCE, Log
+
+NODES = st.sampled_from(["nodes/a", "nodes/b", "nodes/c"])
+
+
+@cache
+def node_versions() -> list[Aspects]:
+    """Returns a node with each of three reports, then without a report, and then with conflicting reports."""
+    log, versions = Log(), []
+    log.add_nodes(1)
+    for version in "123":
+        log.write("nodes/n0", ACTUAL_STATE, node_pb2.ActualState(components=running_app(version)))
+        versions.append(dict(log.controller.state.table.peek(ROOT, "nodes/n0")))
+    conflict = versions[0][ACTUAL_STATE] + versions[1][ACTUAL_STATE]
+    return [*versions, {NODE_SPEC: versions[0][NODE_SPEC]}, {ACTUAL_STATE: conflict}]
+
+
+@contextmanager
+def open_file(path: Path) -> Iterator[StoreFile]:
+    with closing(StoreFile(path)) as file:
+        file.open(Provenance(NONCE, "controller", "key", "rules"))
+        yield file
+
+
+def write(file: StoreFile, versions: Mapping[str, int], summaries: Mapping[str, bytes]) -> None:
+    rows = [(ROOT, node, node_versions()[version]) for node, version in versions.items()]
+    summary_rows = [(ROOT, node, data) for node, data in summaries.items()]
+    parts = CheckpointDelta({}, {}, [])
+    file.write(StoreBatch(LogPosition(1, b""), rows, {}, parts, lambda: iter(summary_rows)))
+
+
+def events(aspects: Aspects) -> set[object]:
+    return {
+        (event.origin, event.sequence, event.raw)
+        for siblings in aspects.values()
+        for event in siblings
+    }
+
+
+@given(
+    st.lists(
+        st.tuples(st.dictionaries(NODES, st.integers(0, 4)), st.dictionaries(NODES, st.binary())),
+        min_size=12,
+    )
+)
+def test_file_returns_the_latest_values(
+    tmp_path_factory: pytest.TempPathFactory, batches: list[tuple[dict[str, int], dict[str, bytes]]]
+) -> None:
+    latest: dict[str, int] = {}
+    expected: dict[str, bytes | None] = {}
+    with open_file(tmp_path_factory.mktemp("ring") / "store.sqlite") as file:
+        for versions, summaries in batches:
+            write(file, versions, summaries)
+            latest |= versions
+            unpinned = {node for node, version in latest.items() if version != 4}
+            expected |= dict.fromkeys(versions)
+            expected |= {node: summaries[node] for node in summaries.keys() & unpinned}
+
+            assert {node: data for _, _, node, data in file.summaries(0, 10)} == expected
+            for node, version in latest.items():
+                data, _ = file.load(ROOT, node)
+                assert file.load_all(ROOT, [node]) == {node: data}
+                assert events(unpack_aspects(data, EventDecoder())) == events(
+                    node_versions()[version]
+                )
+
+
+def test_scattered_reports_share_pages(path: Path) -> None:
+    nodes, rng = [f"nodes/n{number}" for number in range(4_000)], random.Random(1)
+    summaries = {node: rng.randbytes(200) for node in nodes}
+    with open_file(path) as file:
+        write(file, dict.fromkeys(nodes, 0), summaries)
+    changed = {node: rng.randbytes(200) for node in nodes[::40]}
+
+    with open_file(path) as file:
+        write(file, dict.fromkeys(changed, 1), changed)
+
+        assert Path(f"{path}-wal").stat().st_size < len(changed) / 3 * PAGE_BYTES
+        assert {
+            node: data for _, _, node, data in file.summaries(0, len(nodes))
+        } == summaries | changed
+
+
+def test_space_is_reclaimed_without_losing_the_values_of_quiet_nodes(path: Path) -> None:
+    summaries = {f"nodes/n{number}": b"%d" % number for number in range(20)}
+    with open_file(path) as file, closing(sqlite3.connect(path)) as connection:
+        write(file, dict.fromkeys(summaries, 0), summaries)
+        for number in range(300):
+            write(file, {"nodes/n0": number % 3}, {"nodes/n0": b"0"})
+
+        assert {node: data for _, _, node, data in file.summaries(0, 20)} == summaries
+        [(entries,)] = connection.execute("SELECT count(*) FROM reports_entries")
+        assert entries < 4 * len(summaries)
