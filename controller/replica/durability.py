@@ -6,7 +6,7 @@ This state is kept only in memory, because every sync session rebuilds it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 
 from federation.events.identifiers import StreamId
 
@@ -19,6 +19,24 @@ class DurabilityTracker:
     def __init__(self) -> None:
         self._vectors: dict[str, dict[StreamId, int]] = {}
         self._changed = asyncio.Condition()
+        self._waiters: set[Hashable] = set()
+        #: Called when `has_waiters` changes.
+        self.on_waiters_changed: Callable[[], None] = lambda: None
+
+    @property
+    def has_waiters(self) -> bool:
+        """Whether a caller, here or downstream, is waiting for an acknowledgement."""
+        return bool(self._waiters)
+
+    def set_waiting(self, waiter: Hashable, *, is_waiting: bool) -> None:
+        """Records whether `waiter`, such as a child's sync session, is waiting for an acknowledgement."""
+        had_waiters = self.has_waiters
+        if is_waiting:
+            self._waiters.add(waiter)
+        else:
+            self._waiters.discard(waiter)
+        if self.has_waiters != had_waiters:
+            self.on_waiters_changed()
 
     async def advance(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Records an acknowledgement from `domain`, and wakes any writes that are waiting for it."""
@@ -60,9 +78,13 @@ class DurabilityTracker:
 
         if is_reached():
             return True
+        waiter = object()
+        self.set_waiting(waiter, is_waiting=True)
         try:
             async with self._changed:
                 await asyncio.wait_for(self._changed.wait_for(is_reached), timeout_s)
         except TimeoutError:
             return False
+        finally:
+            self.set_waiting(waiter, is_waiting=False)
         return True

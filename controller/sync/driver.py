@@ -42,7 +42,7 @@ from federation.sync.effects import (
 from federation.sync.link.transport import PeerTooSlow
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
-from federation.sync.pacing import has_only_reports
+from federation.sync.pacing import has_only_reports, is_routine_upstream
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
@@ -64,7 +64,7 @@ REPAIR_RECONNECT_DELAY_MS = 1_000
 #: The frame types used to find and repair a stream fork.
 FORK_REPAIR_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_run", "run_shown"})
 
-#: Interval at which a session checks its timers and sends batched reports.
+#: Interval at which a session checks its timers and sends batched events.
 TICK_S = 1.0
 
 #: Retry delay while the log is unavailable.
@@ -139,7 +139,7 @@ class SessionDriver:
         self._ended = asyncio.Event()
         self._wake_scheduled = False
         self._tree_changed = False
-        self._only_reports = True
+        self._is_routine = True
         self._unpaced_until_s = 0.0
         self._trace = SessionTrace(replica.telemetry)
 
@@ -181,7 +181,7 @@ class SessionDriver:
     @property
     def is_idle(self) -> bool:
         """Whether the peer is up to date, apart from changes batched until the next tick or downstream interval."""
-        return self._only_reports and self.session.is_idle
+        return self._is_routine and self.session.is_idle
 
     @property
     def peer_clock_ms(self) -> int | None:
@@ -212,13 +212,20 @@ class SessionDriver:
         """Sends all deferred changes to the child now, and suspends batching for `duration_s` seconds."""
         if self.downstream is not None:
             self.downstream.flush(duration_s)
-            self._only_reports = False
+            self._is_routine = False
             self._schedule_wake()
 
     def stop_pacing(self, duration_s: float) -> None:
-        """Sends all batched reports now, and suspends report batching for `duration_s` seconds."""
+        """Sends all batched events now, and suspends batching for `duration_s` seconds."""
         self._unpaced_until_s = time.monotonic() + duration_s
         self._schedule_wake()
+
+    def announce_waiters(self) -> None:
+        """Tells the parent whether callers are waiting for acknowledgements. If so, sends all batched events now."""
+        has_waiters = self._replica.durability.has_waiters
+        self.send(sync_pb2.Frame(durability_wait={"active": has_waiters}))
+        if has_waiters:
+            self._schedule_wake()
 
     def request_flush(self) -> None:
         """Asks the parent to send its batched changes now. The parent is considered out of sync until it has
@@ -424,10 +431,21 @@ class SessionDriver:
         # A domain spec includes the data policy, which determines whether observations are sent.
         if applied_commit.authority_changed or applied_commit.select_keys(DOMAIN_SPEC):
             self._tree_changed = True
-        self._only_reports = self._only_reports and has_only_reports(applied_commit)
+        self._is_routine = self._is_routine and self._may_delay(applied_commit)
         if self.downstream is not None:
             self.downstream.on_commit(applied_commit)
         self._schedule_wake()
+
+    def _may_delay(self, applied_commit: AppliedCommit) -> bool:
+        if self.is_child:
+            return has_only_reports(applied_commit)
+        return is_routine_upstream(
+            self._replica.state, self.session.scope.own_domain, applied_commit
+        )
+
+    def _is_pacing_suspended(self) -> bool:
+        is_awaited = not self.is_child and self._replica.durability.has_waiters
+        return is_awaited or time.monotonic() < self._unpaced_until_s
 
     def _schedule_wake(self) -> None:
         """Wakes the session once for all commits that arrive in one iteration of the event loop."""
@@ -439,15 +457,13 @@ class SessionDriver:
         """Notifies the session of the commits applied since the last wake-up."""
         self._wake_scheduled = False
         tree_changed, self._tree_changed = self._tree_changed, False
-        only_reports, self._only_reports = self._only_reports, True
-        only_reports = only_reports and time.monotonic() >= self._unpaced_until_s
+        is_routine, self._is_routine = self._is_routine, True
+        is_routine = is_routine and not self._is_pacing_suspended()
         if self._blocked_streams and not self._blocked_streams <= self._replica.state.blocked:
             self._fail("blocked streams can resume; reconnecting to compare stream positions")
             return
         self._execute(
-            self.session.on_commit(
-                monotonic_ms(), tree_changed=tree_changed, only_reports=only_reports
-            )
+            self.session.on_commit(monotonic_ms(), tree_changed=tree_changed, is_routine=is_routine)
         )
         self._announce_in_sync()
 

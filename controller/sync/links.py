@@ -110,6 +110,7 @@ class Links:
         self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.audit_denial)
         self.sboms = SbomExchange(replica, blobs, self.budgets, self.audit_denial)
         self._forwarder = WriteForwarder(replica, local, self._next_hop)
+        replica.durability.on_waiters_changed = self._announce_waiters
 
     # Sessions.
 
@@ -163,6 +164,11 @@ class Links:
         self._blob_exchange.on_session_closed(driver)
         self.sboms.on_session_closed(driver)
         self._forwarder.on_session_closed(driver)
+        self._replica.durability.set_waiting(driver, is_waiting=False)
+
+    def _announce_waiters(self) -> None:
+        if self.parent is not None and self.parent.live.is_set():
+            self.parent.announce_waiters()
 
     def record_failed_attempt(self, controller: str, message: str, next_attempt_ms: int) -> None:
         """Records that the parent could not be reached."""
@@ -183,6 +189,8 @@ class Links:
             if self.parent is not None and self.parent is not driver:
                 driver.inherit_in_sync_period(self.parent)
             self.parent = driver
+            if self._replica.durability.has_waiters:
+                driver.announce_waiters()
             return
         previous_driver = self.children.get(driver.session.peer)
         if previous_driver is not None and previous_driver is not driver:
@@ -255,6 +263,8 @@ class Links:
             exchange.on_chunk(driver, frame.chunk)
         elif kind == "feeds":
             self.feeds.on_notice(driver, frame.feeds)
+        elif kind == "durability_wait" and driver.is_child:
+            self._replica.durability.set_waiting(driver, is_waiting=frame.durability_wait.active)
         elif kind == "tunnel":
             self.on_tunnel(driver, frame.tunnel)
 

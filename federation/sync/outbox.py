@@ -265,7 +265,9 @@ class Outbox:
         if expect_control_events and not is_slow:
             if in_flight_bytes:
                 return None
-            return self._build_frame(self._deferred_runs.pop_part(), is_backlog=True)
+            return self._build_frame(
+                self._deferred_runs.pop_frame_runs(PART_BYTES), is_backlog=True
+            )
         has_unread_control = self._control_position() < self._state.next_offset
         if in_flight_bytes >= LEAD_BYTES and (is_slow or has_unread_control):
             return None
@@ -331,7 +333,12 @@ class Outbox:
         for stream in list(batches):
             self._flush(batches, stream, has_backlog)
         is_behind = bool(self._deferred_runs.runs) or self._cursor < self._state.next_offset
-        return is_behind and bool(self._ready_runs.runs) and next_offset > self._live_from
+        return (
+            has_backlog
+            and is_behind
+            and bool(self._ready_runs.runs)
+            and next_offset > self._live_from
+        )
 
     @property
     def _has_transport_backlog(self) -> bool:

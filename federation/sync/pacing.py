@@ -1,8 +1,11 @@
-"""Batches node reports from many commits into one frame.
+"""Batches routine events from many commits into one frame.
 
-Each frame costs the receiver a signature check, an append and an acknowledgement, whether it contains one report or a
-hundred. A steady flow of reports is therefore sent once per tick. The first reports after an idle period are sent
-immediately. So is any other event, together with the reports that precede it.
+Each frame costs the receiver a signature check, an append and an acknowledgement, whether it contains one event or a
+hundred. A steady flow of routine events is therefore sent once per tick. The first commits after an idle period are
+sent immediately. So is any other event, together with the routine events that precede it.
+
+Node reports are routine in both directions. Upstream, so are the records of a subtree's own activity: audit entries,
+node link changes, and the commands issued within the subtree, with their results.
 """
 
 from __future__ import annotations
@@ -10,21 +13,62 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    COMMAND,
+    DELIVERY,
+    INVENTORY,
+    LINK_STATE,
+    LOCAL_EVENT,
+)
+from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 
 #: Aspects that nodes report automatically. No client waits for these events to be acknowledged.
 REPORTS: Final = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 
-#: Number of report commits that can be sent without delay. Each idle tick restores one.
-BURST = 4
+#: Number of routine commits that are sent without delay after an idle period. It covers a command from issue to result.
+BURST = 8
+
+#: A link is idle after this long without a routine commit.
+IDLE_MS = 1_000
 
 
 def has_only_reports(applied_commit: AppliedCommit) -> bool:
-    """Returns whether a commit contains only node reports, and so may be delayed until the next tick."""
+    """Returns whether a commit contains only node reports, and so may be delayed on any link."""
     return not applied_commit.audits and 0 < len(applied_commit.keys) == len(
         applied_commit.select_keys(*REPORTS)
     )
+
+
+def is_routine_upstream(
+    state: FederationState, own_domain: str, applied_commit: AppliedCommit
+) -> bool:
+    """Returns whether the controller of `own_domain` may delay sending a commit to its parent until the next tick."""
+    command_keys = applied_commit.select_keys(COMMAND, DELIVERY)
+    routine_count = len(command_keys) + len(applied_commit.select_keys(*REPORTS, LINK_STATE))
+    if applied_commit.authority_changed or routine_count < len(applied_commit.keys):
+        return False
+    # Events that are stored but not applied have no keys, and may be urgent.
+    if not (routine_count or applied_commit.audits) or not state.blocked.isdisjoint(
+        applied_commit.streams
+    ):
+        return False
+    # A delivery's subject is "commands/ID/NODE".
+    commands = {
+        Key(key.domain, "/".join(key.subject.split("/")[:2]), COMMAND) for key in command_keys
+    }
+    return all(_was_issued_within(state, command, own_domain) for command in commands)
+
+
+def _was_issued_within(state: FederationState, command: Key, domain: str) -> bool:
+    """Returns whether a command was issued in `domain`'s subtree, so that its issuer is not waiting upstream."""
+    write = state.winner(command)
+    issuer = (
+        None if write is None else state.authority.find_domain_served_by(write.origin.controller)
+    )
+    return issuer is not None and state.authority.is_within(issuer, domain)
 
 
 class Pacer:
@@ -37,6 +81,7 @@ class Pacer:
         self._should_defer = should_defer
         self._released_offset = 0
         self._burst = BURST
+        self._idle_at_ms = 0
 
     def may_read(self, offset: int) -> bool:
         """Returns whether a log read may start at `offset`. The read may include commits not yet released."""
@@ -47,8 +92,13 @@ class Pacer:
         if self._should_defer is None or not self._should_defer():
             self._released_offset = end
 
-    def on_reports(self, end_offset: int) -> None:
-        """Releases new report-only commits immediately if the burst allowance permits."""
+    def on_routine_commit(self, end_offset: int, now_ms: int) -> None:
+        """Releases new routine commits immediately if the burst allowance permits. `now_ms` is monotonic time."""
+        if end_offset == self._released_offset:
+            return
+        if now_ms >= self._idle_at_ms:
+            self._burst = BURST
+        self._idle_at_ms = now_ms + IDLE_MS
         if self._burst:
             self._burst -= 1
             self.release(end_offset)

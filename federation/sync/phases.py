@@ -59,6 +59,7 @@ ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
         "show_run": "requests the peer's fork of an event stream during fork repair",
         "run_shown": "returns a batch of events from the requested fork",
         "flush": "asks the parent to send changes now instead of at the next scheduled time",
+        "durability_wait": "tells the parent whether callers are waiting for upstream acknowledgements",
         "tunnel": "asks the child for a tunnel to a node",
         "feeds": "notifies the child that the advisory feeds have changed",
         "replicas": "announces the addresses of the parent's replicas",

@@ -195,9 +195,9 @@ class SyncSession:
         return self._pump(now_ms)
 
     def on_commit(
-        self, now_ms: int, *, tree_changed: bool = False, only_reports: bool = False
+        self, now_ms: int, *, tree_changed: bool = False, is_routine: bool = False
     ) -> list[Effect]:
-        """Handles new local commits. With `only_reports`, sending may be delayed until the next tick."""
+        """Handles new local commits. With `is_routine`, sending may be delayed until the next tick."""
         if tree_changed and (rejection := close_if_retired(self._state, self.peer_domain)):
             return self.close(rejection.reason, rejection.message)
         if self.phase is not SyncPhase.SYNCING:
@@ -209,8 +209,8 @@ class SyncSession:
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if tree_changed:
             self._outbox.reposition()
-        if only_reports and self._settings.keep_open:
-            self._pacer.on_reports(self._state.next_offset)
+        if is_routine and self._settings.keep_open:
+            self._pacer.on_routine_commit(self._state.next_offset, now_ms)
         else:
             self._pacer.release(self._state.next_offset)
         return self._pump(now_ms)

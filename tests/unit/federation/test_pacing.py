@@ -5,10 +5,12 @@ from __future__ import annotations
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
-from federation.events.identifiers import Key
+from federation.events.aspects import ACTUAL_STATE, COMMAND, NODE_SPEC
+from federation.events.identifiers import Key, Lane
 from federation.state.applied import AppliedCommit
+from federation.sync.outbox import SHARED_BYTES
 from federation.sync.pacing import BURST, has_only_reports
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 from tests.components import running_app
 from tests.federation_fixture import MemoryController
@@ -21,7 +23,7 @@ REPORT = Key(DOMAIN, "nodes/n1", ACTUAL_STATE)
 def report(below: Side, above: Side) -> None:
     state = node_pb2.ActualState(components=running_app(f"1.{len(below.controller.commits)}"))
     below.controller.submit(lambda p: p.write(*REPORT, state, principal="node:n1"))
-    below.carry_out(below.session.on_commit(below.now_ms, only_reports=True))
+    below.carry_out(below.session.on_commit(below.now_ms, is_routine=True))
     exchange(below, above)
 
 
@@ -72,3 +74,17 @@ def test_tick_or_other_write_flushes_all_paced_reports(
         exchange(below, above)
         assert has_all(below, above)
         assert below.session.is_in_sync
+
+
+def test_large_batch_with_control_events_is_sent_without_waiting_for_acknowledgements(
+    root: MemoryController, region: MemoryController
+) -> None:
+    below, _ = connected(region, root)
+    below.sent.clear()
+    write_node(region, DOMAIN, size=2 * SHARED_BYTES)
+    command = facts_pb2.CommandFact(command_id="c1")
+    region.submit(lambda p: p.write(DOMAIN, "commands/c1", COMMAND, command, principal="user:a"))
+
+    below.tick()
+
+    assert [Lane(run.stream.lane) for run in below.runs_sent()] == [Lane.CONTROL, Lane.STATE]

@@ -28,7 +28,7 @@ from federation.sync.effects import Close, Compare, Effect, Ingest, Send
 from federation.sync.link.transport import PeerPath
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
-from federation.sync.pacing import has_only_reports
+from federation.sync.pacing import is_routine_upstream
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
 from federation.writes.proposal import Proposal
@@ -208,7 +208,7 @@ class SimulatedZone:
             self._session.on_commit(
                 monotonic_ms(),
                 tree_changed=applied.authority_changed,
-                only_reports=has_only_reports(applied),
+                is_routine=is_routine_upstream(self._state, self.domain, applied),
             )
         )
 

@@ -1,0 +1,150 @@
+"""Tests that busy links batch routine events, while urgent events cross two levels without any time passing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import Any, TypeVar
+
+import pytest
+
+from controller.sync.driver import TICK_S
+from federation.events.aspects import COMMAND, DELIVERY, REVOCATION
+from federation.events.identifiers import Key
+from federation.sync.pacing import BURST
+from souverix.internal.v1 import sync_pb2
+from souverix.v1 import command_pb2, revocation_pb2
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.linked_federation import PlayedChild, Tree
+from tools.lab.waiting import until
+
+T = TypeVar("T")
+
+
+async def issue(controller: Controller, node: str = "zone", **fields: Any) -> Key:
+    """Issues a command to a node, which is named after its domain. Returns the command's key."""
+    request = command_pb2.IssueCommandRequest(
+        targets={"nodes": [node]}, action={"ping": {}}, **fields
+    )
+    reply = await controller.api.issue_command(request, as_caller())
+    return Key(node, reply.command.name, COMMAND)
+
+
+async def immediately(tree: Tree, call: Awaitable[T]) -> T:
+    """Runs `call` and everything that it causes, without advancing the clock."""
+    task = asyncio.ensure_future(call)
+    await tree["global"].idle()
+    assert task.done()
+    return task.result()
+
+
+async def saturate(tree: Tree) -> None:
+    """Issues commands until both links hold some back."""
+    for child, parent in (("zone", "region"), ("region", "global")):
+        for _ in range(BURST + 1):
+            command = await immediately(tree, issue(tree[child], child))
+        assert tree[parent].body(*command) is None
+
+
+@pytest.fixture
+async def idle(tree: Tree) -> Tree:
+    tree.add("global")
+    tree.add("region", "global")
+    tree.add("zone", "region")
+    await tree.start()
+    for domain in ("region", "zone"):
+        await tree[domain].create_node(domain, domain)
+    await tree["global"].clock.advance(seconds=30)
+    return tree
+
+
+@pytest.fixture
+async def busy(idle: Tree) -> Tree:
+    await saturate(idle)
+    return idle
+
+
+async def test_steady_commands_share_commits_at_the_root(busy: Tree) -> None:
+    root, commands = busy["global"], []
+    first_offset = root.state.next_offset
+    for _ in range(90):
+        commands.append(await issue(busy["zone"]))
+        await root.clock.advance(seconds=1 / 15)
+    await root.clock.advance(seconds=2 * TICK_S)
+
+    assert all(root.body(*command) for command in commands)
+    assert root.state.next_offset - first_offset <= len(commands) / 5
+
+
+async def test_link_that_became_idle_delays_nothing(busy: Tree) -> None:
+    await busy["zone"].clock.advance(seconds=2 * TICK_S)
+    for _ in range(3):
+        for _ in range(BURST // 2):
+            assert busy["global"].body(*await immediately(busy, issue(busy["zone"])))
+        await busy["zone"].clock.advance(seconds=1.1)
+
+
+@pytest.mark.parametrize(("source", "target"), [("zone", "global"), ("global", "zone")])
+async def test_revocation_is_not_delayed(busy: Tree, source: str, target: str) -> None:
+    request = revocation_pb2.RevokeCertificateRequest(
+        domain=source, fingerprint="a" * 64, reason="stolen"
+    )
+    reply = await immediately(busy, busy[source].api.revoke_certificate(request, as_caller()))
+    key = Key(source, reply.revocation.name.removeprefix(f"domains/{source}/"), REVOCATION)
+    assert busy[target].body(*key)
+
+
+async def test_commands_from_upstream_and_their_results_are_not_delayed(busy: Tree) -> None:
+    for _ in range(2 * BURST):
+        command = await immediately(busy, issue(busy["global"]))
+        assert busy["zone"].body(*command)
+
+    key = Key("zone", f"{command.subject}/zone", DELIVERY)
+    result = command_pb2.Delivery(state=command_pb2.DELIVERY_STATE_SUCCEEDED)
+    await immediately(busy, busy["zone"].write(key, result))
+    assert busy["global"].body(*key) == result
+
+
+@pytest.mark.parametrize("level", ["region", "global"])
+async def test_durable_write_is_not_delayed_and_batching_resumes(busy: Tree, level: str) -> None:
+    command = await immediately(busy, issue(busy["zone"], durable_at=level))
+    assert busy[level].body(*command)
+    await saturate(busy)
+
+
+async def test_durable_retry_flushes_the_first_attempt(busy: Tree) -> None:
+    command = await immediately(busy, issue(busy["zone"], request_id="r1"))
+    assert busy["global"].body(*command) is None
+    await immediately(busy, issue(busy["zone"], request_id="r1", durable_at="global"))
+    assert busy["global"].body(*command)
+
+
+async def test_forwarded_write_is_not_delayed(busy: Tree) -> None:
+    reply = await immediately(busy, busy["global"].create_policy("zone", "p1"))
+    assert reply.receipt.controller == "zone-control"
+    assert busy["global"].knows("zone", "p1")
+
+
+async def test_wait_is_announced_again_after_a_reconnect(idle: Tree) -> None:
+    await idle["global"].stop()
+    durability, session = idle["region"].replica.durability, idle["zone"].links.parent
+    waiting = asyncio.create_task(issue(idle["zone"], durable_at="global"))
+    await until(lambda: durability.has_waiters, "the wait")
+    assert session is not None
+
+    session.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "test")
+    await until(lambda: idle["zone"].session_up() and durability.has_waiters, "the repeated wait")
+
+    await waiting
+    await idle["zone"].idle()
+    assert not durability.has_waiters
+
+
+async def test_wait_ends_with_the_session(childless: Tree) -> None:
+    durability = childless["global"].replica.durability
+    child = PlayedChild(childless["global"], "zone-control", "zone")
+    await child.begin()
+    await child.send(durability_wait={"active": True})
+    await until(lambda: durability.has_waiters, "the wait")
+    child.call.cancel()
+    await until(lambda: not durability.has_waiters, "the end of the wait")
