@@ -56,6 +56,19 @@ def get_child_controllers(config: ControllerConfig, state: FederationState) -> d
     }
 
 
+def is_child_controller(
+    config: ControllerConfig, state: FederationState, controller: str, domain: str
+) -> bool:
+    """Returns whether `get_child_controllers` maps `controller` to `domain`, without listing the other children."""
+    record = state.authority.records.get(domain)
+    return (
+        record is not None
+        and record.controller == controller
+        and record.parent in state.authority.find_domains_represented_by(config.controller.id)
+        and is_known_domain(state, domain)
+    )
+
+
 def id_conflict_reason(
     state: FederationState, domain: str, controller: str, parent: str, source: str = ""
 ) -> str:

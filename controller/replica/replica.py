@@ -81,6 +81,9 @@ _log = logging.getLogger(__name__)
 #: Page size for replay: a few hundred typical commits, or four maximum-size commits.
 REPLAY_READ_BYTES = 4 * 1024 * 1024
 
+#: Maximum concurrent log reads for sync sessions and queries, which share the store's connection with lease renewal.
+MAX_CONCURRENT_READS = 8
+
 
 class Replica:
     """One replica of a controller. Services read from `state`, and write through `writer` or `journal()`.
@@ -180,6 +183,7 @@ class Replica:
         self._blocked_reason = ""
         self._blocked_changed = asyncio.Event()
         self._recent_commits = RecentCommits()
+        self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._replayed = asyncio.Event()
 
     # Used by services.
@@ -265,7 +269,8 @@ class Replica:
             return [drop_truncated_runs(commit) for commit in recent]
         if first_offset >= self.state.next_offset:
             return []
-        commits = await self.log.read(first_offset, max_bytes)
+        async with self._read_slots:
+            commits = await self.log.read(first_offset, max_bytes)
         if control_only and commits:
             control_offsets = self.state.control_offsets_within(commits[0][0], commits[-1][0])
             commits = [commit_at for commit_at in commits if commit_at[0] in control_offsets]

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -23,6 +24,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.downstream import DownstreamBatcher
 from controller.sync.fork_repair import StreamComparison
+from controller.sync.scheduler import SessionScheduler
 from controller.telemetry.sessions import SessionTrace
 from federation.errors import InvalidWrite, PeerError
 from federation.events.aspects import DOMAIN_SPEC
@@ -58,14 +60,14 @@ _log = logging.getLogger(__name__)
 #: Page size for log reads. It spans four frames, so that reading overlaps with sending.
 READ_BYTES = 1024 * 1024
 
+#: Page size if the peer needs only a few commits that are far apart.
+SPARSE_READ_BYTES = 16 * 1024
+
 #: Reconnect delay after a fork repair, which gives the repaired side time to replay its log.
 REPAIR_RECONNECT_DELAY_MS = 1_000
 
 #: The frame types used to find and repair a stream fork.
 FORK_REPAIR_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_run", "run_shown"})
-
-#: Interval at which a session checks its timers and sends batched events.
-TICK_S = 1.0
 
 #: Retry delay while the log is unavailable.
 RETRY_S = 0.5
@@ -77,6 +79,8 @@ GOODBYE_TIMEOUT_S = 1.0
 
 class SessionListener(Protocol):
     """Callbacks for session events, implemented by `links.Links`."""
+
+    scheduler: SessionScheduler
 
     def on_session_started(self, driver: SessionDriver) -> None:
         """Called when the handshake is complete and the session starts exchanging events."""
@@ -125,10 +129,13 @@ class SessionDriver:
         self.closed: Close | None = None
         #: Set for a session with a child.
         self.downstream: DownstreamBatcher | None = None
+        #: The monotonic time before which the session needs no tick.
+        self.next_tick_ms = 0
         self._may_have_frames = asyncio.Event()
         self._replica = replica
         self._journal = journal
         self._links = listener
+        self._scheduler = listener.scheduler
         self._verifier = RunVerifier(replica.state)
         self._comparison = StreamComparison(replica, journal, session, self._enqueue)
         #: Streams with a run that was not accepted. This session cannot accept any later runs in them.
@@ -145,10 +152,9 @@ class SessionDriver:
 
     async def run(self, incoming_frames: AsyncIterator[sync_pb2.Frame]) -> Close:
         """Runs the session until either side closes it, and returns the reason."""
-        with self._replica.changes.listen(self._on_applied):
+        with self._scheduler.schedule(self):
             self._execute(self.session.on_open(monotonic_ms(), self._read_clock()))
             receive_task = self.start_task(self._receive(incoming_frames))
-            self.start_task(self._tick())
             try:
                 await self._ended.wait()
                 # Wait for the peer to close, because cancelling a read cancels the RPC and drops unsent frames.
@@ -260,12 +266,13 @@ class SessionDriver:
     def _execute(self, effects: Iterable[Effect]) -> None:
         """Performs the I/O actions that the session state machine has requested."""
         for effect in effects:
+            self.next_tick_ms = 0
             if isinstance(effect, Send):
                 self._enqueue(effect.frame, is_backlog=effect.is_backlog)
             elif isinstance(effect, ReadLog):
                 self.start_task(self._read(effect))
             elif isinstance(effect, Ingest):
-                self.start_task(self._ingest(effect))
+                self.start_task(self._ingest_in_order(effect))
             elif isinstance(effect, Acknowledged):
                 self._links.on_acknowledgement(self, effect.domain, effect.positions)
                 self._announce_in_sync()
@@ -282,6 +289,8 @@ class SessionDriver:
                     self._links.on_frame(self, effect.frame)
             elif isinstance(effect, Live):
                 self.live.set()
+                if self.is_child:
+                    self._scheduler.narrow(self, self.session.peer_domain)
                 self._links.on_session_started(self)
                 self._schedule_wake()
             else:
@@ -304,11 +313,13 @@ class SessionDriver:
         message = "the connection was lost"
         try:
             async for frame in incoming_frames:
+                await self._scheduler.turns.wait()
                 self.last_seen_ms = wall_ms()
                 self.last_frame_s = time.monotonic()
                 self._execute(self.session.on_frame(frame, monotonic_ms(), self._read_clock()))
                 self._update_in_sync_period(self.last_frame_s)
-                self._may_have_frames.set()
+                if self.session.transport.has_output:
+                    self._may_have_frames.set()
         except OSError as error:
             message = str(error)
         except DecodeError as error:
@@ -330,16 +341,21 @@ class SessionDriver:
             # A busy link always has events in flight, so treat it as in sync once the peer has no backlog.
             self.in_sync_period = InSyncPeriod(now_s, now_s)
 
+    def start_tick(self) -> None:
+        """Starts a task that runs the session's timers once."""
+        self.start_task(self._tick())
+
     async def _tick(self) -> None:
-        while True:
-            await asyncio.sleep(TICK_S)
-            self._execute(self.session.tick(monotonic_ms(), self._read_clock()))
-            self._announce_in_sync()
+        now_ms, clock = monotonic_ms(), self._read_clock()
+        self._execute(self.session.tick(now_ms, clock))
+        self._execute(self.session.announce_in_sync(now_ms, clock))
+        self.next_tick_ms = self.session.next_tick_ms
 
     async def _read(self, read_request: ReadLog) -> None:
+        max_bytes = SPARSE_READ_BYTES if read_request.is_sparse else READ_BYTES
         try:
             commits = await self._replica.read_commits(
-                read_request.first_offset, READ_BYTES, control_only=read_request.control_only
+                read_request.first_offset, max_bytes, control_only=read_request.control_only
             )
         except LogError as error:
             self._fail(f"failed to read the event log: {error}")
@@ -347,8 +363,14 @@ class SessionDriver:
         if not commits:
             self._fail(f"the log is missing commit {read_request.first_offset}")
             return
+        await self._scheduler.turns.wait()
         self._execute(self.session.on_log_read(commits, monotonic_ms()))
         self._announce_in_sync()
+
+    async def _ingest_in_order(self, effect: Ingest) -> None:
+        """Ingests a frame. Frames from children queue for a slot, so they cannot delay frames from the parent."""
+        async with self._scheduler.ingest_slots if self.is_child else contextlib.nullcontext():
+            await self._ingest(effect)
 
     async def _ingest(self, effect: Ingest) -> None:
         """Commits received runs and acknowledges them once they are durable.
@@ -427,7 +449,8 @@ class SessionDriver:
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to compare streams: {error}", REPAIR_RECONNECT_DELAY_MS)
 
-    def _on_applied(self, applied_commit: AppliedCommit) -> None:
+    def on_commit(self, applied_commit: AppliedCommit) -> None:
+        """Wakes the session for a commit that may concern the peer."""
         # A domain spec includes the data policy, which determines whether observations are sent.
         if applied_commit.authority_changed or applied_commit.select_keys(DOMAIN_SPEC):
             self._tree_changed = True
@@ -456,6 +479,7 @@ class SessionDriver:
     def _wake(self) -> None:
         """Notifies the session of the commits applied since the last wake-up."""
         self._wake_scheduled = False
+        self.next_tick_ms = 0
         tree_changed, self._tree_changed = self._tree_changed, False
         is_routine, self._is_routine = self._is_routine, True
         is_routine = is_routine and not self._is_pacing_suspended()

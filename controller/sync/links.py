@@ -24,12 +24,13 @@ from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.content.blobs import BlobExchange
 from controller.sync.content.sboms import SbomExchange
-from controller.sync.driver import TICK_S, SessionDriver, monotonic_ms, wall_ms
+from controller.sync.driver import SessionDriver, monotonic_ms, wall_ms
 from controller.sync.feeds import FeedExchange
 from controller.sync.forwarded_writes import LocalExecutor, WriteForwarder
 from controller.sync.parent_addresses import ParentAddresses
 from controller.sync.peer_view import PeerView
 from controller.sync.pending_grants import PendingGrants
+from controller.sync.scheduler import TICK_S, SessionScheduler
 from controller.sync.schedules import SyncSchedules
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import ChildThrottle
@@ -73,6 +74,7 @@ class Links:
     grants: PendingGrants
     parent_addresses: ParentAddresses
     sboms: SbomExchange
+    scheduler: SessionScheduler
     _replica: Replica
     _local: LocalExecutor
     _blob_exchange: BlobExchange
@@ -106,6 +108,7 @@ class Links:
         self.budgets = ChildBudgets(replica)
         self.grants = PendingGrants(replica)
         self.parent_addresses = ParentAddresses(replica)
+        self.scheduler = SessionScheduler(replica.state, replica.changes)
         self._local = local
         self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.audit_denial)
         self.sboms = SbomExchange(replica, blobs, self.budgets, self.audit_denial)
@@ -138,10 +141,9 @@ class Links:
         """Unregisters a closed session. Forwarded writes that were pending on it fail with an unknown outcome."""
         if self.parent is driver:
             self.parent = None
-        for controller, child in list(self.children.items()):
-            if child is driver:
-                del self.children[controller]
         peer = driver.session.peer
+        if self.children.get(peer) is driver:
+            del self.children[peer]
         if self._last_session.get(peer) is driver.session and driver.last_frame_s is not None:
             self._last_frame_s[peer] = driver.last_frame_s
         period = driver.in_sync_period
@@ -198,7 +200,9 @@ class Links:
         self.children[driver.session.peer] = driver
         driver.advertise(self._advertised)
         self.feeds.send_stamp(driver)
-        for domain, positions in self._replica.durability.vectors().items():
+        streams = driver.session.scope.get_shared_streams()
+        for domain, vector in self._replica.durability.vectors().items():
+            positions = {stream: vector[stream] for stream in streams if stream in vector}
             driver.forward_acknowledgement(domain, positions)
 
     def _close_replaced_session(
@@ -246,8 +250,17 @@ class Links:
     ) -> None:
         """Records and forwards an acknowledgement. Children that connect later receive it when their session starts."""
         await self._replica.durability.advance(domain, positions)
-        for child in list(self.children.values()):
-            child.forward_acknowledgement(domain, positions)
+        positions_by_child: dict[SessionDriver, dict[StreamId, int]] = {}
+        for stream, sequence in positions.items():
+            if (child := self._find_child_towards(stream.domain)) is not None:
+                positions_by_child.setdefault(child, {})[stream] = sequence
+        for child, child_positions in positions_by_child.items():
+            child.forward_acknowledgement(domain, child_positions)
+
+    def _find_child_towards(self, domain: str) -> SessionDriver | None:
+        """Returns the session of the child whose subtree contains `domain`, or None."""
+        controllers = self._replica.state.authority.controllers_on_path(domain)
+        return next(filter(None, map(self.children.get, controllers)), None)
 
     def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
         """Dispatches frames that are not part of event replication."""
@@ -480,17 +493,8 @@ class Links:
         domain = authority_table.find_domain_served_by(controller)
         if domain is None:
             return None
-        if not authority_table.is_within(domain, own_domain):
-            driver = self.parent
-        else:
-            driver = next(
-                (
-                    child
-                    for child in self.children.values()
-                    if authority_table.is_within(domain, child.session.peer_domain)
-                ),
-                None,
-            )
+        is_downstream = authority_table.is_within(domain, own_domain)
+        driver = self._find_child_towards(domain) if is_downstream else self.parent
         return driver if driver is not None and driver.session.phase is SyncPhase.SYNCING else None
 
     def _is_next_hop(self, peer: str, domain: str | None) -> bool:

@@ -12,7 +12,7 @@ import grpc
 from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import get_current_client
 from controller.errors.exceptions import JournalClosed
-from controller.replica.children import get_child_controllers
+from controller.replica.children import get_child_controllers, is_child_controller
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
@@ -36,9 +36,9 @@ MIN_REPLAY_EVENTS = 10_000
 #: Range of the random retry delay for rejected children. The jitter prevents a thundering herd.
 RETRY_AFTER_MS = (2_000, 10_000)
 
-#: Maximum number of open sessions, including replaced sessions that are still closing. Additional children are told to
-#: retry later.
-MAX_SESSIONS = 1024
+#: Maximum number of open sessions. It lets 1,000 children reconnect while their previous sessions are still open.
+#: Additional children are told to retry later.
+MAX_SESSIONS = 2048
 
 
 class ReplayLimiter:
@@ -97,7 +97,8 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             return
         replay_limit = ReplayLimiter(self._replaying)
         config = self._replica.config
-        downstream = DownstreamBatcher(config, get_child_controllers(config, self._replica.state))
+        peers = self._get_allowed_peers()
+        downstream = DownstreamBatcher(config, peers)
         session = downstream.session = SyncSession(
             self._replica.state,
             SyncSessionSettings(
@@ -109,7 +110,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 lease_ttl_s=self._replica.lease_ttl_s,
                 stores_blobs=True,
                 peer_role=PeerRole.CHILD,
-                peers=self._get_allowed_peers(),
+                peers=peers,
                 replay_limit=replay_limit,
                 get_batch_size=downstream.batch_events,
                 should_defer=downstream.should_defer if downstream.may_defer else None,
@@ -166,12 +167,14 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         """Returns the child controllers that the caller may claim to be. With TLS, only its certificate identity is
         allowed.
         """
-        children = get_child_controllers(self._replica.config, self._replica.state)
+        config, state = self._replica.config, self._replica.state
         client = get_current_client()
         if client is None:
-            return children
+            return get_child_controllers(config, state)
         identity = client.identity
-        if identity.kind is not Kind.CONTROLLER or children.get(identity.name) != identity.domain:
+        if identity.kind is not Kind.CONTROLLER or not is_child_controller(
+            config, state, identity.name, identity.domain
+        ):
             raise ClientRejected(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "IDENTITY_MISMATCH",

@@ -26,7 +26,7 @@ Term paths and promotion are specific to Souverix.
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from federation.errors import AuthorityError, DomainOutOfScope, WrongState
@@ -83,6 +83,7 @@ class AuthorityTable:
         self._represented_domains: dict[str, frozenset[str]] = {}
         self._domain_by_controller: dict[str, str] = {}
         self._children: dict[str, list[str]] = {}
+        self._branches: dict[str, set[str]] = {}
 
     def put(self, record: authority_pb2.AuthorityRecord) -> None:
         """Makes `record` the active authority record of its domain."""
@@ -118,6 +119,7 @@ class AuthorityTable:
         self._represented_domains.clear()
         self._domain_by_controller.clear()
         self._children.clear()
+        self._branches.clear()
 
     def observe_term(self, record: authority_pb2.AuthorityRecord) -> None:
         """Updates the domain's highest known term from `record`, which need not be the active record."""
@@ -241,6 +243,16 @@ class AuthorityTable:
         for parent in subtree:
             subtree.extend(self.list_children(parent))
         return subtree
+
+    def get_branch(self, domain: str) -> Collection[str]:
+        """Returns the domain with all its ancestors and descendants, including retired ones, in no particular order."""
+        if not self._branches:
+            for member in (*self.records, *self.retired):
+                path = self.get_path(member) or ()
+                self._branches.setdefault(member, {member}).update(path)
+                for ancestor in path:
+                    self._branches.setdefault(ancestor, {ancestor}).add(member)
+        return self._branches.get(domain) or (domain,)
 
     def find_domain_served_by(self, controller: str) -> str | None:
         """Returns the domain that a controller serves, or None if the controller is unknown."""

@@ -61,6 +61,7 @@ from federation.state.dropped_events import DroppedEvents
 from federation.state.fast_path import merge_fast_path
 from federation.state.requests import IdempotencyCache
 from federation.state.run_applier import MergeFunctions, RunApplier
+from federation.state.stream_directory import StreamDirectory
 from federation.state.table import Aspects, SubjectTable
 from federation.state.timestamp_caps import TimestampCaps
 from souverix.internal.v1 import event_pb2
@@ -91,6 +92,7 @@ class FederationState:
     ) -> None:
         self.controller = controller
         self.streams: dict[StreamId, StreamState] = {}
+        self.stream_directory = StreamDirectory()
         self.table = SubjectTable()
         #: Returns a key's concurrent values, or an empty tuple if the key was never written.
         self.siblings = self.table.siblings
@@ -319,6 +321,7 @@ class FederationState:
         stream_state = self.streams.get(stream)
         if stream_state is None:
             stream_state = self.streams[stream] = StreamState(0, chain_start(stream))
+            self.stream_directory.add(stream)
         if run.first_sequence != stream_state.received + 1:
             raise CorruptLog(
                 f"event log is corrupt: expected event {stream_state.received + 1} of {stream}, got event "
@@ -349,6 +352,7 @@ class FederationState:
             )
             self.dropped.record_applied(stream.domain, received_run.writes)
         applied_commit.streams.add(stream)
+        self.stream_directory.record_append(stream, offset)
         control_offsets = self.control_offsets
         if stream.lane is Lane.CONTROL and not (control_offsets and control_offsets[-1] == offset):
             control_offsets.append(offset)

@@ -108,6 +108,7 @@ class _Restorer:
             part = snapshot_pb2.StoredPosition.FromString(self._parts[name])
             stream = stream_from_message(part.stream)
             stream_numbers[stream] = int(name.partition("/")[2])
+            state.stream_directory.add(stream)
             state.streams[stream] = StreamState(
                 part.received,
                 part.chain_hash,

@@ -160,10 +160,11 @@ class Acknowledgements:
             for paused_stream in self._state.streams
         ):
             return False
+        sent = self._outbox.sent
         return all(
-            self.acked.get(stream, 0) >= min(sent_sequence, self._last_valid_sequence(stream))
+            self.acked.get(stream, 0) >= min(sent[stream], self._last_valid_sequence(stream))
             or not self._scope.is_unambiguous(stream.domain)
-            for stream, sent_sequence in self._outbox.sent.items()
+            for stream in self._outbox.unacknowledged
         )
 
     def debt(self, now_ms: int) -> SyncDebt:
@@ -197,9 +198,7 @@ class Acknowledgements:
         if not self.pending.known:
             return []
         return self.build_ack_frames(
-            stream
-            for stream in self._state.streams
-            if stream.lane is Lane.TELEMETRY and self._scope.is_shared(stream.domain)
+            stream for stream in self._scope.get_shared_streams() if stream.lane is Lane.TELEMETRY
         )
 
     def upstream_ack_frames(
@@ -242,5 +241,7 @@ class Acknowledgements:
     def _advance(self, stream: StreamId, sequence: int) -> None:
         if self.acked.get(stream, 0) < sequence:
             self.acked[stream] = sequence
+            if sequence >= self._outbox.sent.get(stream, 0):
+                self._outbox.unacknowledged.discard(stream)
             if stream.lane is Lane.CONTROL:
                 self._acked_control.setdefault(stream.domain, set()).add(stream)

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
-from federation.state.state import FederationState
+from federation.rules.streams import StreamState
 from souverix.internal.v1 import sync_pb2
 
 T = TypeVar("T")
@@ -25,9 +25,8 @@ POSITIONS_PER_FRAME = 1000
 class LogComparison:
     """The local side of one session's log comparison."""
 
-    def __init__(self, state: FederationState, is_shared: Callable[[str], bool]) -> None:
-        self._state = state
-        self._is_shared = is_shared
+    def __init__(self, get_shared_streams: Callable[[], Mapping[StreamId, StreamState]]) -> None:
+        self._get_shared_streams = get_shared_streams
         self._digests: dict[str, bytes] = {}
         #: The positions from which the digests were computed. The log may grow before the peer's digests arrive.
         self._positions: dict[StreamId, int] = {}
@@ -36,13 +35,14 @@ class LogComparison:
     def digests(self) -> list[sync_pb2.HaveDigests]:
         """Computes the local digests and returns them in pages. Must be called only once."""
         by_domain: dict[str, list[StreamId]] = {}
-        for stream in self._state.streams:
-            if stream.lane is not Lane.AUDIT and self._is_shared(stream.domain):
+        shared_streams = self._get_shared_streams()
+        for stream in shared_streams:
+            if stream.lane is not Lane.AUDIT:
                 by_domain.setdefault(stream.domain, []).append(stream)
         for domain, streams in by_domain.items():
             digest = hashlib.sha256()
             for stream in sorted(streams):
-                stream_state = self._state.streams[stream]
+                stream_state = shared_streams[stream]
                 self._positions[stream] = stream_state.received
                 origin = stream.origin
                 digest.update(
@@ -83,9 +83,8 @@ class LogComparison:
                 chain_hash=stream_state.chain_hash,
                 stamp=stream_state.index.run_timestamp(len(stream_state.index) - 1),
             )
-            for stream, stream_state in self._state.streams.items()
-            if self._is_shared(stream.domain)
-            and (stream.lane is Lane.AUDIT or stream.domain not in self._matching_domains)
+            for stream, stream_state in self._get_shared_streams().items()
+            if stream.lane is Lane.AUDIT or stream.domain not in self._matching_domains
         ]
         pages = _paginate(entries)
         return [sync_pb2.HavePositions(positions=page, last=page is pages[-1]) for page in pages]

@@ -127,6 +127,11 @@ class IntakeLimiter:
         #: The throttled categories that were last reported to the child.
         self._announced_categories: set[DataCategory] = set()
 
+    @property
+    def is_throttling(self) -> bool:
+        """Whether the child has been told to wait."""
+        return bool(self._announced_categories)
+
     def start(self, controller: str) -> None:
         """Starts enforcing the limits of the peer `controller`."""
         if self._get_budget is not None:

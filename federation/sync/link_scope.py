@@ -16,10 +16,12 @@ There are three exceptions:
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import AuthorityTable
+from federation.rules.streams import StreamState
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.name_collisions import is_blocked_by_collision, is_declined
 from federation.state.state import FederationState
@@ -57,6 +59,17 @@ class LinkScope:
     def is_retired(self) -> bool:
         """Whether the child's domain is retired."""
         return self.child_domain in self.table.retired
+
+    def get_branch(self) -> Collection[str]:
+        """Returns the child's domain with its ancestors and descendants. No other domain is replicated on this link."""
+        return self.table.get_branch(self.child_domain)
+
+    def get_shared_streams(self) -> dict[StreamId, StreamState]:
+        """Returns the streams of the domains that are replicated on this link in either direction."""
+        streams = self.state.stream_directory.list_streams(
+            filter(self.is_shared, self.get_branch())
+        )
+        return {stream: self.state.streams[stream] for stream in streams}
 
     def is_shared(self, domain: str) -> bool:
         """Returns whether a domain's events are replicated on this link in either direction."""

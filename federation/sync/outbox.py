@@ -1,6 +1,7 @@
 """Selects the events that a peer is missing, and packs them into frames or bundle runs.
 
-The outbox keeps cursors into the log, but the driver does the reading and passes in the commits.
+The outbox keeps cursors into the log, but the driver does the reading and passes in the commits. Most commits of a
+controller with many children concern only one child, so the cursors use the stream indexes to skip the other commits.
 
 Control events have priority. Runs in other lanes are deferred while unread control events remain in the log, apart from
 a small amount that keeps the link busy. If the deferred runs reach the memory limit, a second cursor scans ahead for
@@ -19,7 +20,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
@@ -27,6 +28,7 @@ from typing import NamedTuple
 from federation.events.chain import PRUNED_EVENT
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
+from federation.rules.stream_index import StreamIndex
 from federation.state.state import FederationState
 from federation.sync.link.transport import Transport
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -56,6 +58,10 @@ SLOW_LINK_FRAME_S = 5.0
 #: reading sequentially is just as fast.
 CONTROL_SEEK_COMMITS = 256
 
+#: If the peer is missing less than one run in this many commits, seeking to each run is faster than reading the log
+#: sequentially.
+SPARSE_COMMITS_PER_RUN = 16
+
 #: Default maximum events per joined run, which the sync strategy can override. `MAX_JOINED_BYTES` also applies.
 DEFAULT_BATCH_EVENTS = 2000
 
@@ -66,6 +72,8 @@ class ReadLog:
 
     first_offset: int
     control_only: bool
+    #: True if the peer needs few of the following commits, so that reading far ahead would be wasted.
+    is_sparse: bool = False
 
 
 class RunsFrame(NamedTuple):
@@ -171,7 +179,8 @@ class Outbox:
     """The outgoing events of one sync session or bundle.
 
     The outbox reads ahead until `max_deferred_bytes` of events are deferred. If that is None, nothing is deferred and
-    events are sent in log order. `transport` is None for a bundle.
+    events are sent in log order. `transport` is None for a bundle. `get_domains` returns the only domains in which
+    `is_selected` can match a stream, and defaults to all domains.
     """
 
     def __init__(
@@ -181,10 +190,14 @@ class Outbox:
         batch_events: int,
         max_deferred_bytes: int | None,
         transport: Transport | None = None,
+        get_domains: Callable[[], Collection[str]] | None = None,
     ) -> None:
         #: None for a bundle file.
         self._transport = transport
         self.sent: dict[StreamId, int] = {}
+        #: The streams in which `sent` may be ahead of the peer's acknowledgement. `Acknowledgements` removes them.
+        self.unacknowledged: set[StreamId] = set()
+        self._get_domains = get_domains or state.stream_directory.list_domains
         self._ready_runs = _RunQueue()
         self._deferred_runs = _RunQueue()
         self._max_deferred_bytes = max_deferred_bytes
@@ -197,21 +210,22 @@ class Outbox:
         self._live_from = state.next_offset
         self._control_cursor = state.next_offset
         self._cursor = state.next_offset
+        #: True if `_seek` has found missing events, and the cursors have not moved since.
+        self._is_positioned = False
+        self._is_sparse = False
 
     def record_peer_position(self, stream: StreamId, sequence: int) -> None:
         """Records that the peer has a stream up to `sequence`, so that those events are not sent."""
         if self.sent.get(stream, 0) < sequence:
             self.sent[stream] = sequence
+            self.unacknowledged.add(stream)
 
     def reposition(self) -> None:
         """Rewinds the cursors to the first event that the peer is missing. Call it whenever the selection grows."""
-        for stream, stream_state in self._state.streams.items():
-            sent = self.sent.get(stream, 0)
-            if sent >= stream_state.received or sent >= self._send_limit(stream):
-                continue
-            offset = stream_state.index.find_offset(sent + 1)
-            if offset is None:
-                continue
+        self._is_positioned = False
+        streams = self._state.stream_directory.list_streams(self._get_domains())
+        for stream, index, sequence in self._find_missing(streams):
+            offset = index.require_offset(sequence)
             self._cursor = min(self._cursor, offset)
             if stream.lane is Lane.CONTROL:
                 self._control_cursor = min(self._control_cursor, offset)
@@ -235,6 +249,7 @@ class Outbox:
     @property
     def is_drained(self) -> bool:
         """Whether the whole log has been read and no runs remain queued."""
+        self._seek()
         end_offset = self._state.next_offset
         return (
             not (self._ready_runs.runs or self._deferred_runs.runs) and self._cursor >= end_offset
@@ -287,6 +302,7 @@ class Outbox:
 
     def next_read(self) -> ReadLog | None:
         """Returns the next log read, or None. The read is control-only if too many other events are deferred."""
+        self._seek()
         end_offset = self._state.next_offset
         if self._ready_runs.runs:
             return None
@@ -300,14 +316,17 @@ class Outbox:
             not may_defer or control_offset - self._cursor > CONTROL_SEEK_COMMITS
         ):
             self._control_cursor = control_offset
-            return ReadLog(control_offset, control_only=True)
-        return ReadLog(self._cursor, control_only=False) if may_defer else None
+            return ReadLog(control_offset, control_only=True, is_sparse=self._is_sparse)
+        if not may_defer:
+            return None
+        return ReadLog(self._cursor, control_only=False, is_sparse=self._is_sparse)
 
     def add_commits(self, read_request: ReadLog, commits: Sequence[event_pb2.Commit]) -> bool:
         """Queues the runs from a log read, and advances the cursors unless `reposition` has moved them.
 
         Returns whether control events written during this session are overtaking a backlog.
         """
+        self._is_positioned = False
         next_offset = commits[-1].offset + 1 if commits else read_request.first_offset
         if not read_request.control_only and self._cursor == read_request.first_offset:
             self._cursor = next_offset
@@ -321,11 +340,15 @@ class Outbox:
         batches: dict[StreamId, _JoinedRun] = {}
         send_limits: dict[StreamId, float] = {}
         control_only, control_lane = read_request.control_only, int(Lane.CONTROL)
+        domains = self._get_domains()
         for commit in commits:
             for run in commit.runs:
-                if control_only and run.stream.lane != control_lane:
+                stream_message = run.stream
+                if stream_message.domain not in domains or (
+                    control_only and stream_message.lane != control_lane
+                ):
                     continue
-                stream = stream_from_message(run.stream)
+                stream = stream_from_message(stream_message)
                 send_limit = send_limits.get(stream)
                 if send_limit is None:
                     send_limit = send_limits[stream] = self._send_limit(stream)
@@ -350,6 +373,40 @@ class Outbox:
             return False
         bytes_per_s = self._transport.path.bytes_per_s or 0.0
         return bytes_per_s * SLOW_LINK_FRAME_S < MAX_JOINED_BYTES
+
+    def _seek(self) -> None:
+        """Advances the cursors to the first commits that the peer needs, unless sequential reading is as fast."""
+        end_offset = self._state.next_offset
+        if self._is_positioned or self._cursor >= end_offset:
+            return
+        first_offset = first_control_offset = end_offset
+        missing_runs = 0
+        streams = self._state.stream_directory.list_changed(self._cursor, self._get_domains())
+        for stream, index, sequence in self._find_missing(streams):
+            if index.require_offset(self._state.received(stream)) < self._cursor:
+                continue  # The stream was only just selected. `reposition` will rewind to it.
+            self._is_positioned = True
+            missing_runs += len(index) - index.find_run(sequence)
+            self._is_sparse = missing_runs * SPARSE_COMMITS_PER_RUN < end_offset - self._cursor
+            if not self._is_sparse:
+                return
+            offset = index.require_offset(sequence)
+            first_offset = min(first_offset, offset)
+            if stream.lane is Lane.CONTROL:
+                first_control_offset = min(first_control_offset, offset)
+        # Never rewind, because pruning can move a run to a later commit than the indexed one.
+        self._cursor = max(self._cursor, first_offset)
+        self._control_cursor = max(self._control_cursor, first_control_offset)
+
+    def _find_missing(
+        self, streams: Iterable[StreamId]
+    ) -> Iterator[tuple[StreamId, StreamIndex, int]]:
+        """Yields the streams that have events to send, each with its index and its first unsent sequence number."""
+        stream_states = self._state.streams
+        for stream in streams:
+            stream_state, sent = stream_states[stream], self.sent.get(stream, 0)
+            if sent < stream_state.received and sent < self._send_limit(stream):
+                yield stream, stream_state.index, sent + 1
 
     def _control_position(self) -> int:
         """Returns the offset of the next commit with control runs, or the end of the log."""
@@ -410,6 +467,7 @@ class Outbox:
             batch = None
         if batch is None:
             batch = batches[stream] = _JoinedRun(stream, first_sequence, seal, is_pruned=is_pruned)
+            self.unacknowledged.add(stream)
         batch.append(events, size_bytes, run)
         self.sent[stream] = sequence
 

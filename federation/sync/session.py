@@ -98,13 +98,14 @@ class SyncSession:
         #: Determines which streams are replicated on this link.
         self.scope = LinkScope(state, settings.domain, settings.controller, settings.peer_role)
         self._intake = IntakeLimiter(state, self.scope, settings.get_budget)
-        self._comparison = LogComparison(state, self.scope.is_shared)
+        self._comparison = LogComparison(self.scope.get_shared_streams)
         self._outbox = Outbox(
             state,
             self._is_sent_now,
             0,
             MAX_DEFERRED_BYTES[settings.peer_role],
             self.transport,
+            self.scope.get_branch,
         )
         self._pending_read: ReadLog | None = None
         self._credit = FlowControl()
@@ -326,6 +327,13 @@ class SyncSession:
         """Like `is_in_sync`, but ignores commits that are being held back for batching."""
         is_busy = self._pending_read or self._outbox.has_backlog or not self._credit.can_send
         return self._is_live and not is_busy and self._acknowledgements.all_acknowledged
+
+    @property
+    def next_tick_ms(self) -> int:
+        """The time before which `tick` has nothing to do, unless a commit or a frame other than a heartbeat arrives."""
+        has_timers = self._intake.is_throttling or self._settings.should_defer is not None
+        is_quiet = not has_timers and self.peer_in_sync and self.is_in_sync
+        return self.heartbeats.next_timer_ms if is_quiet else 0
 
     @property
     def has_recovered_events(self) -> bool:

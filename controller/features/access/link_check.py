@@ -8,7 +8,7 @@ from __future__ import annotations
 from controller.fleet.state_view import find_node_placement
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import ConnectionRejected, locate_served_node
-from controller.replica.children import get_child_controllers
+from controller.replica.children import is_child_controller
 from controller.replica.replica import Replica
 from souverix.trust.identity import Identity, Kind
 from souverix.v1 import access_pb2
@@ -25,7 +25,7 @@ def check_link(replica: Replica, caller: Identity) -> access_pb2.LinkCheck | Non
 
 def _get_child_rejection_reason(replica: Replica, caller: Identity) -> str:
     config, state = replica.config, replica.state
-    if get_child_controllers(config, state).get(caller.name) != caller.domain:
+    if not is_child_controller(config, state, caller.name, caller.domain):
         return (
             f"{caller.principal} in domain {caller.domain} is not a child of {config.controller.id}"
         )

@@ -168,12 +168,9 @@ class BlobExchange:
         await self._blobs.additions.wait_until_replicated()
         requests.is_scanned = True
         driver.on_chunk_scan_complete()
-        for claim in [
-            awaited_chunk
-            for awaited_chunk in self._waiters
-            if not self._may_still_arrive(awaited_chunk)
-        ]:
-            self._notify_waiters(sync_pb2.Chunk(**claim._asdict(), missing=True))
+        if self._waiters and self._are_all_children_scanned():
+            for claim in [awaited for awaited in self._waiters if not self._is_expected(awaited)]:
+                self._notify_waiters(sync_pb2.Chunk(**claim._asdict(), missing=True))
 
     async def _request_missing(
         self, driver: SessionDriver, requests: _ChunkRequests, chunks: Sequence[ContentClaim]
@@ -229,9 +226,10 @@ class BlobExchange:
             await asyncio.sleep(RETRY_S)
             self._request(driver, requests, [claim])
             return
+        for session_driver, session_requests in self._requests.items():
+            if claim in session_requests.expected:
+                session_driver.on_chunk_resolved(claim)
         requests.expected.discard(claim)
-        for session_driver in list(self._requests):
-            session_driver.on_chunk_resolved(claim)
         if is_stored or not self._may_still_arrive(claim):
             self._notify_waiters(chunk)
 
@@ -338,14 +336,18 @@ class BlobExchange:
 
     def _may_still_arrive(self, claim: ContentClaim) -> bool:
         """Returns whether a child may still deliver a chunk, now or after it has reconnected."""
-        if any(claim in requests.expected for requests in self._requests.values()):
-            return True
+        return self._is_expected(claim) or not self._are_all_children_scanned()
+
+    def _is_expected(self, claim: ContentClaim) -> bool:
+        return any(claim in requests.expected for requests in self._requests.values())
+
+    def _are_all_children_scanned(self) -> bool:
         scanned_peers = {
             driver.session.peer
             for driver, requests in self._requests.items()
             if requests.is_scanned
         }
-        return not scanned_peers.issuperset(
+        return scanned_peers.issuperset(
             get_child_controllers(self._replica.config, self._replica.state)
         )
 

@@ -116,6 +116,11 @@ class Heartbeats:
         """Returns whether a heartbeat is due. Heartbeats are sent even on a busy link, because they carry the clock."""
         return now_ms - self._sent_ms >= self._interval_ms
 
+    @property
+    def next_timer_ms(self) -> int:
+        """The earliest time at which a heartbeat can become due or the peer can time out."""
+        return min(self._sent_ms + self._interval_ms, self._last_activity_ms + self._silence_ms)
+
     def build_frame(
         self, now_ms: int, clock: int, *, in_sync: bool, has_backlog: bool
     ) -> sync_pb2.Frame:

@@ -127,6 +127,12 @@ class Transport:
         """Whether any frames of events are queued."""
         return bool(self._queues[FramePriority.EVENTS] or self._queues[FramePriority.BACKLOG])
 
+    @property
+    def has_output(self) -> bool:
+        """Whether any frames are queued, or received bytes must be confirmed."""
+        unconfirmed_bytes = self._received_bytes - self._confirmed_bytes
+        return any(self._queues) or unconfirmed_bytes >= MIN_FRAGMENT_BYTES
+
     def put(self, frame: sync_pb2.Frame, *, is_backlog: bool = False) -> None:
         """Queues a frame for sending. After `close`, frames are silently dropped.
 
@@ -153,6 +159,8 @@ class Transport:
 
     def next_frame(self, now_ms: int) -> sync_pb2.Frame | None:
         """Returns the next frame to write to the connection, or None. Poll after `put`, `unpack` and `close`."""
+        if not self.has_output:
+            return None
         messages = self._queues[FramePriority.MESSAGE]
         if messages and (not self.is_open or messages[0].frame.HasField("hello")):
             return self._pop(messages)

@@ -4,18 +4,16 @@ from federation.events.aspects import AUDIT, NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.comparison import POSITIONS_PER_FRAME, LogComparison
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 
-def everything(_: str) -> bool:
-    return True
-
-
 def compared(one: MemoryController, other: MemoryController) -> LogComparison:
     """The comparison of the first, with the second's digests taken in."""
-    mine, theirs = LogComparison(one.state, everything), LogComparison(other.state, everything)
+    mine, theirs = LogComparison(one.state.streams.copy), LogComparison(other.state.streams.copy)
     mine.digests()
     for page in theirs.digests():
         mine.add_peer_digests(page)
@@ -70,19 +68,21 @@ def test_audit_streams_are_always_in_positions_and_never_in_digests() -> None:
 def test_unshared_domains_are_omitted() -> None:
     root = root_controller()
     controller_below(root, "region-a-control", "region-a")
-    comparison = LogComparison(root.state, lambda domain: domain == ROOT)
+    controller_below(root, "region-b-control", "region-b")
+    scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, "region-b-control", "region-b")
+    comparison = LogComparison(scope.get_shared_streams)
     [page] = comparison.digests()
-    assert [d.domain for d in page.digests] == [ROOT]
-    assert {s.domain for s in positions(comparison)} == {ROOT}
+    assert [d.domain for d in page.digests] == [ROOT, "region-b"]
+    assert {s.domain for s in positions(comparison)} == {ROOT, "region-b"}
 
 
 def test_equality_refers_to_the_digest_snapshot_even_if_the_log_grows() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
-    mine = LogComparison(root.state, everything)
+    mine = LogComparison(root.state.streams.copy)
     mine.digests()
     root.write_policy(ROOT, "newer")
-    for page in LogComparison(region.state, everything).digests():
+    for page in LogComparison(region.state.streams.copy).digests():
         mine.add_peer_digests(page)
     assert mine.equal_positions()[StreamId(ROOT, root.identity.origin, Lane.CONTROL)] == 1
 
@@ -98,12 +98,12 @@ def test_many_domains_are_paginated_with_the_last_page_flagged() -> None:
             )
 
     root.submit(decide)
-    pages = LogComparison(root.state, everything).digests()
+    pages = LogComparison(root.state.streams.copy).digests()
     assert [(len(page.digests), page.last) for page in pages] == [
         (POSITIONS_PER_FRAME, False),
         (5, True),
     ]
-    told = LogComparison(root.state, everything).positions()
+    told = LogComparison(root.state.streams.copy).positions()
     assert [(len(page.positions), page.last) for page in told] == [
         (POSITIONS_PER_FRAME, False),
         (5, True),
@@ -112,6 +112,6 @@ def test_many_domains_are_paginated_with_the_last_page_flagged() -> None:
 
 def test_empty_controller_still_sends_its_comparison() -> None:
     stranger = MemoryController("new-control", "new", root_controller().root_signer)
-    comparison = LogComparison(stranger.state, everything)
+    comparison = LogComparison(stranger.state.streams.copy)
     assert [page.last for page in comparison.digests()] == [True]
     assert [page.last for page in comparison.positions()] == [True]

@@ -18,7 +18,8 @@ import grpc
 from controller.auth.key_proofs import create_proofs
 from controller.pki.signing import Ed25519Signer
 from controller.sync.dialer import CHANNEL_OPTIONS, STABLE_AFTER_S
-from controller.sync.driver import TICK_S, monotonic_ms, wall_ms
+from controller.sync.driver import monotonic_ms, wall_ms
+from controller.sync.scheduler import TICK_S
 from federation.events.clock import HybridClock
 from federation.events.codec import ASPECTS, stream_from_message
 from federation.events.identifiers import Identity

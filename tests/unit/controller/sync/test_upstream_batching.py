@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from controller.sync.driver import TICK_S
+from controller.sync.scheduler import TICK_S
 from federation.events.aspects import COMMAND, DELIVERY, REVOCATION
 from federation.events.identifiers import Key
 from federation.sync.pacing import BURST
