@@ -2,7 +2,7 @@
 
 The zone's log is written once (`zone_log`). Each run restores the region's log from before the outage, restores the
 link, and waits until the region's API shows that all events are in effect: received over gRPC, verified, committed to
-etcd with fsync, and merged.
+etcd with fsync, and merged. The controllers use mTLS. The baseline, `etcdctl make-mirror`, runs without TLS.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def run() -> dict[str, Any]:
         runs, mirrored = [], []
         with (
             BenchmarkFederation(
-                directory / "federation", plans("manual"), setup=Setup.PLAINTEXT
+                directory / "federation", plans("manual"), setup=Setup.OFFLINE_CA
             ) as federation,
             BareEtcds(directory / "bare", ["source", "target"]) as bare,
         ):

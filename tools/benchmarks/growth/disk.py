@@ -19,15 +19,22 @@ from tools.lab.waiting import wait_until
 
 ZONES = 10
 
+#: A new store has no space to reclaim yet. It is aged with this many reports per node, at a multiple of the rate.
+AGING_REPORTS = 3
+AGING_SPEEDUP = 4
+
 
 def measure(
-    nodes: Sequence[int] = (40_000,), per_s: int = 1_000, duration_s: float = 60.0
+    nodes: Sequence[int] = (40_000,), per_s: int = 1_000, duration_s: float = 30.0
 ) -> Figures:
     """Grows the fleet to each size in `nodes`, and sends `per_s` reports per second for `duration_s`."""
     with start_region(ZONES, measured=ROOT) as region:
         deployment = region.deployment
         for count in sorted(nodes):
             region.grow(count)
+            aging_per_s = AGING_SPEEDUP * per_s
+            region.send_reports(aging_per_s, AGING_REPORTS * count / aging_per_s)
+            region.wait_for_reports()
             region.send_reports(per_s, REST_S)
             region.wait_for_reports()
             started_s, before = time.monotonic(), _read_usage(deployment)

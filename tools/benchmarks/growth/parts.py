@@ -52,5 +52,11 @@ def run(parts: Iterable[str] = PARTS, **options: Any) -> dict[str, Any]:
             traceback.print_exc()
             failures[part] = f"{type(error).__name__}: {error}"
     unit = MAIN_FIGURES[0]
-    header = {"benchmark": "growth", "value": figures[unit], "unit": unit, "baseline": {}}
-    return {**header, **figures, "failures": failures}
+    return {
+        "benchmark": "growth",
+        "value": figures[unit],
+        "unit": unit,
+        "baseline": {},
+        **figures,
+        "failures": failures,
+    }

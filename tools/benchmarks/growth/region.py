@@ -100,7 +100,7 @@ class Region:
 
     def send_reports(self, per_s: int, duration_s: float) -> int:
         """Writes reports of random nodes at a steady rate, and returns their number."""
-        batch_size = max(1, per_s // MAX_COMMITS_PER_S)
+        batch_size = max(1, min(per_s // MAX_COMMITS_PER_S, self._nodes // len(self.zones)))
         commits = round(per_s * duration_s / batch_size)
         for _ in pace(commits, per_s / batch_size):
             index = self._random.randrange(len(self.zones))

@@ -124,6 +124,7 @@ def measure(agents: int = 10_000, operations: Sequence[str] = tuple(OPERATIONS))
             yield "stall_net_lease_share", longest.net_s / deployment.lease_ttl_s
             yield "stall_lost_links", zone.swarm.counters().lost_links - lost_links
             if deployment.count_lost_leases(ZONE) > lost_leases:
+                say(deployment.last_lines(ZONE))
                 raise RuntimeError(f"the zone lost its lease during the {name}")
 
 
