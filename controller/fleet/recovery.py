@@ -38,7 +38,6 @@ from controller.fleet.secret_keys import lost_exclusion_count, published_key
 from controller.fleet.state_view import StateView, get_authority_table
 from federation.errors import InRecoveryMode, InvalidWrite
 from federation.events.aspects import CATCH_UP_TARGET
-from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Identity, Key, Lane, Origin, StreamId
 from federation.events.merge import context_after
 from federation.rules.authority import AuthorityTable
@@ -249,15 +248,17 @@ def _find_catch_up_targets(
 def _has_caught_up(state: FederationState, domain: str) -> bool:
     """Returns whether a restored controller has applied all events up to its parent's catch-up target."""
 
-    def is_applied(position: CatchUpTarget.Position) -> bool:
-        stream = state.streams.get(stream_from_message(position.stream))
-        return stream is not None and stream.applied >= position.sequence
+    def is_applied(writer: CatchUpTarget.WriterPositions) -> bool:
+        origin = Origin(writer.controller, writer.incarnation)
+        for stream_domain, sequence in zip(writer.domains, writer.sequences, strict=False):
+            stream = state.streams.get(StreamId(stream_domain, origin, Lane.CONTROL))
+            if stream is None or stream.applied < sequence:
+                return False
+        return True
 
     record = unfinished_recovery_record(state, domain)
     targets = _find_catch_up_targets(state, domain, record) if record is not None else []
-    is_reached = any(
-        not target.too_large and all(map(is_applied, target.positions)) for target in targets
-    )
+    is_reached = any(target.writers and all(map(is_applied, target.writers)) for target in targets)
     return is_reached and not _has_unreviewed_exclusions(state, domain)
 
 
@@ -306,7 +307,7 @@ def _write_catch_up_target(
     try:
         proposal.write(*key, target, principal=principal, context=context)
     except InvalidWrite:
-        target = CatchUpTarget(incarnation=target.incarnation, time=target.time, too_large=True)
+        target = CatchUpTarget(incarnation=target.incarnation, time=target.time)
         proposal.write(*key, target, principal=principal, context=context)
 
 
@@ -328,7 +329,8 @@ def _build_catch_up_target(
     }
     target = CatchUpTarget(incarnation=record.incarnation)
     target.time.FromMilliseconds(record.time.ToMilliseconds())
-    for stream, stream_state in state.streams.items():
+    writers: dict[Origin, CatchUpTarget.WriterPositions] = {}
+    for stream, stream_state in scope.get_shared_streams().items():
         is_own_domain = (stream.origin.controller, stream.domain) in descendants
         if (
             stream.lane is Lane.CONTROL
@@ -336,5 +338,11 @@ def _build_catch_up_target(
             and not is_own_domain
             and scope.is_sent(stream)
         ):
-            target.positions.add(stream=stream_to_message(stream), sequence=stream_state.applied)
+            origin = stream.origin
+            if origin not in writers:
+                writers[origin] = target.writers.add(
+                    controller=origin.controller, incarnation=origin.incarnation
+                )
+            writers[origin].domains.append(stream.domain)
+            writers[origin].sequences.append(stream_state.applied)
     return target

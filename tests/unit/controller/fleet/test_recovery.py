@@ -85,13 +85,28 @@ def test_a_child_that_keeps_reporting_restores_does_not_starve_its_sibling(
     assert catches_up(sibling, root)
 
 
+def test_target_needs_little_more_space_than_the_zone_ids(
+    root: MemoryController, region: MemoryController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    zones = [f"edge-zone-{number:08}" for number in range(50)]
+    for zone in zones:
+        region.declare(zone, "region")
+    report_restore(region, root)
+    max_bytes = 512 + sum(len(zone) + 3 for zone in zones)
+    monkeypatch.setattr("federation.writes.proposal.MAX_EVENT_BYTES", max_bytes)
+
+    reconcile(root)
+
+    assert catches_up(region, root)
+
+
 def test_oversized_target_neither_ends_recovery_mode_nor_blocks_a_sibling(
     root: MemoryController,
     region: MemoryController,
     sibling: MemoryController,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for number in range(20):
+    for number in range(60):
         region.declare(f"zone-{number}", "region")
     report_restore(region, root)
     monkeypatch.setattr("federation.writes.proposal.MAX_EVENT_BYTES", 512)
