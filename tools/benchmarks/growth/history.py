@@ -1,7 +1,7 @@
 """The idle CPU usage of a controller after many completed rollouts, relative to its usage before them.
 
 One controller is the master-of-record of all domains. Each rollout belongs to a separate policy that stays in effect,
-and changes the configuration of two real agents. The other nodes are registered but never connect.
+and changes the configuration of one of ten real agents. The other nodes are registered but never connect.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from tools.benchmarks.reports import PLANS, ROOT
 from tools.benchmarks.rollout_levels import IN_MEMORY
 from tools.lab.waiting import wait_until
 
-AGENTS = (f"{ROOT}-n1", f"{ROOT}-n2")
-TAG = "connected"
+#: A node takes part in one rollout at a time, so this is also the number of concurrent rollouts.
+AGENTS = tuple(f"{ROOT}-n{number:02}" for number in range(1, 11))
 
 
 def measure(
@@ -29,7 +29,6 @@ def measure(
     with deployed(PLANS[:1]) as deployment, deployment.client(ROOT) as client:
         deployment.start_all()
         _register_fleet(client, domains, nodes)
-        deployment.create_nodes(ROOT, AGENTS, node_pb2.NodeSpec(kind="NODE_KIND_EDGE", tags=[TAG]))
         deployment.start_simulated_agents(ROOT, len(AGENTS), 1, *IN_MEMORY)
         wait_until(
             lambda: (
@@ -39,7 +38,8 @@ def measure(
         )
         idle_cores: list[float] = []
         for count in (0, rollouts):
-            _roll_out(client, (f"release-{number:04}" for number in range(count)))
+            for start in range(0, count, len(AGENTS)):
+                _roll_out(client, range(count)[start : start + len(AGENTS)])
             time.sleep(REST_S)
             idle_cores += used_cores([deployment.controller(ROOT)], duration_s)
             yield f"rollouts_{count}_idle_cores", idle_cores[-1]
@@ -58,15 +58,20 @@ def _register_fleet(client: Client, domains: int, nodes: int) -> None:
         )
         for number in range(nodes)
     ]
-    for start in range(0, nodes, BATCH_ITEMS):
+    items += [
+        node_pb2.CreateNodeRequest(node_id=agent, spec={"kind": "NODE_KIND_EDGE", "tags": [agent]})
+        for agent in AGENTS
+    ]
+    for start in range(0, len(items), BATCH_ITEMS):
         request = node_pb2.BatchCreateNodesRequest(items=items[start : start + BATCH_ITEMS])
         check_batches([client.call(request).SerializeToString()])
 
 
-def _roll_out(client: Client, policies: Iterable[str]) -> None:
+def _roll_out(client: Client, numbers: Iterable[int]) -> None:
     pending = []
-    for policy in policies:
-        spec = policy_pb2.PolicySpec(tags=[TAG], strategy={"soak_time": {"seconds": 0}})
+    for number in numbers:
+        policy, agent = f"release-{number:04}", AGENTS[number % len(AGENTS)]
+        spec = policy_pb2.PolicySpec(tags=[agent], strategy={"soak_time": {"seconds": 0}})
         spec.components["app"].configuration.update({policy: True})
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy, spec=spec)
         pending.append(client.call(request).policy.name)
@@ -84,4 +89,4 @@ def _has_completed(client: Client, name: str) -> bool:
     if rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED:
         raise RuntimeError(f"the rollout of {name} has paused: {rollout.reason}")
     updated_nodes = sum(wave.succeeded for wave in rollout.waves)
-    return rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED and updated_nodes == len(AGENTS)
+    return rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED and updated_nodes == 1
