@@ -380,13 +380,18 @@ class NodeColumns:
             default=sys.maxsize,
         )
 
-    def find_stale_rows(self, staleness: int, limit: int) -> npt.NDArray[np.int64]:
-        """Returns up to `limit` stale rows that need the given kind of refresh (`READ` or `COMPARE`)."""
+    def find_stale_rows(self, staleness: int, limit: int, start: int = 0) -> npt.NDArray[np.int64]:
+        """Returns up to `limit` stale rows that need the given kind of refresh (`READ` or `COMPARE`).
+
+        The search begins at row `start`, and wraps around.
+        """
         stale = self.column("stale")
         # Fast path: usually no row is stale, and this check is five times faster than the search.
         if not stale.view(np.bool_).any():
             return _NO_ROWS
-        return np.flatnonzero(stale == staleness)[:limit]
+        rows = np.flatnonzero(stale == staleness)
+        first = int(rows.searchsorted(start))
+        return np.concatenate((rows[first:][:limit], rows[:first][:limit]))[:limit]
 
     def in_domains(self, domains: set[str], rows: Rows = slice(None)) -> npt.NDArray[np.bool_]:
         """Returns a mask of the rows whose node is present and belongs to one of the domains."""

@@ -155,6 +155,8 @@ class LiveColumns:
         self._summariser = Summarizer(state)
         self.domain_inputs = self._summariser.domain_inputs
         self._compare_batch_size = SLICE
+        #: Where the search for each kind of stale row resumes, so that repeated changes cannot starve the last rows.
+        self._stale_cursors = {READ: 0, COMPARE: 0}
         #: Nodes that need a full read, oldest first. Popping from the front of a plain dict is not constant-time.
         self._dirty_subjects: OrderedDict[str, None] = OrderedDict()
         #: Nodes that may only need `observe_rows`, with the kind of change.
@@ -399,7 +401,10 @@ class LiveColumns:
         self._read(subject for subject in subjects if subject in self._dirty_subjects)
 
     def refresh_slice(self, limit: int) -> bool:
-        """Runs one slice of refresh work, costing about `2 * limit` full reads. Returns whether work remains."""
+        """Runs one slice of refresh work, costing about `2 * limit` full reads. Returns whether work remains.
+
+        Modified nodes have priority, but every kind of work makes progress in every slice.
+        """
         self._mark_dirty_domains()
         if self._partial_updates:
             self._apply_partial_updates(
@@ -407,18 +412,27 @@ class LiveColumns:
             )
         nodes_to_read = list(islice(self._dirty_subjects, limit))
         if self._unread_subjects is not None:
-            unread = list(islice(self._unread_subjects, limit - len(nodes_to_read)))
+            unread_limit = max(1, limit - len(nodes_to_read))
+            unread = list(islice(self._unread_subjects, unread_limit))
             nodes_to_read += unread
             self._unread_count = max(0, self._unread_count - len(unread))
-            if len(nodes_to_read) < limit:
+            if len(unread) < unread_limit:
                 self._unread_subjects, self._unread_count = None, 0
         self._read(nodes_to_read)
-        read_count = len(nodes_to_read)
-        if read_count < limit:
-            stale = self.columns.find_stale_rows(READ, limit - read_count)
+        stale = self._select_stale_rows(READ, max(1, limit - len(nodes_to_read)))
+        if len(stale):
             self._notify_watchers(self._read(self.columns.subjects(stale)))
-            read_count += len(stale)
-        return read_count == limit or self._refresh_drift(limit) or bool(self._partial_updates)
+        is_full = len(nodes_to_read) + len(stale) >= limit
+        return (
+            self._refresh_drift(1 if is_full else limit) or is_full or bool(self._partial_updates)
+        )
+
+    def _select_stale_rows(self, staleness: int, limit: int) -> npt.NDArray[np.int64]:
+        """Returns up to `limit` stale rows of one kind, in round-robin order."""
+        rows = self.columns.find_stale_rows(staleness, limit, self._stale_cursors[staleness])
+        if len(rows):
+            self._stale_cursors[staleness] = int(rows[0]) + 1
+        return rows
 
     def _apply_partial_updates(self, changes: dict[str, NodeChange]) -> None:
         """Refreshes the measurement and link state fields of the given nodes. Nodes that need a full read are marked
@@ -438,7 +452,7 @@ class LiveColumns:
 
     def _refresh_drift(self, limit: int) -> bool:
         """Refreshes stale drift comparisons, with at most `limit` cache misses. Returns whether work may remain."""
-        rows = self.columns.find_stale_rows(COMPARE, self._compare_batch_size)
+        rows = self._select_stale_rows(COMPARE, self._compare_batch_size)
         if not len(rows):
             return False
         result = compare_rows(self.columns, self._summariser, rows, self._read, limit)
@@ -550,6 +564,7 @@ class LiveColumns:
             for subject in applied_commit.find_changed_nodes(aspect):
                 if partial_updates.setdefault(subject, change) is not change:
                     partial_updates[subject] |= change
+        release_domains = set()
         for key in applied_commit.non_node_keys():
             subject = key.subject
             if subject.startswith("policies/") or key.aspect in _POLICY_INPUTS:
@@ -563,10 +578,11 @@ class LiveColumns:
             elif subject.startswith(("artifacts/", "releases/")):
                 self.domain_inputs.invalidate()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
-                if self._is_any_supply_policy_enforced():
-                    self._dirty_domains[key.domain] = READ
+                release_domains.add(key.domain)
             elif key.aspect == EXISTENCE:
                 self._invalidate_tree()
+        if release_domains and self._is_any_supply_policy_enforced():
+            self._dirty_domains.update(dict.fromkeys(release_domains, READ))
         invalidate_trust_after_commit(self.columns, self._state, applied_commit)
         is_urgent = (
             dirty_subjects or self._dirty_domains or applied_commit.find_changed_nodes(LINK_STATE)

@@ -39,6 +39,10 @@ ReconcileResult = PendingWrite | float | None
 #: Maximum keys per commit. Applying a commit blocks request handling, so batches are kept small.
 KEYS_PER_COMMIT = 16
 
+#: A partial batch is committed after this many further keys, even if more keys are due. An overloaded queue never
+#: empties.
+MAX_KEYS_WHILE_PENDING = 256
+
 #: Requeue delay for a key that is waiting for membership decisions to be copied or reinstated.
 MEMBERSHIP_RETRY_S = 0.1
 
@@ -87,34 +91,45 @@ class Reconciler(ABC, Generic[K]):
         while self.needs_recovery and not self.replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
         pending: dict[K, PendingWrite] = {}
-        next_commit_s = 0.0
+        next_commit_s, keys_while_pending = 0.0, 0
         self.queue.clear()
         with self.replica.changes.listen(self.on_commit):
             self.enqueue_initial()
             while True:
                 for key in self.queue.pop_due():
-                    pending.pop(key, None)
-                    with self.queue.attempt(key):
-                        outcome = await self.reconcile(key)
-                        if callable(outcome):
-                            pending[key] = outcome
-                        else:
-                            self.queue.done(key, outcome)
-                commit_is_due = not self.queue.has_due and time.monotonic() >= next_commit_s
+                    await self._process(key, pending)
+                    keys_while_pending = keys_while_pending + 1 if pending else 0
+                    if len(pending) >= KEYS_PER_COMMIT:
+                        break
+                is_batch_complete = (
+                    keys_while_pending > MAX_KEYS_WHILE_PENDING or not self.queue.has_due
+                )
+                commit_is_due = is_batch_complete and time.monotonic() >= next_commit_s
                 if pending and (commit_is_due or len(pending) >= KEYS_PER_COMMIT):
                     await self._commit(journal, pending)
-                    next_commit_s = time.monotonic() + self.commit_interval_s
+                    next_commit_s, keys_while_pending = time.monotonic() + self.commit_interval_s, 0
                 elif self.queue.has_due:
                     await asyncio.sleep(0)
                 else:
                     await self.queue.wait(self.commit_interval_s, 0.0 if pending else None)
 
+    async def _process(self, key: K, pending: dict[K, PendingWrite]) -> None:
+        """Reconciles a key, and replaces or removes its entry in `pending`."""
+        pending.pop(key, None)
+        with self.queue.attempt(key):
+            outcome = await self.reconcile(key)
+            if callable(outcome):
+                pending[key] = outcome
+            else:
+                self.queue.done(key, outcome)
+
     async def _commit(self, journal: Journal, pending: dict[K, PendingWrite]) -> None:
-        """Commits up to `KEYS_PER_COMMIT` pending writes, and removes them from `pending`.
+        """Commits the pending writes, and removes them from `pending`.
 
         The writes are submitted as separate requests, so that the journal can yield between them while batching them.
         """
-        batch = {key: pending.pop(key) for key in list(pending)[:KEYS_PER_COMMIT]}
+        batch = pending.copy()
+        pending.clear()
         await asyncio.gather(*(self._commit_one(journal, *entry) for entry in batch.items()))
 
     async def _commit_one(self, journal: Journal, key: K, write: PendingWrite) -> None:

@@ -37,6 +37,11 @@ class DeadlineQueue(Generic[K]):
         heapq.heappush(self._heap, (deadline, next(self._insertion_counter), key))
         self._compact()
 
+    def put_earliest(self, key: K, deadline: float) -> None:
+        """Sets a key's deadline unless the key is due sooner, so that repeated calls cannot postpone the key."""
+        if key not in self._deadlines or deadline < self._deadlines[key]:
+            self.put(key, deadline)
+
     def drop(self, key: K) -> None:
         """Removes a key."""
         if self._deadlines.pop(key, None) is not None:
@@ -56,6 +61,13 @@ class DeadlineQueue(Generic[K]):
         _, _, key = heapq.heappop(self._heap)
         del self._deadlines[key]
         return key
+
+    def pop_all_due(self, now: float) -> list[K]:
+        """Removes and returns all keys that are due, earliest first."""
+        keys = []
+        while (key := self.pop_due(now)) is not None:
+            keys.append(key)
+        return keys
 
     def clear(self) -> None:
         """Removes all keys."""

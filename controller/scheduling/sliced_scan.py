@@ -33,6 +33,12 @@ class SlicedScan(Generic[T]):
         if was_idle:
             self._visit_slice()
 
+    def defer(self, item: T) -> None:
+        """Queues one item for a later iteration of the event loop, so that many separate calls are sliced too."""
+        if not self._pending:
+            asyncio.get_running_loop().call_soon(self._visit_slice)
+        self._pending[item] = None
+
     def _visit_slice(self) -> None:
         try:
             for _ in range(min(SLICE_SIZE, len(self._pending))):

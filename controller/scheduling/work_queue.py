@@ -1,6 +1,9 @@
 """A deduplicating work queue with delays, like the workqueue of a Kubernetes controller.
 
 Failed keys are retried with exponential backoff. The queue also logs and counts failures for every reconciler.
+
+An overloaded queue slows down for all keys alike: due keys are served in FIFO order, adding a key again never postpones
+it, and scans get a fixed share of the turns.
 """
 
 from __future__ import annotations
@@ -33,6 +36,10 @@ MAX_RETRY_S = 5.0
 #: A waiting scan gets one turn after this many due keys, so that an overloaded queue does not starve it.
 KEYS_PER_SCAN_TURN = 8
 
+#: Maximum number of delayed keys that become ready per turn. A whole fleet can share one deadline, such as the start of
+#: a maintenance window.
+MAX_PROMOTIONS_PER_TURN = 256
+
 #: A function that enumerates keys that may need work. It can yield None for a skipped key, to let the queue pause.
 KeyScan = Callable[[], Iterable[K | None]]
 
@@ -63,13 +70,13 @@ class WorkQueue(Generic[K]):
     # Adding keys.
 
     def add(self, key: K, after_s: float = 0.0) -> None:
-        """Queues a key for processing after `after_s` seconds. A key that is already due is never postponed."""
+        """Queues a key for processing after `after_s` seconds. A key that is already queued is never postponed."""
         if after_s <= 0:
             self._delayed_keys.drop(key)
             self._make_ready(key)
             self._wake_event.set()
         elif key not in self._ready_keys:
-            self._delayed_keys.put(key, time.monotonic() + after_s)
+            self._delayed_keys.put_earliest(key, time.monotonic() + after_s)
             self._wake_event.set()
 
     def add_all(self, keys: Iterable[K]) -> None:
@@ -142,6 +149,7 @@ class WorkQueue(Generic[K]):
         if self._retries.pop(key, None) is not None:
             self._last_logged = ""
         if after_s is not None:
+            self._delayed_keys.drop(key)
             self.add(key, after_s)
 
     def retry(self, key: K, error: str = "") -> None:
@@ -180,7 +188,9 @@ class WorkQueue(Generic[K]):
 
     def _dequeue(self) -> K | None:
         """Dequeues the next key. Returns None if the scan skipped a key or finished."""
-        while (due_key := self._delayed_keys.pop_due(time.monotonic())) is not None:
+        for _ in range(MAX_PROMOTIONS_PER_TURN):
+            if (due_key := self._delayed_keys.pop_due(time.monotonic())) is None:
+                break
             self._make_ready(due_key)
         has_scan = bool(self._scans) or self._active_scan is not None
         if self._ready_keys and (not has_scan or self._scan_waited_turns < KEYS_PER_SCAN_TURN):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,10 +11,11 @@ from controller.fleet.desired.effective import get_policies_on_path
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
-from controller.readmodel.columns import NodeColumns
+from controller.readmodel.columns import COMPARE, READ, NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
-from federation.events.aspects import NODE_ASSIGNMENT
+from federation.events.aspects import NODE_ASSIGNMENT, NODE_SPEC
+from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import assignment_pb2
 from tests.examples import examples
@@ -186,3 +188,22 @@ def test_a_million_rows_fit_the_memory_budget() -> None:
         columns.put(f"edge-zone-a1-gw-{number:05}", NodeSummary("d", mode=1))
     assert columns.nbytes / 10_000 <= 299
     assert np.count_nonzero(columns.column("present")) == 10_000
+
+
+@pytest.mark.parametrize("staleness", [READ, COMPARE])
+def test_constant_changes_do_not_starve_a_stale_row(staleness: int) -> None:
+    followed = Followed(seed=3, nodes=20)
+    live = followed.live
+    live.start()
+    for _ in range(200):
+        followed.step()
+    followed.settle()
+    is_present = live.columns.column("present")
+    waiting_rows = set(np.flatnonzero(is_present).tolist())
+    subject, domain = next(iter(followed.fleet.homes.items()))
+    with live.listen(lambda rows, _: waiting_rows.difference_update(rows.tolist())):
+        for _ in range(len(waiting_rows)):
+            live.columns.mark_stale(is_present, staleness)
+            followed.changes.publish(AppliedCommit(0, [Key(domain, subject, NODE_SPEC)]))
+            live.refresh_slice(1)
+    assert not waiting_rows

@@ -146,3 +146,16 @@ async def test_reconciler_that_needs_recovery_waits_for_it(
         assert not patient.has_copied(subject)
         known.append(True)
         await until(lambda: patient.has_copied(subject), "the copy")
+
+
+async def test_keys_that_are_always_due_do_not_starve_a_write(controller: Controller) -> None:
+    class OverloadedCopier(Copier):
+        async def reconcile(self, key: str) -> ReconcileResult:
+            self.queue.add("busy")
+            await asyncio.sleep(0.01)
+            return None if key == "busy" else await super().reconcile(key)
+
+    copier = OverloadedCopier(controller.replica)
+    [subject] = await write(controller, "p1")
+    async with running(controller, copier):
+        await until(lambda: copier.has_copied(subject), "the copy")

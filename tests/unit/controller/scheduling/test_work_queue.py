@@ -8,10 +8,13 @@ import logging
 import math
 import time
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from controller.scheduling.work_queue import MAX_RETRY_S, RETRY_S, WorkQueue
+from controller.scheduling.work_queue import KEYS_PER_SCAN_TURN, MAX_RETRY_S, RETRY_S, WorkQueue
 
 
 class Counted:
@@ -184,3 +187,34 @@ def test_keys_that_are_always_due_do_not_starve_a_scan() -> None:
         processed.append(key)
         busy.add("old")
     assert "new" in processed
+
+
+KEYS = "abcdef"
+
+
+@given(
+    load=st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 5)), min_size=1),
+    fails=st.sets(st.sampled_from(KEYS)),
+)
+def test_overloaded_queue_serves_every_key_within_a_bounded_time(
+    load: list[tuple[str, int]], fails: set[str]
+) -> None:
+    """Every second, the whole load and a scan are added again, but only one key is processed."""
+    queue: WorkQueue[str] = WorkQueue("test", lambda *_: None)
+    scanned_keys, clock = ["x", "y", "z"], Clock()
+    scan_round_s = (len(scanned_keys) + 1) * (KEYS_PER_SCAN_TURN + 1)
+    deadlines_s: dict[str, float] = {}
+    with patch.object(time, "monotonic", clock):
+        for _ in range(3 * scan_round_s):
+            queue.scan(scanned_keys.copy)
+            for key in scanned_keys:
+                deadlines_s.setdefault(key, clock.now_s + scan_round_s)
+            for key, after_s in load:
+                queue.add(key, after_s)
+                deadline_s = clock.now_s + after_s + len(KEYS) + 1
+                deadlines_s[key] = min(deadlines_s.get(key, math.inf), deadline_s)
+            key = next(queue.pop_due())
+            deadlines_s.pop(key)
+            (queue.retry if key in fails else queue.done)(key)
+            assert clock.now_s <= min(deadlines_s.values())
+            clock.now_s += 1
