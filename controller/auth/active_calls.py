@@ -50,6 +50,8 @@ class ActiveCalls(Generic[P]):
         self._check = check
         self._scan = SlicedScan(self._recheck_call)
         self._calls: set[_ActiveCall[P]] = set()
+        #: Incremented when an RPC starts or ends.
+        self.version = 0
 
     @contextlib.asynccontextmanager
     async def track(
@@ -66,6 +68,7 @@ class ActiveCalls(Generic[P]):
             async with asyncio.timeout(max(0.0, remaining_s)) as scope:
                 call = _ActiveCall(identity, scope)
                 self._calls.add(call)
+                self.version += 1
                 yield
         except TimeoutError as error:
             if call is None or not scope.expired():
@@ -74,6 +77,7 @@ class ActiveCalls(Generic[P]):
         finally:
             if call is not None:
                 self._calls.discard(call)
+                self.version += 1
 
     def identities(self) -> list[P]:
         """Returns the caller identity of every active RPC."""

@@ -16,6 +16,7 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any
 
 import grpc
@@ -136,7 +137,7 @@ class CertificateAuthenticator:
         self._own_domain = credentials.current.identity.domain
         self.former_domains = FormerDomains(state, self._own_domain, moves)
         self._state = state
-        self._now = now
+        self.now = now
         self._identity_cache: dict[bytes, ClientIdentity] = {}
         #: The CA chain of every issuer that has been accepted since the CAs last changed.
         self._ca_chains: dict[_IssuerKey, tuple[CertificateRef, ...]] = {}
@@ -197,10 +198,6 @@ class CertificateAuthenticator:
             raise
         return client
 
-    def has_expired(self, client: ClientIdentity) -> bool:
-        """Returns whether a client's certificate has expired since it was checked."""
-        return self._now() > client.not_after
-
     def rejection_reason(self, client: ClientIdentity) -> str:
         """Returns why a previously accepted client would now be rejected, or "" if it is still valid."""
         try:
@@ -211,7 +208,7 @@ class CertificateAuthenticator:
 
     def _verify_cached(self, leaf_pem: bytes) -> ClientIdentity:
         client = self._identity_cache.get(leaf_pem)
-        if client is None or not client.not_before <= self._now() <= client.not_after:
+        if client is None or not client.not_before <= self.now() <= client.not_after:
             client = self._verify(leaf_pem)
         return client
 
@@ -276,7 +273,7 @@ class CertificateAuthenticator:
         """
         try:
             certificate = parse_der(der)
-            now = self._now()
+            now = self.now()
             verify_time = min(
                 max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc
             )
@@ -290,7 +287,7 @@ class CertificateAuthenticator:
     def _verify(self, leaf_pem: bytes) -> ClientIdentity:
         """Verifies a PEM certificate and caches its identity. Raises `ClientRejected`."""
         try:
-            client = self._build_identity(parse_pem(leaf_pem)[0], leaf_pem, self._now())
+            client = self._build_identity(parse_pem(leaf_pem)[0], leaf_pem, self.now())
         except CertificateRejected as error:
             # A new site that reuses a retired domain's ID has a different CA. Report the actual cause.
             if error.reason is Reason.UNKNOWN_ISSUER:
@@ -439,25 +436,48 @@ class CertificateAuthenticator:
         """Returns the client identity of every active RPC."""
         return self._calls.identities()
 
+    @property
+    def clients_version(self) -> int:
+        """A number that changes whenever the result of `get_active_clients` changes."""
+        return self._calls.version
+
     def recheck(self) -> None:
-        """Applies a CA change. New RPCs are affected immediately, and active RPCs are rechecked in the background."""
+        """Applies reloaded credentials: immediately for new RPCs, and in the background for active RPCs."""
         self._identity_cache.clear()
         self._ca_chains.clear()
         self._recheck_calls()
 
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Rechecks the active RPCs whose credentials a commit may have invalidated."""
-        if applied_commit.select_keys(CERTIFICATE_AUTHORITY):
-            self.recheck()
-        elif applied_commit.select_keys(REVOCATION, RETIREMENT):
+        if domains := {key.domain for key in applied_commit.select_keys(CERTIFICATE_AUTHORITY)}:
+            self._recheck_subtrees(domains)
+        if applied_commit.select_keys(REVOCATION, RETIREMENT):
             self._recheck_calls()
         elif nodes := {
             key.subject.partition("/")[2] for key in applied_commit.select_keys(TPM_BINDING)
         }:
             self._calls.recheck(only=lambda client: client.identity.name in nodes)
 
-    def _recheck_calls(self) -> None:
-        self._calls.recheck()
+    def _recheck_subtrees(self, roots: set[str]) -> None:
+        """Applies a change to the CAs of some domains. A chain depends only on the CAs of its domain and ancestors."""
+
+        @cache
+        def is_affected(domain: str) -> bool:
+            path = self._state.authority.get_path(domain)
+            return path is None or not roots.isdisjoint(path)
+
+        self._identity_cache = {
+            leaf: client
+            for leaf, client in self._identity_cache.items()
+            if not is_affected(client.domain)
+        }
+        self._ca_chains = {
+            issuer: chain for issuer, chain in self._ca_chains.items() if not is_affected(issuer[0])
+        }
+        self._recheck_calls(only=lambda client: is_affected(client.domain))
+
+    def _recheck_calls(self, only: Callable[[ClientIdentity], bool] = lambda _: True) -> None:
+        self._calls.recheck(only)
         for listener in self.on_recheck:
             listener()
 

@@ -11,6 +11,7 @@ import random
 import secrets
 import time
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -180,18 +181,19 @@ class AttestationScheduler:
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None:
                 self.link_opened(link)
+        policy_of = partial(resolve_attestation_policy, self._replica.state)
         if applied_commit.authority_changed or applied_commit.select_keys(ATTESTATION_POLICY):
-            self._released_programs = None
-            for link in self._links:
-                self.link_opened(link)
+            self._challenge_domains(lambda domain: policy_of(domain).has_expectations)
         elif self._affects_boot_programs(applied_commit):
-            self._released_programs = None
-            for link in self._links:
-                if (
-                    KERNEL
-                    in resolve_attestation_policy(self._replica.state, link.domain).boot_rules
-                ):
-                    self.link_opened(link)
+            self._challenge_domains(lambda domain: KERNEL in policy_of(domain).boot_rules)
+
+    def _challenge_domains(self, is_affected: Callable[[str], bool]) -> None:
+        """Schedules a challenge for every connected node in the affected domains."""
+        self._released_programs = None
+        domains = set(filter(is_affected, {link.domain for link in self._links}))
+        for link in self._links:
+            if link.domain in domains:
+                self.link_opened(link)
 
     def _affects_boot_programs(self, applied_commit: AppliedCommit) -> bool:
         """Returns whether a commit may change which kernels and boot loaders belong to verified releases."""
@@ -209,7 +211,7 @@ class AttestationScheduler:
     # Challenges.
 
     def _schedule_challenge(self, node: str, at_s: float) -> None:
-        self._deadlines.put(node, at_s)
+        self._deadlines.put_earliest(node, at_s)
         self._wake_event.set()
 
     def _send_due_challenges(self, now_s: float) -> None:
@@ -297,13 +299,14 @@ class AttestationScheduler:
         if not self._replica.steady_clock.has_recovered():
             return []
         columns, state = self._replica.nodes.columns, self._replica.state
+        is_expired = (columns.column("integrity") == Integrity.VERIFIED) & (
+            columns.column("attested_until_ms") <= self._replica.steady_clock.now_ms()
+        )
+        if not is_expired.any():
+            return []
         own_domains = delivered_domains(state.authority, self._replica.config.controller.id)
         # Filter by domain first, because most nodes may belong to other controllers, which record their own expiries.
-        rows = np.flatnonzero(
-            columns.in_domains(set(own_domains))
-            & (columns.column("integrity") == Integrity.VERIFIED)
-            & (columns.column("attested_until_ms") <= self._replica.steady_clock.now_ms())
-        )
+        rows = np.flatnonzero(is_expired & columns.in_domains(set(own_domains)))
         submissions = []
         for row in rows.tolist():
             node = columns.ids.get_id(row)

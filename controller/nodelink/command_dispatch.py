@@ -76,7 +76,7 @@ MAX_INPUTS_PER_ROUND = 256
 #: repeat dropped answers when the command is resent or when they reconnect.
 MAX_INBOX = 50_000
 
-#: Number of records to read during a rebuild before yielding to other tasks.
+#: Number of command and delivery records to read before yielding to other tasks.
 FACTS_PER_SLICE = 500
 
 
@@ -186,13 +186,16 @@ class Dispatcher:
         )
         effects: list[Effect] = []
         commands = [(write.stamp, key) for key, write in _iter_commands(state, self._domains)]
-        for command_count, (_, key) in enumerate(sorted(commands), 1):
+        read_count = 0
+        for _, key in sorted(commands):
             command_seen = self._load_command(
                 key.domain, key.subject.partition("/")[2], journal, link_ids
             )
             if command_seen is not None:
                 effects += deliverer.step(command_seen, self._clock.now_ms())
-            if command_count % FACTS_PER_SLICE == 0:
+                read_count += 1 + len(command_seen.command.nodes)
+            if read_count >= FACTS_PER_SLICE:
+                read_count = 0
                 await asyncio.sleep(0)
         for link in filter(self._can_send_commands, self._links):
             effects += deliverer.step(_build_link_opened(link), self._clock.now_ms())
@@ -229,10 +232,12 @@ class Dispatcher:
                 record = self._load_delivery(item.target)
                 item = replace(item, recorded=record[0] if record else None)
             yield item
-        for _ in range(min(len(self._changed_commands), MAX_INPUTS_PER_ROUND)):
+        read_count = 0
+        while self._changed_commands and read_count < FACTS_PER_SLICE:
             domain, command_id = self._changed_commands.popleft()
             command_seen = self._load_command(domain, command_id, journal, {})
             if command_seen is not None:
+                read_count += 1 + len(command_seen.command.nodes)
                 yield command_seen
                 if command_seen.cancel_requested:
                     yield CancelSeen(domain, command_id)

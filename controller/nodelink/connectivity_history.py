@@ -53,8 +53,8 @@ class ChangeQueue:
         return len(self._pending)
 
     def add(self, change: ModeChange, path: tuple[str, str] | None = None) -> None:
-        """Queues a change, replacing any pending change for the same node."""
-        earlier_change = self._pending.pop(change.node, None)
+        """Queues a change. It replaces any pending change for the same node, and takes over its place in the queue."""
+        earlier_change = self._pending.get(change.node)
         coalesced_count = earlier_change.coalesced + 1 if earlier_change is not None else 0
         self._pending[change.node] = PendingChange(change, coalesced_count, path)
 

@@ -162,6 +162,8 @@ class Link:
         #: Saves state for the node's next link. Called before that link opens, possibly while this stream is still
         #: open.
         self.save_for_next_link: Callable[[], None] = lambda: None
+        #: Arranges for `finish` to be called after the link has closed.
+        self.on_close: Callable[[Link], None] = Link.finish
         self._opened_s = now_s
         self._welcomed_s = idle_clock_s()
         self._has_lease = has_lease
@@ -284,6 +286,11 @@ class Link:
         self.end_reason = LinkCloseReason(history_reason, evidence or message, is_transition)
         self._outbox.clear()
         self._goodbye = self._add_fence(build_goodbye(reason, message, retry_after_s))
+        if self._task is not None:
+            self.on_close(self)
+
+    def finish(self) -> None:
+        """Wakes the sender of a closed link, and cancels it if the goodbye frame is not sent in time."""
         self._wake_sender.set()
         if self._task is not None:
             self._cancel_timer = asyncio.get_running_loop().call_later(
@@ -313,6 +320,7 @@ class Link:
             if self._goodbye is not None:
                 yield self._goodbye
         finally:
+            self._task = None
             if self._cancel_timer is not None:
                 self._cancel_timer.cancel()
 

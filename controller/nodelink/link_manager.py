@@ -92,6 +92,8 @@ class LinkManager:
         self.replays = ReplayTracker()
         self.incidents = IncidentRecorder(time.monotonic())
         self.duplicate_agents = DuplicateAgents()
+        #: The nodes whose link may have an unresolved `duplicate_attempt`.
+        self._contested_nodes: set[str] = set()
         self.verifier = Ed25519Verifier()
         self.budgets = NodeBudgets(replica)
         self.report_pacer = report_pacer()
@@ -153,6 +155,7 @@ class LinkManager:
             same_run = (existing_link.run, existing_link.source) == (hello.run, hello.source)
             if self.links.is_alive(existing_link, now_s) and not same_run:
                 existing_link.duplicate_attempt = attempt
+                self._contested_nodes.add(hello.node)
                 # Probe the old connection. If the host has rebooted, the connection is reset long before it would time
                 # out.
                 existing_link.send_timing(self.links.timing, now_s)
@@ -195,6 +198,15 @@ class LinkManager:
                 "(agents.max_links)",
                 BUSY_RETRY_S,
             )
+
+    async def check_contested_links(self, journal: Journal) -> None:
+        """Records an incident for every link that has been active since a second agent was rejected."""
+        for node in sorted(self._contested_nodes):
+            link = self.links.get(node)
+            if link is None or link.duplicate_attempt is None:
+                self._contested_nodes.discard(node)
+            elif link.heard_s > link.duplicate_attempt.at_s:
+                await self.record_duplicate_agent(link, journal)
 
     async def record_duplicate_agent(self, link: Link, journal: Journal) -> None:
         """Records a duplicate-agent incident. Called if the original agent is still active after a second agent was

@@ -5,10 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from datetime import datetime
 from itertools import islice
 
 from controller.fleet.connectivity.timing import LinkTiming
 from controller.nodelink.link import Link
+from controller.scheduling.deadline_queue import DeadlineQueue
+from controller.scheduling.sliced_scan import SlicedScan
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1.replica_pb2 import ReplicaAddresses
 
@@ -30,6 +33,15 @@ class Links:
         #: The replica addresses to send in the welcome frame, or None if they are not known yet.
         self.replica_addresses: ReplicaAddresses | None = None
         self._last_sweep_s: float | None = None
+        #: The earliest time at which each link can time out. Heartbeats do not update it; `sweep` does.
+        self._idle_deadlines: DeadlineQueue[str] = DeadlineQueue()
+        #: The Unix time at which the node certificate of each relayed link expires.
+        self._certificate_deadlines: DeadlineQueue[str] = DeadlineQueue()
+        #: The heartbeat interval for which no link needs a timing update, if any.
+        self._settled_interval_s: float | None = None
+        # Waking the senders of all links in one iteration would block the event loop for seconds.
+        self._closing = SlicedScan(Link.finish)
+        self._advertising = SlicedScan(self._send_addresses)
 
     def __iter__(self) -> Iterator[Link]:
         return iter(list(self._links.values()))
@@ -55,12 +67,22 @@ class Links:
     def add(self, link: Link) -> None:
         """Adds a link for a node that does not already have one."""
         self._links[link.node] = link
+        link.on_close = self._closing.defer
+        self._schedule_idle_check(link)
+        if link.relayed_certificate is not None:
+            self._certificate_deadlines.put(
+                link.node, link.relayed_certificate.not_after.timestamp()
+            )
+        if link.interval_s != self._settled_interval_s:
+            self._settled_interval_s = None
 
     def remove(self, link: Link) -> bool:
         """Removes a link. Returns False if it was already removed."""
         if self._links.get(link.node) is not link:
             return False
         del self._links[link.node]
+        self._idle_deadlines.drop(link.node)
+        self._certificate_deadlines.drop(link.node)
         return True
 
     def sweep(self, now_s: float) -> None:
@@ -70,10 +92,12 @@ class Links:
         stall_s = STALL_SWEEPS * self.timing.min_interval_s
         if self._last_sweep_s is not None and now_s - self._last_sweep_s > stall_s:
             for link in self._links.values():
-                link.heard_s += now_s - self._last_sweep_s
+                link.heard_s = min(now_s, link.heard_s + now_s - self._last_sweep_s)
         self._last_sweep_s = now_s
-        for link in self:
-            if not self.is_alive(link, now_s):
+        for link in self._pop_due_links(self._idle_deadlines, now_s):
+            if self.is_alive(link, now_s):
+                self._schedule_idle_check(link)
+            else:
                 link.close(
                     nodelink_pb2.LINK_END_UNSPECIFIED,
                     "heartbeats_missed",
@@ -81,9 +105,24 @@ class Links:
                     f"no heartbeat for {now_s - link.heard_s:.1f} s, limit {link.allowed_silence_s:.3g} s",
                 )
 
+    def _schedule_idle_check(self, link: Link) -> None:
+        # Leave out the allowance for latency, which can shrink at any time.
+        self._idle_deadlines.put(
+            link.node, max(link.heard_s + link.silence_limit_s, link.grace_until_s)
+        )
+
+    def _pop_due_links(self, deadlines: DeadlineQueue[str], now_s: float) -> list[Link]:
+        return [self._links[node] for node in deadlines.pop_all_due(now_s)]
+
+    def take_expired(self, now: datetime) -> list[Link]:
+        """Returns the relayed links whose node certificate has expired since the previous call."""
+        return self._pop_due_links(self._certificate_deadlines, now.timestamp())
+
     def set_node_count(self, nodes: int) -> None:
         """Scales the heartbeat timing to a node count, capped at the link limit."""
         self.timing = replace(self.timing, nodes=min(nodes, self.max_links))
+        if self.timing.interval_s != self._settled_interval_s:
+            self._settled_interval_s = None
 
     def send_timing_updates(self, now_s: float) -> None:
         """Sends the current heartbeat timing to a batch of agents whose interval is outdated. Call once per sweep.
@@ -91,21 +130,25 @@ class Links:
         Each agent responds with an immediate heartbeat, so the batch is sized to stay within the heartbeat rate limit.
         """
         timing = self.timing
+        if timing.interval_s == self._settled_interval_s:
+            return
         low_s, high_s = timing.interval_s / RETIME_FACTOR, timing.interval_s * RETIME_FACTOR
         if timing.interval_s == timing.min_interval_s:
             high_s = timing.interval_s
         outdated_links = (link for link in self if not low_s <= link.interval_s <= high_s)
-        for link in islice(
-            outdated_links, math.ceil(timing.max_heartbeats_per_s * timing.min_interval_s)
-        ):
+        batch_size = math.ceil(timing.max_heartbeats_per_s * timing.min_interval_s)
+        batch = list(islice(outdated_links, batch_size))
+        for link in batch:
             link.send_timing(timing, now_s)
+        self._settled_interval_s = None if batch else timing.interval_s
 
     def advertise(self, addresses: ReplicaAddresses) -> None:
         """Sends the replica addresses to all connected agents, and stores them for agents that connect later."""
         self.replica_addresses = addresses
-        for link in self:
-            if link.supports_replicas:
-                link.send(nodelink_pb2.ConnectResponse(replicas=addresses))
+        self._advertising.add(link for link in self if link.supports_replicas)
+
+    def _send_addresses(self, link: Link) -> None:
+        link.send(nodelink_pb2.ConnectResponse(replicas=self.replica_addresses))
 
     def close_all(
         self,

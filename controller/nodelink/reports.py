@@ -105,7 +105,6 @@ class ReportIntake:
         blobs: The store for the chunks that reports reference.
         budgets: The per-node byte budgets.
         pacer: Batches commits across links.
-        on_commit: Called with the number of newly committed reports.
         storage: Returns the event log's disk usage. Reports wait while the log is out of space.
     """
 
@@ -116,11 +115,9 @@ class ReportIntake:
         blobs: BlobStore,
         budgets: NodeBudgets,
         pacer: Pacer,
-        on_commit: Callable[[int], None],
         storage: Callable[[], LogStorage | None],
     ) -> None:
         self._storage = storage
-        self._on_commit = on_commit
         self._link = link
         self._budgets = budgets
         self._pacer = pacer
@@ -223,8 +220,8 @@ class ReportIntake:
                 pending.missing.discard(chunk.digest)
         self._wake_event.set()
 
-    async def run(self, journal: Journal) -> None:
-        """Commits and acknowledges reports until cancelled.
+    async def run(self, journal: Journal, on_commit: Callable[[int], None]) -> None:
+        """Commits and acknowledges reports until cancelled. `on_commit` receives the size of each batch.
 
         Raises:
             NodeMoved: If the node has moved to another domain.
@@ -248,6 +245,7 @@ class ReportIntake:
             result = await commit(journal, partial(draft, reports=batch, newest=newest_sequences))
             if result.reports:
                 self._acknowledge(batch[: result.reports])
+                on_commit(result.reports)
             if result.reports < len(batch):
                 await asyncio.sleep(result.wait_s)
                 self._wake_event.set()
@@ -257,7 +255,6 @@ class ReportIntake:
             self._pending.popleft()
         ack = nodelink_pb2.ReportAck(sequence=reports[-1].report.sequence)
         self._link.send(nodelink_pb2.ConnectResponse(report_ack=ack))
-        self._on_commit(len(reports))
         self._committed.set()
 
     async def _request_missing_chunks(self) -> None:

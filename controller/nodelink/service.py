@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import closing
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
@@ -78,9 +79,10 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
     ) -> AsyncGenerator[Response, None]:
         """Serves one agent's stream."""
         session = AgentSession(self.link_manager, request_iterator, context.peer())
-        context.add_done_callback(lambda _: session.close())
-        async for frame in session.frames():
-            yield frame
+        # Avoid `context.add_done_callback`, which creates a reference cycle inside gRPC.
+        with closing(session):
+            async for frame in session.frames():
+                yield frame
 
     # Link maintenance.
 
@@ -89,12 +91,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             self.links.sweep(time.monotonic())
             self.links.send_timing_updates(time.monotonic())
             self._close_expired_links()
-            for link in self.links:
-                if (
-                    link.duplicate_attempt is not None
-                    and link.heard_s > link.duplicate_attempt.at_s
-                ):
-                    await self.link_manager.record_duplicate_agent(link, journal)
+            await self.link_manager.check_contested_links(journal)
             await asyncio.sleep(self._replica.config.agents.heartbeat_interval_s)
 
     def _close_expired_links(self) -> None:
@@ -102,9 +99,8 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         authenticator = self.link_manager.authenticator
         if authenticator is None:
             return
-        for link in self.links:
-            if link.relayed_certificate and authenticator.has_expired(link.relayed_certificate):
-                _close_for_invalid_certificate(link, "the certificate has expired")
+        for link in self.links.take_expired(authenticator.now()):
+            _close_for_invalid_certificate(link, "the certificate has expired")
 
     def _recheck_relayed_certificate(self, link: Link) -> None:
         """Closes a relayed link if its node certificate is no longer valid. Direct links close along with their RPC."""
@@ -119,14 +115,16 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 self._recheck_relayed_certificate(link)
         authority_table = self._replica.state.authority
         if applied_commit.authority_changed:
+            lost_domains = {
+                domain
+                for domain in {link.domain for link in self.links}
+                if delivering_controller(authority_table, domain) != self.link_manager.controller
+            }
             self.links.close_all(
                 nodelink_pb2.LINK_END_MOVED,
                 "moved",
                 "the node's domain is now served by another controller",
-                lambda link: (
-                    delivering_controller(authority_table, link.domain)
-                    != self.link_manager.controller
-                ),
+                lambda link: link.domain in lost_domains,
             )
             self.links.close_all(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,

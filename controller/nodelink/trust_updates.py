@@ -33,20 +33,26 @@ class TrustUpdates:
 
     async def run(self) -> None:
         """Sends the trust bundle to the connected agents whenever it changes, until cancelled."""
+        distributed_bundle = None
         while True:
             await self._change_event.wait()
             self._change_event.clear()
-            bundle, sent_count = self._get_current_bundle(), 0
-            for scanned_count, link in enumerate(self._links if bundle is not None else (), 1):
-                if (
-                    _send_bundle(link, bundle)
-                    and (sent_count := sent_count + 1) % AGENTS_PER_S == 0
-                ):
-                    await asyncio.sleep(1)
-                elif scanned_count % SLICE_SIZE == 0:
-                    await asyncio.sleep(0)
-                if self._change_event.is_set():
-                    break
+            if (bundle := self._get_current_bundle()) != distributed_bundle:
+                distributed_bundle = bundle if await self._distribute(bundle) else None
+
+    async def _distribute(self, bundle: TrustBundle | None) -> bool:
+        """Sends a trust bundle to the agents that need it. Returns False if a newer bundle interrupted the pass."""
+        sent_count = 0
+        for scanned_count, link in enumerate(self._links, 1):
+            if _send_bundle(link, bundle) and (sent_count := sent_count + 1) % AGENTS_PER_S == 0:
+                await asyncio.sleep(1)
+            elif scanned_count % SLICE_SIZE == 0:
+                await asyncio.sleep(0)
+            if self._change_event.is_set():
+                if self._get_current_bundle() != bundle:
+                    return False
+                self._change_event.clear()
+        return True
 
     def _get_current_bundle(self) -> TrustBundle | None:
         return self._authenticator.trust_bundle() if self._authenticator is not None else None

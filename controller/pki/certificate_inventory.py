@@ -46,6 +46,8 @@ class CertificateInventory:
         self._config = config
         self._authenticator = authenticator
         self._renewal = renewal
+        self._clients: list[CertificateSignal] = []
+        self._clients_version: int | None = None
 
     def current(self) -> list[CertificateSignal]:
         """Returns the certificates in use. If a client has several certificates, only the last to expire is
@@ -53,10 +55,13 @@ class CertificateInventory:
         """
         if self._authenticator is None:
             return []
+        if self._clients_version != self._authenticator.clients_version:
+            self._clients_version = self._authenticator.clients_version
+            self._clients = list(_client_certificates(self._authenticator))
         return [
             *self._iter_own_certificates(self._authenticator.credentials),
             *self._iter_child_cas(self._authenticator),
-            *_client_certificates(self._authenticator),
+            *self._clients,
         ]
 
     def _iter_own_certificates(

@@ -84,6 +84,9 @@ REPLAY_READ_BYTES = 4 * 1024 * 1024
 #: Maximum concurrent log reads for sync sessions and queries, which share the store's connection with lease renewal.
 MAX_CONCURRENT_READS = 8
 
+#: Bytes of commits to apply before yielding to the event loop. A new leader replays while it holds the lease.
+REPLAY_SLICE_BYTES = 256 * 1024
+
 
 class Replica:
     """One replica of a controller. Services read from `state`, and write through `writer` or `journal()`.
@@ -349,11 +352,17 @@ class Replica:
     async def _apply_page(self, commits: list[CommitAt]) -> None:
         """Applies a batch of commits read from the log. Raises `RebuildRequired` if the log must be replayed."""
         end_offset, end_hash = commits[-1][0] + 1, None
-        if isinstance(self.log, ArchivedLog) and end_offset <= self.log.start:
+        is_archived = isinstance(self.log, ArchivedLog) and end_offset <= self.log.start
+        if is_archived:
             # Retention rewrites archived commits, so their bytes may no longer yield the chain's hash.
             with contextlib.suppress(HashUnknown):
                 end_hash = await self.log.hash_before(end_offset)
+        slice_start_bytes = self.applied_bytes
         for offset, data in commits:
+            # Within an archived page, the head's hash is not reliable and must not be observed.
+            if self.applied_bytes - slice_start_bytes >= REPLAY_SLICE_BYTES and not is_archived:
+                slice_start_bytes = self.applied_bytes
+                await asyncio.sleep(0)
             head = self.continuity.applied_head.after(data)
             if head.next_offset == end_offset and end_hash is not None:
                 head = Head(end_offset, end_hash, head.nonce)

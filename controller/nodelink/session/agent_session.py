@@ -182,7 +182,7 @@ class AgentSession:
         if self._reconnect is None:
             return
         link, link_manager = self._reconnect.link, self._link_manager
-        self._reconnect.suspend()
+        self._reconnect.close()
         if not link_manager.links.remove(link):
             return
         link.mark_disconnected(LinkCloseReason("connection_lost", "the connection was lost"))
@@ -372,7 +372,7 @@ class AgentSession:
         link = reconnect.link
         tasks = {
             asyncio.create_task(self._read(reconnect)),
-            asyncio.create_task(reconnect.intake.run(reconnect.journal)),
+            asyncio.create_task(reconnect.commit_reports()),
             asyncio.create_task(reconnect.run()),
         }
         try:

@@ -63,7 +63,6 @@ class Reconnect:
             link_manager.blobs,
             link_manager.budgets,
             link_manager.report_pacer,
-            self._on_reports_committed,
             lambda: link_manager.replica.log_storage,
         )
         self._link_manager = link_manager
@@ -117,12 +116,21 @@ class Reconnect:
             )
             result.set_result(violation)
 
+    async def commit_reports(self) -> None:
+        """Commits the node's reports until cancelled. Raises the errors of `ReportIntake.run`."""
+        await self.intake.run(self.journal, self._on_reports_committed)
+
     def _on_reports_committed(self, report_count: int) -> None:
         self._link_manager.replica.connectivity.record_committed_reports(
             self.link.node, report_count, time.monotonic()
         )
         if self._replay.ended_s is None:
             self._replay.applied += report_count
+
+    def close(self) -> None:
+        """Suspends the replay, and breaks the reference cycle with the link. Safe to call more than once."""
+        self.suspend()
+        self.link.save_for_next_link = lambda: None
 
     def suspend(self) -> None:
         """Saves the staged reports so that the node's next link can resume. Safe to call more than once."""

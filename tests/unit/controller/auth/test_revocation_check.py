@@ -14,9 +14,12 @@ from unittest.mock import Mock
 import pytest
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 from controller.auth import client_identity
 from controller.auth.active_calls import ClientRejected
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.revocation_check import RevocationCheck
 from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.fleet.revocation.entries import CALLER_TTL_MS, Revocations
@@ -358,3 +361,40 @@ async def test_rpcs_that_finish_during_a_recheck_are_skipped(
     watched.region.authenticator.recheck()
     await asyncio.wait(calls)
     assert check.call_count == SLICE_SIZE
+
+
+async def test_new_ca_of_another_domain_rechecks_no_calls(
+    watched: Watched, calls: list[asyncio.Task[str]]
+) -> None:
+    check = Mock()
+    watched.region.authenticator.checks.append(check)
+    controller_below(watched.region.controller, "sibling-control", "sibling")
+    watched.region.state_authority("sibling")
+    check.assert_not_called()
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=20)
+@given(st.lists(st.tuples(st.sampled_from([ZONE, "sibling"]), st.booleans()), max_size=6))
+def test_cached_identities_match_a_full_verification_after_ca_changes(
+    certificate_tree: CertificateTree, changes: list[tuple[str, bool]]
+) -> None:
+    watched = Watched(certificate_tree)
+    region = watched.region
+    controller_below(region.controller, "sibling-control", "sibling")
+    clients = [watched.node(), leaf(region, "region-a")]
+
+    def authenticate(authenticator: CertificateAuthenticator, client: Credentials) -> object:
+        try:
+            return authenticator.authenticate(SecuredCall(client))
+        except ClientRejected as rejection:
+            return rejection.reason
+
+    for domain, is_reissued in changes:
+        if is_reissued:
+            reissue_zone_ca(watched)
+        else:
+            region.state_authority(domain)
+        cached = region.authenticator
+        fresh = CertificateAuthenticator(cached.credentials, region.controller.state, cached.now)
+        for client in clients:
+            assert authenticate(cached, client) == authenticate(fresh, client)

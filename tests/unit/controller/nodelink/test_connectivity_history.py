@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import weakref
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.connectivity.table import ModeChange
@@ -20,10 +24,12 @@ from controller.nodelink.connectivity_history import (
     PendingChange,
 )
 from controller.nodelink.link import Link
-from controller.nodelink.links import Links
+from controller.nodelink.links import RETIME_FACTOR, Links
 from controller.nodelink.session_states import NodeSession
+from controller.scheduling.sliced_scan import SLICE_SIZE
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.agent.v1 import nodelink_pb2
+from souverix.v1.replica_pb2 import ReplicaAddresses
 
 DAY_S = 86_400
 
@@ -206,3 +212,74 @@ def test_timing_updates_are_sent_in_limited_batches() -> None:
     for told in (250, 500, 600, 600):
         links.send_timing_updates(0.0)
         assert sum(len(told_intervals(held)) for held in links) == told
+
+
+def test_node_that_changes_again_keeps_its_place_in_the_queue() -> None:
+    queue = ChangeQueue()
+    for node in ("n1", "n2", "n1"):
+        queue.add(change(0, node))
+    assert queue.pop_due(100.0, 1)[0].change.node == "n1"
+
+
+@given(
+    st.lists(
+        st.tuples(
+            st.sets(st.sampled_from("abcd")),
+            st.sampled_from([1, 500, 550, 2000]),
+            st.integers(1, 3),
+        ),
+        min_size=10,
+    )
+)
+def test_sweeps_match_a_check_of_every_link(steps: list[tuple[set[str], int, int]]) -> None:
+    links, now_s = Links(10_000, TIMING), 0.0
+    for active_nodes, node_count, elapsed_s in steps:
+        for node in active_nodes:
+            if (existing_link := links.get(node)) is None:
+                links.add(link(node, now_s))
+            else:
+                existing_link.record_activity(now_s)
+        now_s += elapsed_s
+        expected_open = [links.is_alive(each, now_s) for each in links]
+        links.sweep(now_s)
+        assert [each.is_open for each in links] == expected_open
+        links.set_node_count(node_count)
+        links.send_timing_updates(now_s)
+        for each in links:
+            assert 1 / RETIME_FACTOR <= each.interval_s / links.timing.interval_s <= RETIME_FACTOR
+            if not each.is_open:
+                links.remove(each)
+
+
+def test_sweep_skips_links_that_cannot_have_timed_out() -> None:
+    links = Links(10, TIMING)
+    links.add(link("n1", 100.0))
+    with patch.object(links, "is_alive") as is_alive:
+        links.sweep(101.0)
+    is_alive.assert_not_called()
+
+
+@pytest.mark.parametrize("kind", ["goodbye", "replicas"])
+async def test_broadcast_wakes_one_slice_of_senders_per_iteration(kind: str) -> None:
+    links, sent_count = Links(10_000, TIMING), 0
+
+    async def send_first_frame(sender: Link) -> None:
+        nonlocal sent_count
+        sender.supports_replicas = True
+        links.add(sender)
+        assert (await anext(sender.frames())).HasField(kind)
+        sent_count += 1
+
+    async with asyncio.TaskGroup() as tasks:
+        for number in range(3 * SLICE_SIZE):
+            tasks.create_task(send_first_frame(link(f"n{number}", 0.0)))
+        await asyncio.sleep(0)
+        if kind == "goodbye":
+            links.close_all(nodelink_pb2.LINK_END_MOVED, "moved", "the domain has moved")
+            assert not any(each.is_open for each in links)
+        else:
+            links.advertise(ReplicaAddresses(controllers=["r1:7443"]))
+        for iteration in range(5):
+            assert sent_count <= iteration * SLICE_SIZE
+            await asyncio.sleep(0)
+        assert sent_count == len(links)

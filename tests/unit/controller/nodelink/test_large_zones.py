@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from pathlib import Path
 
 import pytest
@@ -122,3 +124,16 @@ async def test_full_zone_readmits_its_own_nodes_and_challenges_no_others(tmp_pat
         other = ScriptedAgent(served, "n3")
         await other.say(hello=other.hello())
         assert "max_links" in (await other.hear()).goodbye.message
+
+
+async def test_closed_link_is_freed_without_a_garbage_collection(directory: Directory) -> None:
+    async with directory.served() as served:
+        gc.disable()
+        try:
+            agent = await link(served, "n1")
+            reference = weakref.ref(next(iter(served.host.node_links.links)))
+            await link(served, "n2")  # Background tasks refer to the link that they processed last.
+            await agent.say(goodbye={"reason": "the agent stops"})
+            await until(lambda: reference() is None, "the link to be freed")
+        finally:
+            gc.enable()
