@@ -6,6 +6,7 @@ import dataclasses
 import os
 import sys
 import time
+from collections.abc import Awaitable
 from pathlib import Path
 
 from souverix.pkcs11.keys import (
@@ -42,7 +43,9 @@ from controller.replica.genesis import create_genesis
 from controller.rpc.health import LIVENESS, is_serving
 from controller.rpc.health_listener import LIVE_PATH, READY_PATH, passes_check
 from controller.telemetry import gc_tuning, logs
+from controller.telemetry.loop_monitor import LOOP_MONITOR
 from souverix.settings.commands import DeferredCommand, DeferringGroup
+from souverix.tasks import restart_on_failure, spawn
 from souverix.trust.channels import ClientTls
 from souverix.trust.transient_errors import is_transient
 
@@ -58,6 +61,13 @@ EXIT_TEMPFAIL = 75
 
 #: Polling interval for `health --wait`.
 HEALTH_POLL_INTERVAL_S = 0.5
+
+
+async def _run_monitored(replica: Awaitable[None], lease_ttl_s: float) -> None:
+    """Runs a replica while monitoring the event loop and the heap, which belong to the whole process."""
+    spawn(restart_on_failure(gc_tuning.collect_on_heap_growth), on_failure=None)
+    with LOOP_MONITOR.watch(lease_ttl_s):
+        await replica
 
 
 @click.group(cls=DeferringGroup, context_settings={"help_option_names": ["-h", "--help"]})
@@ -121,7 +131,8 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
             etcd_binary=etcd_binary or config.log.etcd_binary,
             abandon=abandon_log or config.log.abandon,
         )
-        uvloop.run(app.serve(dataclasses.replace(config, log=log), path))
+        replica = app.serve(dataclasses.replace(config, log=log), path)
+        uvloop.run(_run_monitored(replica, log.lease_ttl_s))
     except ConfigError as error:
         click.echo(f"souverix-controller: {error}", err=True)
         sys.exit(EXIT_TEMPFAIL if is_transient(error) else EXIT_CONFIG)

@@ -220,7 +220,7 @@ REPLICA_UP = Metric(
     ("souverix.replica",),
 )
 LOOP_LAG = Metric(
-    "souverix.event_loop.lag", "gauge", "s", "Longest event loop delay since the last reading"
+    "souverix.event_loop.lag", "gauge", "s", "Longest event loop delay in the last minute"
 )
 CERTIFICATE_REMAINING = Metric(
     "souverix.certificate.remaining",

@@ -23,6 +23,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
+from controller.telemetry.loop_monitor import LOOP_MONITOR
 from federation.sync.phases import SyncPhase
 from souverix.formatting import enum_name
 from souverix.telemetry.port import Reading
@@ -31,10 +32,10 @@ from souverix.v1.drift_pb2 import DriftState
 
 _log = logging.getLogger(__name__)
 
-#: Seconds between measurements of the event loop lag.
-LAG_SAMPLE_INTERVAL_S = 0.1
+#: Seconds until the first sample, so that the replica can start first.
+FIRST_SAMPLE_DELAY_S = 0.1
 
-#: Maximum seconds between samples of the other gauges. Keeps scraped values fresh even with a longer export interval.
+#: Maximum seconds between samples of the gauges. Keeps scraped values fresh even with a longer export interval.
 MAX_POLL_INTERVAL_S = 5.0
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -55,7 +56,6 @@ class GaugeCollector:
         self._replica = replica
         self._links = links
         self._node_links = node_links
-        self._max_lag_s = 0.0
         self._readings: dict[str, list[Reading]] = {}
         for metric in catalogue.METRICS:
             if metric.kind == "gauge":
@@ -66,24 +66,17 @@ class GaugeCollector:
 
     async def run(self) -> None:
         """Samples the gauges until cancelled."""
-        loop = asyncio.get_running_loop()
         interval_s = min(self._replica.config.telemetry.interval_s, MAX_POLL_INTERVAL_S)
-        next_read_s = loop.time()
+        await asyncio.sleep(FIRST_SAMPLE_DELAY_S)
         while True:
-            due_s = loop.time() + LAG_SAMPLE_INTERVAL_S
-            await asyncio.sleep(LAG_SAMPLE_INTERVAL_S)
-            now_s = loop.time()
-            self._max_lag_s = max(self._max_lag_s, now_s - due_s)
-            if now_s >= next_read_s:
-                readings: defaultdict[str, list[Reading]] = defaultdict(list)
-                try:
-                    for metric, value, *attributes in self._read_all():
-                        readings[metric.name].append((value, *attributes))
-                except Exception:  # noqa: BLE001 no gauge may end the replica
-                    _log.exception("failed to read gauges")
-                self._readings = readings
-                self._max_lag_s = 0.0
-                next_read_s = now_s + interval_s
+            readings: defaultdict[str, list[Reading]] = defaultdict(list)
+            try:
+                for metric, value, *attributes in self._read_all():
+                    readings[metric.name].append((value, *attributes))
+            except Exception:  # noqa: BLE001 no gauge may end the replica
+                _log.exception("failed to read gauges")
+            self._readings = readings
+            await asyncio.sleep(interval_s)
 
     def _read_all(self) -> Iterator[GaugeValue]:
         state = self._replica.state
@@ -96,7 +89,8 @@ class GaugeCollector:
             catalogue.CONFLICTS_OPEN,
             sum(key.domain not in retired_domains for key in state.conflicts.open_keys),
         )
-        yield catalogue.LOOP_LAG, self._max_lag_s
+        if (lag_s := LOOP_MONITOR.max_lag_s) is not None:
+            yield catalogue.LOOP_LAG, lag_s
         yield catalogue.MEMORY, _resident_bytes()
         yield from self._journal_gauges()
         yield from self._storage_gauges()
