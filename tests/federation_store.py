@@ -101,6 +101,7 @@ def contents(state: FederationState) -> dict[str, object]:
         },
         "evidence": state.evidence,
         "blocked": state.blocked,
+        "quarantined": state.quarantined,
         "authority": state.authority.records,
         "tenure": state.term_start_timestamps,
         "highest terms": state.authority.highest_terms,

@@ -217,19 +217,15 @@ class DomainSummaries:
         change_count = self.columns.totals.change_count_in(
             self.columns.values["domain"].existing_codes(subtree)
         )
+        unreachable_domains = tuple(self.freshness.unreachable_domains(subtree))
         # The summary depends only on these values.
-        cache_key = (
-            change_count,
-            subtree,
-            tuple(self.freshness.unreachable_domains(subtree)),
-            conflicts,
-            backlog,
-        )
+        cache_key = (change_count, subtree, unreachable_domains, conflicts, backlog)
         cached_key, summary = self.cache.get(domain, (None, None))
         if summary is None or cached_key != cache_key:
             summary = _build_summary(self._scope(subtree))
             summary.node_count = self._scope([domain]).sums.nodes
             summary.subtree_domain_count = len(subtree) - 1
+            summary.unreachable_domain_count = len(unreachable_domains)
             summary.open_conflict_count, summary.backlog_message_count = conflicts, backlog
             self.cache[domain] = (cache_key, summary)
         return summary

@@ -9,6 +9,7 @@ from itertools import groupby
 
 from controller.fleet import log_rollback
 from controller.fleet.declared_secrets import secrets_in_domain
+from controller.fleet.secret_keys import get_key_names
 from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.missing_content import (
     describe_missing,
@@ -44,6 +45,11 @@ def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
     state = replica.state
     keys = DomainKeys(replica.keys.store, state, replica.config.controller)
     is_key_lost = cache(keys.is_lost)
+    own_domains = state.authority.find_domains_represented_by(state.controller)
+    if not any(
+        is_key_lost(name) for domain in own_domains for name in get_key_names(state, domain)
+    ):
+        return
     for domain in sorted(state.authority.records):
         secrets = secrets_in_domain(state, domain, is_key_lost)
         for resource, group in groupby(secrets, lambda secret: secret.resource):

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from itertools import pairwise
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
@@ -87,6 +88,8 @@ class Links:
         #: Called on the leader when a sync session starts, catches up or closes. These callbacks are needed because a
         #: short outage does not produce a commit.
         self.session_listeners: list[Callable[[], None]] = []
+        #: The peers that have had a session closed. The link recorder empties this set.
+        self.closed_peers: set[str] = set()
         self._history: dict[str, _PeerHistory] = {}
         #: Each peer's most recent established session, retained after it closes for its acknowledged positions.
         self._last_session: dict[str, SyncSession] = {}
@@ -156,6 +159,7 @@ class Links:
         if period is not None:
             self._in_sync_periods[peer] = append_period(self._in_sync_periods.get(peer, ()), period)
         if peer:
+            self.closed_peers.add(peer)
             history = self._history.get(peer, _PeerHistory())
             self._history[peer] = _PeerHistory(
                 driver.last_seen_ms or history.last_seen_ms,
@@ -302,6 +306,12 @@ class Links:
             if driver.session.phase is SyncPhase.SYNCING
         }
 
+    def find_active_session(self, peer: str) -> SessionDriver | None:
+        """Returns the established session with a peer, or None."""
+        is_parent = self.parent is not None and self.parent.session.peer == peer
+        driver = self.parent if is_parent else self.children.get(peer)
+        return driver if driver is not None and driver.session.phase is SyncPhase.SYNCING else None
+
     def get_parent_clock_ms(self) -> int | None:
         """Returns the parent's clock in Unix milliseconds, or None if the parent is disconnected."""
         return self.parent.peer_clock_ms if self.parent is not None else None
@@ -323,7 +333,7 @@ class Links:
 
     def last_frame_s(self, controller: str) -> float | None:
         """Returns the monotonic time of a peer's last frame in an established session, or None if there was none."""
-        driver = self.get_active_sessions().get(controller)
+        driver = self.find_active_session(controller)
         return driver.last_frame_s if driver is not None else self._last_frame_s.get(controller)
 
     def acknowledged_by(self, controller: str, incarnation: int) -> Mapping[StreamId, int]:
@@ -339,23 +349,18 @@ class Links:
     def peers(self) -> list[PeerView]:
         """Returns the status of the parent, followed by the children sorted by ID."""
         config = self._replica.config
-        views = []
-        if config.parent is not None:
-            views.append(
-                self._build_peer_view(
-                    config.parent.controller,
-                    "",
-                    PeerRole.PARENT,
-                    self.parent,
-                    ",".join(self.parent_addresses.current),
-                )
-            )
+        views = [] if config.parent is None else [self.get_parent_view(config.parent.controller)]
         child_domains = get_child_controllers(config, self._replica.state)
         for controller in sorted(child_domains.keys() | self.children.keys()):
             driver = self.children.get(controller)
             domain = child_domains.get(controller) or (driver.session.peer_domain if driver else "")
             views.append(self._build_peer_view(controller, domain, PeerRole.CHILD, driver, ""))
         return views
+
+    def get_parent_view(self, controller: str) -> PeerView:
+        """Returns the status of the parent, whose ID is `controller`."""
+        address = ",".join(self.parent_addresses.current)
+        return self._build_peer_view(controller, "", PeerRole.PARENT, self.parent, address)
 
     async def sync_now(self, timeout_s: float) -> AsyncGenerator[PeerView, None]:
         """Syncs with the parent regardless of the sync mode, yielding progress until in sync or timed out."""
@@ -372,7 +377,7 @@ class Links:
             if self.parent is None and now_s >= dial_at_s:
                 dial_at_s = now_s + REDIAL_INTERVAL_S
                 self.dial_now()
-            view = self.peers()[0]
+            view = self.get_parent_view(replica.config.parent.controller)
             yield view
             driver = self.parent
             if driver is not None and driver.session.is_in_sync and driver.session.peer_in_sync:
@@ -397,6 +402,8 @@ class Links:
     ) -> PeerView:
         history = self._history.get(controller, _PeerHistory())
         session = self._last_session.get(controller)
+        local_ms, now_ms = wall_ms(), monotonic_ms()
+        debt = session.debt(local_ms) if session is not None else None
         view = PeerView(
             controller,
             domain,
@@ -404,46 +411,37 @@ class Links:
             SyncPhase.CLOSED,
             address,
             history.last_seen_ms,
-            session.debt(wall_ms()) if session is not None else None,
+            debt,
             None,
             history.last_error,
             history.next_attempt_ms,
             history.last_in_sync_ms,
         )
         if role is PeerRole.CHILD:
-            budget, now_ms = self.budgets.for_child(controller), monotonic_ms()
-            usage, throttles = budget.usage(now_ms), budget.throttles(now_ms)
-            view = replace(
-                view, uses=usage, waits=[_to_wall_time(throttle) for throttle in throttles]
-            )
+            budget = self.budgets.for_child(controller)
+            view.uses = budget.usage(now_ms)
+            if view.uses:
+                view.waits = list(map(_to_wall_time, budget.throttles(now_ms)))
         elif driver is not None:
-            view = replace(
-                view, waits=[_to_wall_time(throttle) for throttle in driver.session.throttles]
-            )
+            view.waits = list(map(_to_wall_time, driver.session.throttles))
         if driver is None:
-            due_in_s, error = (None, view.last_error)
-            if not error:
-                due_in_s, error = self.schedules.status(controller)
-            return replace(view, last_error=error, next_sync_ms=_wall_ms_after(due_in_s))
-        if driver.downstream is not None and view.debt is not None:
-            view = replace(
-                view, next_sync_ms=_wall_ms_after(driver.downstream.due_in_s(view.debt.behind_ms))
-            )
-        is_batching = driver.downstream is not None and driver.downstream.is_batching
-        is_debt_recent = view.debt is not None and view.debt.behind_ms <= 2 * TICK_S * 1000
-        local_ms = wall_ms()
-        clock_ms = driver.session.heartbeats.peer_clock_ms(monotonic_ms(), local_ms)
-        return replace(
-            view,
-            domain=driver.session.peer_domain or domain,
-            phase=driver.session.phase,
-            address=driver.address,
-            last_seen_ms=driver.last_seen_ms or history.last_seen_ms,
-            skew_ms=clock_ms - local_ms if clock_ms is not None else None,
-            next_attempt_ms=None,
-            has_only_reports_pending=is_debt_recent and not is_batching and driver.is_idle,
-            last_in_sync_ms=driver.last_in_sync_wall_ms or history.last_in_sync_ms,
-        )
+            if not view.last_error:
+                due_in_s, view.last_error = self.schedules.status(controller)
+                view.next_sync_ms = _wall_ms_after(due_in_s)
+            return view
+        view.domain = driver.session.peer_domain or domain
+        view.phase, view.address, view.next_attempt_ms = driver.session.phase, driver.address, None
+        view.last_seen_ms = driver.last_seen_ms or history.last_seen_ms
+        view.last_in_sync_ms = driver.last_in_sync_wall_ms or history.last_in_sync_ms
+        if (clock_ms := driver.session.heartbeats.peer_clock_ms(now_ms, local_ms)) is not None:
+            view.skew_ms = clock_ms - local_ms
+        if debt is not None and debt.events:
+            if driver.downstream is not None and driver.downstream.is_batching:
+                view.next_sync_ms = _wall_ms_after(driver.downstream.due_in_s(debt.behind_ms))
+            else:
+                is_debt_recent = debt.behind_ms <= 2 * TICK_S * 1000
+                view.has_only_reports_pending = is_debt_recent and driver.is_idle
+        return view
 
     # Forwarding (writes.Forwarder).
 
@@ -469,13 +467,7 @@ class Links:
         `report_delay_s` is the peer's maximum delay in reporting a change. Returns None if the link has not caught up
         since this process started.
         """
-        domain = self._replica.state.authority.find_domain_served_by(controller)
-        periods = [
-            period
-            for peer, peer_periods in self._in_sync_periods.items()
-            if self._is_next_hop(peer, domain)
-            for period in peer_periods
-        ]
+        periods = list(self._in_sync_periods.get(self._find_peer_towards(controller), ()))
         driver = self._next_hop(controller)
         if driver is not None and driver.in_sync_period is not None:
             periods.append(driver.in_sync_period)
@@ -497,22 +489,16 @@ class Links:
         driver = self._find_child_towards(domain) if is_downstream else self.parent
         return driver if driver is not None and driver.session.phase is SyncPhase.SYNCING else None
 
-    def _is_next_hop(self, peer: str, domain: str | None) -> bool:
-        """Returns whether a peer is the next hop towards a domain."""
-        replica = self._replica
-        authority_table = replica.state.authority
+    def _find_peer_towards(self, controller: str) -> str:
+        """Returns the ID of the next hop towards `controller`, even if it is disconnected, or "" if there is none."""
+        config, table = self._replica.config, self._replica.state.authority
+        domain = table.find_domain_served_by(controller)
         if domain is None:
-            return False
-        is_downstream = authority_table.is_within(domain, replica.config.controller.domain)
-        parent = replica.config.parent
-        if parent is not None and peer == parent.controller:
-            return not is_downstream
-        peer_domain = authority_table.find_domain_served_by(peer)
-        return (
-            is_downstream
-            and peer_domain is not None
-            and authority_table.is_within(domain, peer_domain)
-        )
+            return ""
+        if not table.is_within(domain, config.controller.domain):
+            return config.parent.controller if config.parent is not None else ""
+        hops = pairwise(table.controllers_on_path(domain))
+        return next((child for child, parent in hops if parent == config.controller.id), "")
 
 
 def _to_wall_time(throttle: ChildThrottle) -> ChildThrottle:

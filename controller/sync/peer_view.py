@@ -11,7 +11,7 @@ from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PeerView:
     """A peer's sync status. Times are in Unix milliseconds, and None means never or unknown."""
 

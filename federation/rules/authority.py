@@ -26,7 +26,7 @@ Term paths and promotion are specific to Souverix.
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from federation.errors import AuthorityError, DomainOutOfScope, WrongState
@@ -253,6 +253,11 @@ class AuthorityTable:
                 for ancestor in path:
                     self._branches.setdefault(ancestor, {ancestor}).add(member)
         return self._branches.get(domain) or (domain,)
+
+    def list_related(self, domains: Iterable[str]) -> list[str]:
+        """Returns the sorted IDs of the active domains among `domains`, their ancestors and their descendants."""
+        related = set[str]().union(*map(self.get_branch, domains))
+        return sorted(filter(self.records.__contains__, related))
 
     def find_domain_served_by(self, controller: str) -> str | None:
         """Returns the domain that a controller serves, or None if the controller is unknown."""

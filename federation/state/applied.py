@@ -85,7 +85,14 @@ class AppliedCommit:
     transitions: list[tuple[Key, Write]] = field(default_factory=list)
     #: True if the domain tree, an authority record or a signing key may have changed.
     authority_changed: bool = False
+    #: The domains in which those changes were made.
+    authority_domains: set[str] = field(default_factory=set)
     _groups: _KeyGroups | None = field(default=None, init=False, repr=False)
+
+    def record_authority_change(self, domain: str) -> None:
+        """Records that a domain's membership, authority record or signing keys may have changed."""
+        self.authority_changed = True
+        self.authority_domains.add(domain)
 
     @overload
     def select_keys(self, aspect: Aspect[B], /) -> list[Key[B]]: ...

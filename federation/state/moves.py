@@ -73,7 +73,7 @@ def moves_in_domain(state: FederationState, domain: str) -> Iterator[DomainMove]
 
 def get_known_moves(state: FederationState) -> list[DomainMove]:
     """Returns all known domain moves, oldest first. For each move, the record in the new domain takes precedence."""
-    domains = [domain for domain, kind in state.table.subjects if kind == COLLECTION]
+    domains = state.table.domains_of_kind.get(COLLECTION, ())
     moves = [move for domain in domains for move in moves_in_domain(state, domain)]
     moves.sort(
         key=lambda record: (

@@ -39,6 +39,8 @@ class RunApplier:
     validity: ValidityChecker
     #: Streams to recheck whenever control records change.
     blocked: set[StreamId] = field(default_factory=set)
+    #: The streams that have a `quarantine_reason`.
+    quarantined: set[StreamId] = field(default_factory=set)
 
     def advance(
         self,
@@ -59,6 +61,8 @@ class RunApplier:
         if not waiting:
             return
         previous_reason, state.quarantine_reason = state.quarantine_reason, ""
+        if previous_reason:
+            self.quarantined.discard(stream)
         while waiting:
             reason = self._apply_run(stream, state, waiting[0], applied_commit, merges)
             state.waiting_reason = reason
@@ -71,6 +75,7 @@ class RunApplier:
         self.blocked.add(stream)
         if reason not in PENDING_REASONS:
             state.quarantine_reason = reason
+            self.quarantined.add(stream)
             if reason != previous_reason:
                 applied_commit.quarantined.append((stream, reason))
             if reason in FINAL_REASONS:

@@ -130,6 +130,8 @@ class FederationState:
         self._applier = RunApplier(controller, self.keys, self.authority, self.validity)
         #: Streams to recheck whenever control records change.
         self.blocked = self._applier.blocked
+        #: The streams that have a `quarantine_reason`.
+        self.quarantined = self._applier.quarantined
         if known_invalidations is not None:
             self.validity.preload(known_invalidations)
 
@@ -238,10 +240,9 @@ class FederationState:
 
     def iter_subjects_in_all_domains(self, kind: str) -> Iterator[tuple[str, str]]:
         """Yields (domain, subject) for every subject of one kind, across all domains."""
-        for (domain, subject_kind), subjects in list(self.table.subjects.items()):
-            if subject_kind == kind:
-                for subject in subjects:
-                    yield domain, subject
+        for domain in list(self.table.domains_of_kind.get(kind, ())):
+            for subject in self.iter_subjects(domain, kind):
+                yield domain, subject
 
     def replace_with(self, other: FederationState) -> None:
         """Replaces this state in place with another state of the same controller. Do not use `other` afterwards."""
@@ -307,6 +308,8 @@ class FederationState:
         if repair.HasField("reappended"):
             self.reappend_queue.record_progress(repair.reappended.offset, repair.reappended.events)
             applied_commit.authority_changed |= not self.reappend_queue
+        if applied_commit.authority_changed:
+            applied_commit.authority_domains.update(self.authority.records)
 
     def _append_run(
         self,
@@ -512,7 +515,7 @@ class FederationState:
             self._apply_invalidation(stream, write)
         else:
             return
-        applied_commit.authority_changed = True
+        applied_commit.record_authority_change(key.domain)
         self._needs_recheck = True
 
     def _apply_invalidation(self, stream: StreamId, write: Write) -> None:
@@ -562,8 +565,8 @@ class FederationState:
             self.term_start_timestamps[capped_stream.domain] = self.effective_stamp(
                 authority_key, record
             )
-            applied_commit.authority_changed = True
+            applied_commit.record_authority_change(capped_stream.domain)
         if authority_key in self.conflicts.open_keys and capped_stream.lane is Lane.CONTROL:
             self._update_authority(authority_key, applied_commit)
-            applied_commit.authority_changed = True
+            applied_commit.record_authority_change(capped_stream.domain)
             self._needs_recheck = True

@@ -50,6 +50,8 @@ class SubjectTable:
         self._cold: ColdSubjects = _NoColdStore()
         #: (domain, kind) -> subjects, in the order in which they first appeared.
         self.subjects: dict[tuple[str, str], list[str]] = {}
+        #: kind -> the domains that have subjects of that kind.
+        self.domains_of_kind: dict[str, list[str]] = {}
         #: The domains in which each subject has been written. The tuples are interned.
         self.domains_of_subject: dict[str, tuple[str, ...]] = {}
         self._interned_domains: dict[tuple[str, ...], tuple[str, ...]] = {}
@@ -164,6 +166,7 @@ class SubjectTable:
         subjects = self.subjects.get((domain, kind))
         if subjects is None:
             subjects = self.subjects[domain, kind] = []
+            self.domains_of_kind.setdefault(kind, []).append(domain)
         subjects.append(subject)
         domains = (*self.domains_of_subject.get(subject, ()), domain)
         self.domains_of_subject[subject] = self._interned_domains.setdefault(domains, domains)

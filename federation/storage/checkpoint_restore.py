@@ -120,6 +120,8 @@ class _Restorer:
             )
             if part.blocked:
                 state.blocked.add(stream)
+            if part.quarantine_reason:
+                state.quarantined.add(stream)
         for run in self._read_parts("waiting", snapshot_pb2.WaitingRun):
             self._restore_waiting_run(run)
         for part in self._read_parts("evidence", snapshot_pb2.AllEvidence):

@@ -170,7 +170,7 @@ class Acknowledgements:
     def debt(self, now_ms: int) -> SyncDebt:
         """Returns the peer's sync debt."""
         return compute_sync_debt(
-            self._state.streams,
+            self._scope,
             self.acked,
             self._is_unacknowledged,
             self._rate.rate_events_per_s,

@@ -12,12 +12,15 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from federation.events.aspects import DOMAIN_SPEC
+from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane
 from federation.state.state import FederationState
 from souverix.v1 import child_limit_pb2
+from souverix.v1.domain_pb2 import DomainSpec
 
 DAY_MS = 86_400_000
 
@@ -77,10 +80,13 @@ class ChildThrottle(NamedTuple):
 def read_child_limit(state: FederationState, parent: str, child: str) -> child_limit_pb2.ChildLimit:
     """Returns the limits that the domain `parent` sets for `child`, or an empty message if there are none."""
     spec = state.winner(Key(parent, f"domains/{parent}", DOMAIN_SPEC))
-    limits_by_domain = (
-        {limit.domain: limit for limit in spec.body().child_limits} if spec is not None else {}
-    )
+    limits_by_domain = _index_limits(spec) if spec is not None else {}
     return limits_by_domain.get(child) or limits_by_domain.get("") or child_limit_pb2.ChildLimit()
+
+
+@lru_cache(maxsize=8)
+def _index_limits(spec: Write[DomainSpec]) -> Mapping[str, child_limit_pb2.ChildLimit]:
+    return {limit.domain: limit for limit in spec.body().child_limits}
 
 
 class ChildBudget:
@@ -134,6 +140,8 @@ class ChildBudget:
 
     def _limits(self) -> dict[LimitMeasure, int]:
         limit = self._limit()
+        if not limit.ByteSize():
+            return {}
         limits = {LimitMeasure(DataCategory.BLOBS, in_bytes=True): limit.blob_bytes_per_day}
         for category in (DataCategory.RECORDS, DataCategory.REPORTS):
             limits[LimitMeasure(category, in_bytes=False)] = limit.events_per_day

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from federation.events.codec import BACKLOG_KINDS
 from federation.events.identifiers import StreamId
-from federation.rules.streams import StreamState
+from federation.sync.link_scope import LinkScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def sync_debt(
 
 
 def compute_sync_debt(
-    streams: Mapping[StreamId, StreamState],
+    scope: LinkScope,
     acked_sequences: Mapping[StreamId, int],
     is_sent: Callable[[StreamId], bool],
     rate_events_per_s: float,
@@ -70,7 +70,7 @@ def compute_sync_debt(
     """Computes a peer's sync debt from its acknowledged positions.
 
     Args:
-        streams: The streams in the local log.
+        scope: The link to the peer. Streams of other branches of the domain tree are not examined.
         acked_sequences: The last sequence number that the peer has acknowledged in each stream.
         is_sent: Returns whether a stream is replicated to the peer.
         rate_events_per_s: The measured acknowledgement rate, or 0 if unknown.
@@ -78,8 +78,9 @@ def compute_sync_debt(
     """
     oldest_ms: int | None = None
     by_kind = dict.fromkeys(BACKLOG_KINDS, 0)
-    for stream, stream_state in streams.items():
-        acked_sequence = acked_sequences.get(stream, 0)
+    streams = scope.state.streams
+    for stream in scope.state.stream_directory.list_streams(scope.get_branch()):
+        stream_state, acked_sequence = streams[stream], acked_sequences.get(stream, 0)
         if acked_sequence >= stream_state.received or not is_sent(stream):
             continue
         for kind, count in stream_state.index.counts_after(acked_sequence).items():

@@ -28,7 +28,12 @@ from souverix.console.form_handler import FormHandler, parse_form
 from souverix.console.forms.action import simplify_denial
 from souverix.console.lists import export_csv
 from souverix.console.live import LivePages
-from souverix.console.navigation import Navigation, load_menu_counts, load_navigation
+from souverix.console.navigation import (
+    Navigation,
+    include_domain,
+    load_menu_counts,
+    load_navigation,
+)
 from souverix.console.pages import (
     attention,
     audit,
@@ -344,6 +349,7 @@ class Console:
         page, navigation = await asyncio.gather(pending_page, self._load_navigation(request))
         if isinstance(page, Response):
             return page
+        navigation = await include_domain(self.client, navigation, page.view.domain)
         content = self._renderer.render(page.view)
         if page.live_url:
             self._cache_content(page.live_url, content)

@@ -7,9 +7,10 @@ so opening a node in another domain does not affect the menu.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import dropwhile
 from urllib.parse import quote, urlencode
 
 from starlette.requests import Request
@@ -24,6 +25,9 @@ from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, enrollment_pb
 #: The API has no total for enrollments, so the menu counts only this many, and shows "99+" if there are more.
 MAX_COUNTED_ENROLLMENTS = 99
 
+#: Maximum number of domains in the picker. If there are more, the picker is a text field with these as suggestions.
+MAX_LISTED_DOMAINS = 100
+
 
 @dataclass(frozen=True)
 class Navigation:
@@ -31,15 +35,19 @@ class Navigation:
 
     #: The ID of the selected domain, or empty if the user may not see any domain.
     selected: str = ""
-    #: The visible domains by ID.
+    #: The visible domains that have been loaded, by ID.
     domains: Mapping[str, domain_pb2.Domain] = field(default_factory=dict)
     #: The result of `load_menu_counts` for the selected domain.
     counts: Mapping[str, str] = field(default_factory=dict)
+    #: The IDs of the topmost visible domains.
+    roots: Sequence[str] = ()
+    #: Whether `domains` contains all visible domains.
+    is_complete: bool = True
 
     def breadcrumb(self, domain: str) -> list[str]:
         """Returns the IDs of a domain's visible ancestors, starting at the root, followed by its own ID."""
         path = self.domains[domain].path if domain in self.domains else ()
-        return [domain_id for domain_id in path if domain_id in self.domains]
+        return list(dropwhile(lambda ancestor: ancestor not in self.roots, path))
 
     def choices(self) -> dict[str, list[str]]:
         """Returns the domain IDs grouped by parent. Domains without a visible parent are under the empty key."""
@@ -59,17 +67,38 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
     if not site.home_domain:
         return Navigation()
     domains: dict[str, domain_pb2.Domain] = {}
-    for root in site.visible_domains:
-        reply = await client.fetch_all(
-            domain_pb2.ListDomainsRequest(domain=root, include_subtree=True)
+    unlisted_roots, has_more = list(site.visible_domains), False
+    while unlisted_roots and not has_more and len(domains) < MAX_LISTED_DOMAINS:
+        reply = await client.call(
+            domain_pb2.ListDomainsRequest(
+                domain=unlisted_roots.pop(0),
+                include_subtree=True,
+                page_size=MAX_LISTED_DOMAINS - len(domains),
+            )
         )
         domains |= {domain.id: domain for domain in reply.domains if domain.path}
+        has_more = bool(reply.next_page_token)
+    navigation = Navigation(
+        domains=domains, roots=site.visible_domains, is_complete=not (has_more or unlisted_roots)
+    )
     selected_domain = request.cookies.get(_cookie_name(request), "")
-    if selected_domain not in domains:
+    navigation = await include_domain(client, navigation, selected_domain)
+    if selected_domain not in navigation.domains:
         selected_domain = site.home_domain
     is_historical = bool(request.query_params.get("at"))
     counts = {} if is_historical else await load_menu_counts(client, selected_domain)
-    return Navigation(selected_domain, domains, counts)
+    return replace(navigation, selected=selected_domain, counts=counts)
+
+
+async def include_domain(client: AsyncClient, navigation: Navigation, domain: str) -> Navigation:
+    """Returns `navigation` with `domain` loaded, or unchanged if the user cannot read that domain."""
+    if domain and not navigation.is_complete and domain not in navigation.domains:
+        with suppress(ClientError):
+            if not await get_denial_reason(client, "DomainService/GetDomain", domain):
+                reply = await client.call(domain_pb2.GetDomainRequest(name=f"domains/{domain}"))
+                if not reply.domain.HasField("retirement"):
+                    return replace(navigation, domains={**navigation.domains, domain: reply.domain})
+    return navigation
 
 
 async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
@@ -86,14 +115,13 @@ async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
 
 
 async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
-    site, reply, subtree, attention, pending = await asyncio.gather(
+    site, reply, attention, pending = await asyncio.gather(
         client.call(controller_pb2.GetSiteRequest()),
         client.call(
             domain_pb2.GetDomainRequest(
                 name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
             )
         ),
-        client.fetch_all(domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True)),
         client.call(
             attention_pb2.ListAttentionItemsRequest(
                 domain=domain,
@@ -120,7 +148,7 @@ async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     if site.domain not in reply.domain.path:
         # A controller has only partial data for domains outside its own subtree.
         return dict.fromkeys(counts, "?")
-    is_stale = any(subdomain.HasField("unreachable_since_time") for subdomain in subtree.domains)
+    is_stale = reply.domain.summary.unreachable_domain_count > 0
     marker = "*" if is_stale else ""
     labels = {
         entry: format_number(count) + marker for entry, count in counts.items() if count or is_stale

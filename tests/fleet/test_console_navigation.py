@@ -48,6 +48,20 @@ def test_domain_picker_preserves_the_current_menu_section(
     assert console_page(tree, f"/select-domain?select=west&entry={entry}").url.path == path
 
 
+@pytest.mark.parametrize(("selected", "menu"), [("west", "west"), ("deleted", "global")])
+def test_domains_beyond_the_picker_limit_are_loaded_on_demand(
+    tree: Fleet, monkeypatch: pytest.MonkeyPatch, selected: str, menu: str
+) -> None:
+    monkeypatch.setattr("souverix.console.navigation.MAX_LISTED_DOMAINS", 2)
+    tree.root.ctl("create domain unrelated --parent region")
+
+    page = console_page(tree, "/nodes/east-1", selected_domain=selected)
+
+    assert f'<input id="domain-picker" name="select" value="{menu}"' in page.text
+    assert linked_domains(page, "Breadcrumb") == ["global", "region", "east"]
+    assert "unrelated" not in page.text
+
+
 def test_a_zone_user_sees_no_other_domain(tree: Fleet) -> None:
     user = tree.add_user("eva", "viewer", "east")
 

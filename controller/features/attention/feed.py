@@ -12,7 +12,7 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 
 import numpy as np
@@ -195,8 +195,6 @@ class AttentionFeed:
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._sources.add_all(self._evaluator.affected_sources(applied))
-        if applied.authority_changed:
-            self._sources.scan(self._evaluator.iter_domain_sources)
         if applied.select_keys(RETIREMENT):
             self._sources.add_all(self.queue.sources())
         for domain, subject, aspect in applied.non_node_keys():
@@ -323,7 +321,9 @@ class AttentionFeed:
         self._sources.add(
             "slow probes" if slow else "probes", SLOW_PROBE_INTERVAL_S if slow else PROBE_INTERVAL_S
         )
-        context = ProbeContext(self._replica, self._peers, self._signals, self._limits, now_ms)
+        context = ProbeContext(
+            self._replica, cache(self._peers), self._signals, self._limits, now_ms
+        )
         probes = (
             probe
             for probe in _PROBES

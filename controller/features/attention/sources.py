@@ -87,6 +87,10 @@ class SourceEvaluator:
             for name, domain_check in _DOMAIN_CHECKS.items():
                 if aspect in domain_check.aspects:
                     yield f"{name}/{domain}"
+        if applied.authority_domains:
+            tree = get_authority_table(self._context.state_view)
+            for domain in tree.list_related(applied.authority_domains):
+                yield from (f"{name}/{domain}" for name in _DOMAIN_CHECKS)
         for name, tracker in self._trackers.items():
             for source in tracker.affected_sources(applied):
                 yield f"{name}/{source}"
@@ -102,7 +106,7 @@ class SourceEvaluator:
                     yield f"{name}/{domain}/{subject}"
 
     def iter_domain_sources(self) -> Iterator[str]:
-        """Yields the sources of all domain checks, which must rerun when the domain tree or authority changes."""
+        """Yields the sources of all domain checks."""
         return (f"{name}/{domain}" for domain in self._domains() for name in _DOMAIN_CHECKS)
 
     def evaluate(self, source: str) -> tuple[str, CheckResult]:

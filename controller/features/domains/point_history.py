@@ -48,11 +48,13 @@ class PointHistory(Generic[Point]):
         self._make_point = make_point
         self._points_per_day = points_per_day
         self._capacity = RETENTION_DAYS * points_per_day
+        #: The points of the last successful `add`. Storing them again would not change the files.
+        self._last_added: Mapping[str, Point] = {}
 
     def add(self, measured: Mapping[str, Point]) -> None:
         """Stores one point per series. If a point already exists for that time, keeps the maximum of each value."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        for name, (time, first_value, second_value) in measured.items():
+        for name, (time, first_value, second_value) in measured.items() - self._last_added.items():
             second_plus_1 = 0 if second_value is None else second_value + 1
             point = (time, min(first_value, _MAX_VALUE), min(second_plus_1, _MAX_VALUE))
             offset = time % self._capacity * _POINT_DTYPE.itemsize
@@ -66,6 +68,7 @@ class PointHistory(Generic[Point]):
                 os.pwrite(file, np.array(point, _POINT_DTYPE).tobytes(), offset)
             finally:
                 os.close(file)
+        self._last_added = dict(measured)
 
     def try_add(self, measurements: Mapping[str, Point]) -> str:
         """Like `add`, but returns an error message instead of raising. Returns an empty string on success."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 from controller.fleet.lifecycle.transitions import end_expired_maintenance
 from controller.fleet.node_flags import EXPIRES, may_have_flags
 from controller.fleet.state_view import StateView, exists, find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
+from controller.replica.replica import Replica
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
@@ -25,20 +26,32 @@ class MaintenanceExpiry(Reconciler[Key]):
 
     needs_recovery = True
 
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        #: The domains for which this controller is master-of-record.
+        self._domains: set[str] = set()
+
     def enqueue_initial(self) -> None:
         """Queues the nodes that may be in maintenance."""
-        self.queue.scan(self._scan_nodes)
+        self._domains.clear()
+        self._update_domains(self.state.authority.records)
 
-    def _scan_nodes(self) -> Iterator[Key | None]:
-        state = self.state
-        for domain, subject in state.iter_subjects_in_all_domains("nodes"):
-            can_expire = may_have_flags(state, domain, subject, EXPIRES)
+    def _update_domains(self, domains: Iterable[str]) -> None:
+        for domain in domains:
+            if not self.has_authority(domain):
+                self._domains.discard(domain)
+            elif domain not in self._domains:
+                self._domains.add(domain)
+                self.queue.scan(partial(self._scan_nodes, domain))
+
+    def _scan_nodes(self, domain: str) -> Iterator[Key | None]:
+        for subject in self.state.iter_subjects(domain, "nodes"):
+            can_expire = may_have_flags(self.state, domain, subject, EXPIRES)
             yield Key(domain, subject, LIFECYCLE) if can_expire else None
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues the nodes whose lifecycle state changed, and rescans all nodes if authority changed."""
-        if applied.authority_changed:
-            self.enqueue_initial()
+        """Queues the nodes whose lifecycle state changed, and scans the domains that this controller took over."""
+        self._update_domains(applied.authority_domains)
         for key in applied.select_keys(LIFECYCLE):
             self.queue.add(key)
 

@@ -16,9 +16,10 @@ from controller.replica.replica import Replica
 from controller.replica.retention import get_effective_retention
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import ServicePart
+from controller.scheduling.sliced_scan import SLICE_SIZE
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import BundleLedger
-from controller.sync.bundle.peers import get_bundle_peer
+from controller.sync.bundle.peers import get_link_scope
 from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
 from controller.sync.strategy import get_effective_sync_strategy
@@ -27,6 +28,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_to_message
 from federation.sync.lag import SyncDebt, compute_sync_debt
 from federation.sync.phases import SyncPhase
+from souverix.internal.v1.bundle_pb2 import LedgerPeer
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import authority_pb2, child_limit_pb2, connectivity_pb2, controller_pb2
 from souverix.version import VERSION
@@ -63,7 +65,7 @@ class ControllerService(ServicePart):
         links.
         """
         self._replica.require_leader()
-        peers = [await self._build_peer_message(view) for view in self._links.peers()]
+        peers = await self._build_peer_messages(self._links.peers())
         return controller_pb2.ListPeersResponse(peers=peers)
 
     async def get_peer_backlog(self, controller: str) -> connectivity_pb2.SyncBacklog | None:
@@ -178,7 +180,9 @@ class ControllerService(ServicePart):
         async with aclosing(self._links.sync_now(timeout_s)) as steps:
             async for view in steps:
                 yield controller_pb2.SyncNowResponse(parent=await self._build_peer_message(view))
-        parent = await self._build_peer_message(self._links.peers()[0])
+        parent = await self._build_peer_message(
+            self._links.get_parent_view(self._replica.config.parent.controller)
+        )
         yield controller_pb2.SyncNowResponse(parent=parent, in_sync=clock() < deadline_s)
 
     async def list_streams(
@@ -206,7 +210,22 @@ class ControllerService(ServicePart):
         return reply
 
     async def _build_peer_message(self, view: PeerView) -> controller_pb2.Peer:
-        ledger_entry = await asyncio.to_thread(self._ledger.peer, view.controller)
+        return (await self._build_peer_messages([view]))[0]
+
+    async def _build_peer_messages(self, views: list[PeerView]) -> list[controller_pb2.Peer]:
+        ledger_entries = await asyncio.to_thread(
+            lambda: [self._ledger.peer(view.controller) for view in views]
+        )
+        peers = []
+        for view, ledger_entry in zip(views, ledger_entries, strict=True):
+            peers.append(self._to_peer_message(view, ledger_entry))
+            if len(peers) % SLICE_SIZE == 0:
+                await asyncio.sleep(0)
+        return peers
+
+    def _to_peer_message(
+        self, view: PeerView, ledger_entry: LedgerPeer | None
+    ) -> controller_pb2.Peer:
         sync_debt, now_ms = view.debt, wall_clock_ms()
         if sync_debt is None and ledger_entry is not None:
             sync_debt = self._compute_bundle_debt(view.controller, now_ms)
@@ -257,9 +276,9 @@ class ControllerService(ServicePart):
     def _compute_bundle_debt(self, controller: str, now_ms: int) -> SyncDebt:
         """Computes a peer's sync debt from the acknowledgements in its bundles."""
         state = self._replica.state
-        scope = get_bundle_peer(self._replica.config, state, controller).scope
+        scope = get_link_scope(self._replica.config, state, controller)
         peer_positions = self._ledger.acknowledged_positions(controller, state)
-        return compute_sync_debt(state.streams, peer_positions, scope.is_sent, 0.0, now_ms)
+        return compute_sync_debt(scope, peer_positions, scope.is_sent, 0.0, now_ms)
 
 
 def peer_state(view: PeerView) -> controller_pb2.PeerState:

@@ -1,6 +1,7 @@
 """Records state changes of sync links as `peer_link` events.
 
-The state machine is in `controller/fleet/connectivity/peer_links.py`.
+The state machine is in `controller/fleet/connectivity/peer_links.py`. It runs for a link only when a session starts or
+closes, or while a transition is pending.
 """
 
 from __future__ import annotations
@@ -8,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Mapping
+from functools import partial
 
 from controller.fleet.connectivity.peer_links import (
     NextSync,
@@ -24,14 +26,20 @@ from controller.replica.children import get_child_controllers
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
+from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
+from federation.events.aspects import EXISTENCE, PEER_LINK
 from federation.events.identifiers import Dot
+from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
 #: Seconds between checks of the sync sessions. This is precise enough for all connectivity thresholds.
 POLL_INTERVAL_S = 1.0
+
+#: Maximum link changes per commit. Every child has its own stream, so every change needs a signature.
+LINKS_PER_COMMIT = 64
 
 
 class PeerLinkRecorder:
@@ -47,46 +55,78 @@ class PeerLinkRecorder:
         self._loaded_records: dict[str, Dot | None] = {}
         #: For each peer with a session, the time since which it has been in sync.
         self._sessions: dict[str, float | None] = {}
+        #: When each peer's link must next be checked, in monotonic seconds.
+        self._checks: DeadlineQueue[str] = DeadlineQueue()
+        #: The domain of each registered child.
+        self._children: Mapping[str, str] = {}
+        self._has_tree_changed = True
 
     async def run(self, journal: Journal) -> None:
         """Records link changes until cancelled. A previous leader's records stay valid until a change is detected."""
         peer_links = PeerLinks()
         self._links.schedules.next_syncs.clear()
-        while True:
-            self._links.schedules.synced.clear()
-            self._announce_sessions()
-            now_s = time.monotonic()
-            changes = [
-                (hop, change)
-                for hop in self._hops()
-                if (change := self._check_link(peer_links, hop, now_s)) is not None
-            ]
-            if changes:
-                await commit(journal, lambda p, changes=changes: self._write(p, changes))  # type: ignore[misc]
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._links.schedules.synced.wait(), POLL_INTERVAL_S)
+        self._children, self._has_tree_changed = {}, True
+        with self._replica.changes.listen(self._on_commit):
+            while True:
+                self._links.schedules.synced.clear()
+                now_s = time.monotonic()
+                peers = self._find_changed_sessions() | self._find_changed_members()
+                peers.update(iter(partial(self._checks.pop_due, now_s), None))
+                changes = [
+                    (hop, change)
+                    for hop in filter(None, map(self._find_hop, sorted(peers)))
+                    if (change := self._check_link(peer_links, hop, now_s)) is not None
+                ]
+                for start in range(0, len(changes), LINKS_PER_COMMIT):
+                    batch = changes[start : start + LINKS_PER_COMMIT]
+                    await commit(journal, partial(self._write, changes=batch))
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_INTERVAL_S):
+                        await self._links.schedules.synced.wait()
 
-    def _announce_sessions(self) -> None:
-        """Notifies the session listeners if a sync session has opened, closed or changed its in-sync status."""
+    def _on_commit(self, applied: AppliedCommit) -> None:
+        self._has_tree_changed |= applied.authority_changed
+        for _, subject, aspect in applied.non_node_keys():
+            if aspect == PEER_LINK:
+                self._checks.put(subject.removeprefix("controllers/"), time.monotonic())
+            elif aspect == EXISTENCE and subject.startswith("domains/"):
+                self._has_tree_changed = True
+
+    def _find_changed_sessions(self) -> set[str]:
+        """Returns the peers whose session has started, caught up or closed, and notifies the session listeners."""
+        peers, self._links.closed_peers = self._links.closed_peers, set()
         sessions = {
-            peer: self._links.in_sync_since_s(peer) for peer in self._links.get_active_sessions()
+            peer: driver.in_sync_period.since_s if driver.in_sync_period else None
+            for peer, driver in self._links.get_active_sessions().items()
         }
         if sessions != self._sessions:
+            peers.update(peer for peer, _ in sessions.items() ^ self._sessions.items())
             self._sessions = sessions
             for listener in self._links.session_listeners:
                 listener()
+        return peers
 
-    def _hops(self) -> Iterator[Hop]:
-        """Yields the links to the configured parent, and to every child that is registered or has connected."""
+    def _find_changed_members(self) -> set[str]:
+        """After a change to the domain tree, returns the parent, the new children and any unregistered children."""
+        if not self._has_tree_changed:
+            return set()
+        config, known_children = self._replica.config, self._children
+        self._children = get_child_controllers(config, self._replica.state)
+        self._has_tree_changed = False
+        peers = {*self._children, *self._links.children}.difference(known_children)
+        return peers if config.parent is None else peers | {config.parent.controller}
+
+    def _find_hop(self, peer: str) -> Hop | None:
+        """Returns the link to the configured parent, or to a child that is registered or connected."""
         config, table = self._replica.config, self._replica.state.authority
-        own_controller = config.controller.id
-        if config.parent is not None:
-            yield Hop(own_controller, config.parent.controller, config.controller.domain)
-        domains = get_child_controllers(config, self._replica.state)
-        for controller in sorted(domains.keys() | self._links.children.keys()):
-            domain = domains.get(controller) or table.find_domain_served_by(controller)
-            if domain is not None and table.get_path(domain) is not None:
-                yield Hop(own_controller, controller, domain)
+        if config.parent is not None and peer == config.parent.controller:
+            return Hop(config.controller.id, peer, config.controller.domain)
+        domain = self._children.get(peer)
+        if domain is None and peer in self._links.children:
+            domain = table.find_domain_served_by(peer)
+        if domain is None or table.get_path(domain) is None:
+            return None
+        return Hop(config.controller.id, peer, domain)
 
     def _check_link(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
         """Updates the state machine of one sync link, and returns the state change if there is one."""
@@ -94,7 +134,7 @@ class PeerLinkRecorder:
         if hop.far not in peer_links or inherited_dot not in (None, self._loaded_records[hop.far]):
             self._loaded_records[hop.far] = inherited_dot
             self._load_state(peer_links, hop, now_s)
-        driver = self._links.get_active_sessions().get(hop.far)
+        driver = self._links.find_active_session(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
         has_backlog = (
             driver is not None
@@ -104,7 +144,10 @@ class PeerLinkRecorder:
         next_sync = self._links.schedules.next_syncs.get(hop.far)
         contact = PeerContact(self._links.last_frame_s(hop.far), in_sync, next_sync, has_backlog)
         thresholds = self._domain_thresholds.get(hop.domain, self._default_thresholds)
-        return peer_links.update(hop.far, contact, thresholds.autonomous_after_s, now_s)
+        change = peer_links.update(hop.far, contact, thresholds.autonomous_after_s, now_s)
+        if (due_s := peer_links.compute_next_update_s(hop.far, contact, now_s)) is not None:
+            self._checks.put(hop.far, due_s)
+        return change
 
     def _get_inherited_record(self, hop: Hop) -> Dot | None:
         """Returns the event ID of a link's state record if the record predates this controller's current incarnation,
@@ -124,9 +167,8 @@ class PeerLinkRecorder:
         last_contact_ms = max(
             (
                 time_ms
-                for stream, stream_state in state.streams.items()
-                if stream.origin.controller == hop.far
-                and (time_ms := stream_state.index.commit_time_ms(stream_state.received))
+                for stream in state.stream_directory.list_written_by(hop.far)
+                if (time_ms := state.streams[stream].index.commit_time_ms(state.received(stream)))
                 is not None
             ),
             default=None,

@@ -6,7 +6,7 @@ from functools import partial
 
 from controller.features.rollouts.api import RolloutMethods
 from controller.features.rollouts.control import RolloutControl
-from controller.features.rollouts.gauges import iter_rollout_gauges
+from controller.features.rollouts.gauges import RolloutGauges
 from controller.features.rollouts.jobs import JobMethods
 from controller.features.rollouts.pending import explain_wait, pending_rollouts
 from controller.features.rollouts.prefetch import ReleasePrefetcher
@@ -25,7 +25,10 @@ def install(host: Host) -> None:
     host.serve(job_pb2, JobMethods(replica))
     host.run_on_leader(RolloutReconciler(replica, host.links))
     host.run_on_leader(ReleasePrefetcher(replica, host.node_links.link_manager, host.payloads))
-    host.add_gauges(partial(iter_rollout_gauges, replica.state))
+    if replica.telemetry.is_on:
+        gauges = RolloutGauges(replica)
+        host.run_always(gauges)
+        host.add_gauges(gauges.gauges)
     columns = replica.nodes.columns
     columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)
     columns.explain_wait = partial(explain_wait, replica.state, columns)

@@ -8,7 +8,7 @@ behind.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -110,26 +110,41 @@ class Engine:
         self._active_runs: dict[str, dict[DomainRun, _ActiveRun]] = {}
         #: The nodes whose rows must be refreshed, or None for all outdated rows.
         self._changed_nodes: set[str] | None = None
+        #: The domains in which every run must be re-evaluated, oldest first. See `pop_stale_runs`.
+        self.stale_domains: dict[str, None] = {}
 
-    def runs(self) -> list[DomainRun]:
-        """Returns all rollout runs that this controller manages or was managing. The caller must re-evaluate them when
+    def runs(self) -> Iterator[DomainRun]:
+        """Yields all rollout runs that this controller manages or was managing. The caller must re-evaluate them when
         `roles` changes.
         """
+        self._mark_stale(self._state.authority.records)
+        yield from self._all_active()
+        yield from self.pop_stale_runs()
+
+    def pop_stale_runs(self) -> Iterator[DomainRun]:
+        """Empties `stale_domains`, and yields their runs. There can be very many, so the caller may pause."""
+        while self.stale_domains:
+            del self.stale_domains[domain := next(iter(self.stale_domains))]
+            yield from runs_in(self._state, domain)
+
+    def _mark_stale(self, domains: Iterable[str]) -> None:
         self._changed_nodes = None
-        domains = filter(self.roles.manages_rollouts, self._state.authority.records)
-        return [
-            run for domain in domains for run in runs_in(self._state, domain)
-        ] + self._all_active()
+        self.stale_domains.update(dict.fromkeys(filter(self.roles.manages_rollouts, domains)))
 
     def active_runs_in(self, domain: str) -> list[DomainRun]:
         """Returns a domain's unfinished runs. Re-evaluate them when a child connects or disconnects."""
         return list(self._active_runs.get(domain, ()))
 
     def on_commit(self, applied: AppliedCommit) -> list[DomainRun]:
-        """Returns the rollout runs that a commit affects, and queues the changed nodes for a read model refresh."""
-        if applied.authority_changed or applied.select_keys(*_DOMAIN_ASPECTS):
-            return self.runs()
+        """Returns the rollout runs that a commit affects, and queues the changed nodes for a read model refresh.
+
+        A change to a domain can also affect finished runs, which the caller must fetch with `pop_stale_runs`.
+        """
         runs = [run for key in applied.non_node_keys() for run in self._runs_depending_on(key)]
+        if (keys := applied.select_keys(*_DOMAIN_ASPECTS)) or applied.authority_changed:
+            changed_domains = applied.authority_domains.union(key.domain for key in keys)
+            self._mark_stale(self._state.authority.list_related(changed_domains))
+            runs += self._all_active()
         domains: dict[str, None] = {}
         for domain, subject, _ in applied.select_keys(*_NODE_ASPECTS):
             if self._active_runs.get(domain) and subject.startswith("nodes/"):
@@ -393,7 +408,10 @@ class Engine:
             return rollout
         # Slots from an earlier staged revision may still have to be returned.
         tree = state.authority
-        neighbors = (run.domain, tree.records[run.domain].parent, *tree.list_children(run.domain))
+        neighbors = {run.domain, tree.records[run.domain].parent, *tree.list_children(run.domain)}
+        neighbors.intersection_update(
+            state.domains_of_subject.get(run.key_in(run.domain).subject, ())
+        )
         return (
             rollout
             if any(has_slots(read_run_record(state, run, domain)) for domain in neighbors)

@@ -88,7 +88,8 @@ class ReleasePrefetcher:
         self._payloads = payloads
         #: The prefetch plan of each run that has waiting nodes. A value of None means that the plan must be recomputed.
         self._plans: dict[DomainRun, _PrefetchPlan | None] = {}
-        self._has_scanned = False
+        #: The domains whose runs must be listed again, because their master-of-record may have changed.
+        self._unscanned_domains = set(self._state.authority.records)
         #: The nodes to re-evaluate in the next pass, and the nodes to re-evaluate after their first report.
         self._changed_nodes: set[str] = set()
         self._nodes_without_report: set[str] = set()
@@ -98,7 +99,8 @@ class ReleasePrefetcher:
 
     async def run(self, _: Journal) -> None:
         """Runs until cancelled."""
-        self._has_scanned = False
+        self._unscanned_domains.update(self._state.authority.records)
+        self._plans.clear()
         fetch_task: asyncio.Task[None] | None = None
         with self._replica.changes.listen(self.on_commit):
             async with asyncio.TaskGroup() as tasks:
@@ -115,7 +117,8 @@ class ReleasePrefetcher:
     def on_commit(self, applied: AppliedCommit) -> None:
         """Invalidates the cached results that a commit affects."""
         if applied.authority_changed:
-            self._has_scanned = False
+            self._unscanned_domains |= applied.authority_domains
+            self._plans = dict.fromkeys(self._plans)
         for key in applied.select_keys(aspects.ROLLOUT_RUN):
             if (run := parse_run_subject(key.domain, key.subject)) and self._is_master_of_record(
                 run.domain
@@ -134,11 +137,8 @@ class ReleasePrefetcher:
 
     async def run_pass(self) -> None:
         """Determines which payloads to prefetch, and notifies nodes of the payloads that are ready to download."""
-        state, ids = self._state, self._replica.nodes.columns.ids
-        if not self._has_scanned:
-            domains = filter(self._is_master_of_record, state.authority.records)
-            self._plans = dict.fromkeys(run for domain in domains for run in runs_in(state, domain))
-            self._has_scanned = True
+        await self._scan_domains()
+        ids = self._replica.nodes.columns.ids
         changed_nodes, self._changed_nodes = self._changed_nodes, set()
         self._nodes_without_report -= changed_nodes
         rows = [
@@ -174,13 +174,26 @@ class ReleasePrefetcher:
         }
         self._notify(releases_by_node)
 
+    async def _scan_domains(self) -> None:
+        """Finds the runs with waiting nodes in the domains that have not been scanned yet."""
+        domains, self._unscanned_domains = self._unscanned_domains, set()
+        for domain in filter(self._is_master_of_record, sorted(domains)):
+            for run in runs_in(self._state, domain):
+                if self._has_waiting_nodes(run):
+                    self._plans[run] = None
+                await asyncio.sleep(0)
+
+    def _has_waiting_nodes(self, run: DomainRun) -> bool:
+        record = read_run_record(self._state, run, run.domain)
+        return count_nodes(record.waves, "ready", "deferred") > 0
+
     def _is_master_of_record(self, domain: str) -> bool:
         return self._state.authority.is_master_of_record(self._state.controller, domain)
 
     def _get_plan(self, run: DomainRun) -> _PrefetchPlan | None:
         """Returns a run's prefetch plan, or None if there is nothing to prefetch. Drops runs without waiting nodes."""
         state, plan = self._state, self._plans[run]
-        is_waiting = count_nodes(read_run_record(state, run, run.domain).waves, "ready", "deferred")
+        is_waiting = self._is_master_of_record(run.domain) and self._has_waiting_nodes(run)
         rollout = (plan.nodes.rollout if plan else read_rollout(state, run)) if is_waiting else None
         job = rollout.job if rollout else None
         if rollout is None or (job and (rollout.is_aborted or job.has_expired(wall_clock_ms()))):

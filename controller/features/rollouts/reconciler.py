@@ -106,6 +106,8 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if applied.authority_changed or applied.select_keys(aspects.PEER_LINK):
             self.queue.add(_LINKS)
         self.queue.add_all(self._engine.on_commit(applied))
+        if self._engine.stale_domains:
+            self.queue.scan(self._engine.pop_stale_runs)
         if applied.authority_changed or any(map(affects_assignments, applied.non_node_keys())):
             self._assignments.clear()
             self._review_tracked_nodes()
@@ -113,7 +115,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             map(self._has_completed, applied.select_keys(aspects.ROLLOUT_RUN))
         ):
             self._review_tracked_nodes()
-        if applied.authority_changed:
+        if any(map(self._engine.roles.tracks_steps, applied.authority_domains)):
             self.queue.add(_ALL_NODES)
         for domain, subject, _ in applied.select_keys(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
             if self._engine.roles.tracks_steps(domain) and self.state.siblings(
@@ -149,11 +151,13 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
     # Runs.
 
     async def _reconcile_run(self, run: DomainRun) -> ReconcileResult:
+        unreachable_children: set[str] = set()
         if self._engine.has_work(run):
             while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
+            unreachable_children.update(self._check_links(run.domain))
         origin = Origin(self.controller_id, self.replica.incarnation)
-        decision = self._engine.decide(run, origin, wall_clock_ms(), self._check_links(run.domain))
+        decision = self._engine.decide(run, origin, wall_clock_ms(), unreachable_children)
         if decision is None:
             return None
         return (

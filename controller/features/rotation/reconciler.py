@@ -9,6 +9,7 @@ import asyncio
 import hashlib
 import logging
 import time
+from collections.abc import Iterable
 from copy import deepcopy
 from functools import partial
 
@@ -82,21 +83,25 @@ class RotationReconciler(Reconciler[str]):
 
     def enqueue_initial(self) -> None:
         """Queues the tasks for the local domain and all child domains."""
-        self._next_search_s = 0.0
-        self.queue.add_all(
-            [OWN_KEYS, OWN_CA, *self.state.authority.list_children(self._domain), REPORT]
-        )
+        self._enqueue_related([self._domain])
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues all tasks after a CA, domain tree or recovery mode change, and any child that reported progress."""
-        if applied.authority_changed or applied.select_keys(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK):
-            self.enqueue_initial()
-        children = self.state.authority.list_children
-        self.queue.add_all(
-            key.domain
-            for key in applied.select_keys(TRUST_REPORT)
-            if key.domain in children(self._domain)
-        )
+        """Queues the tasks affected by a CA, domain tree or recovery mode change, or by a child's progress report."""
+        keys = applied.select_keys(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK)
+        if keys or applied.authority_changed:
+            self._enqueue_related(applied.authority_domains.union(key.domain for key in keys))
+        for key in applied.select_keys(TRUST_REPORT):
+            if self._is_child(key.domain):
+                self.queue.add(key.domain)
+
+    def _enqueue_related(self, changed_domains: Iterable[str]) -> None:
+        self._next_search_s = 0.0
+        children = filter(self._is_child, self.state.authority.list_related(changed_domains))
+        self.queue.add_all([OWN_KEYS, OWN_CA, *children, REPORT])
+
+    def _is_child(self, domain: str) -> bool:
+        record = self.state.authority.records.get(domain)
+        return record is not None and record.parent == self._domain
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Runs one CA rotation task, and schedules a retry if the CA key is unavailable."""

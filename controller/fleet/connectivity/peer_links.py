@@ -198,6 +198,23 @@ class PeerLinks:
             next_sync,
         )
 
+    def compute_next_update_s(self, peer: str, contact: PeerContact, now_s: float) -> float | None:
+        """Returns when a link that was just updated with `contact` needs its next `update`, or None for never.
+
+        The result is valid until a session with the peer starts or closes.
+        """
+        link = self._peers[peer]
+        if contact.in_sync is not None:
+            return None if link.state is PeerLinkState.UP else now_s
+        if link.last_contact_s is None:
+            return None
+        if contact.next_sync not in (None, link.next_sync):
+            return now_s
+        if link.state is PeerLinkState.SCHEDULED and contact.next_sync is not None:
+            return contact.next_sync.overdue_s
+        is_reported = link.reported_s is not None and link.reported_s >= link.last_contact_s
+        return None if link.state is PeerLinkState.DOWN and is_reported else now_s
+
 
 def _evaluate_contact(
     link: _Peer, contact: PeerContact, timeout_s: float, now_s: float

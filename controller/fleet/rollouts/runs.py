@@ -65,3 +65,10 @@ def runs_in(state: FederationState, domain: str) -> Iterator[DomainRun]:
         for collection in RUN_COLLECTIONS:
             for subject in state.iter_subjects(owner, collection):
                 yield DomainRun(domain, owner, subject)
+
+
+def iter_owner_runs(state: FederationState) -> Iterator[DomainRun]:
+    """Yields the owner domain's run for every policy and job, including deleted ones."""
+    for collection in RUN_COLLECTIONS:
+        for domain, subject in state.iter_subjects_in_all_domains(collection):
+            yield DomainRun(domain, domain, subject)

@@ -18,9 +18,8 @@ This design is specific to Souverix.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Protocol
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -40,6 +39,7 @@ from controller.fleet.twin.hops import (
     recorded_link,
 )
 from federation.events.clock import hlc_to_ms
+from federation.rules.stream_index import StreamIndex
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
@@ -111,10 +111,11 @@ class Freshness:
         self._live_view = live_view
         self._unreachable_since: dict[str, int | None] = {}
         self._schedules: dict[str, Sequence[Schedule]] = {}
+        self._routes: dict[str, list[Hop]] = {}
         self._state = state
         self.own_domain = own_domain
         self.now_ms = now_ms
-        self._last_heard_ms: dict[str, int] | None = None
+        self._last_arrival_ms: dict[str, int] = {}
         self._as_of_by_domain: dict[str, int | None] = {}
         self._restricted_data: dict[str, list[data_policy_pb2.RestrictedData]] = {}
 
@@ -268,7 +269,7 @@ class Freshness:
                 and self._live_view.now_s - in_sync_since_s >= report_delay_s
             ):
                 return None
-            last_contact_ms = self._last_arrival_times_ms().get((hop, *remaining_hops)[-1].far, 0)
+            last_contact_ms = self._get_last_arrival_ms((hop, *remaining_hops)[-1].far)
             if in_sync_since_s is None and self._live_view.reach.link_up(hop.far):
                 # The session is still delivering the outage backlog, so arrival times do not indicate fresh data.
                 last_contact_ms = min(
@@ -297,20 +298,8 @@ class Freshness:
         """
         if not self._is_closed_manual_link(hop):
             return 0
-        return min(
-            self._last_write_ms.get(hop.far, 0), self._last_arrival_times_ms().get(hop.far, 0)
-        )
-
-    @cached_property
-    def _last_write_ms(self) -> dict[str, int]:
-        write_times_ms: dict[str, int] = {}
-        for stream, stream_state in self._state.streams.items():
-            time_ms, writer = (
-                hlc_to_ms(stream_state.index.run_timestamp(len(stream_state.index) - 1)),
-                stream.origin.controller,
-            )
-            write_times_ms[writer] = max(time_ms, write_times_ms.get(writer, 0))
-        return write_times_ms
+        stamps = (index.run_timestamp(len(index) - 1) for index, _ in self._iter_indexes(hop.far))
+        return min(hlc_to_ms(max(stamps, default=0)), self._get_last_arrival_ms(hop.far))
 
     def _compute_unreachable_since_ms(self, domain: str) -> int | None:
         """Returns the earliest time at which any hop on the route to a domain failed, or None if all hops are up."""
@@ -366,15 +355,16 @@ class Freshness:
         controller = self._serving_controller(domain)
         if controller in ("", self._state.controller):
             return []
-        hops = hops_between(self._state.authority, self.own_domain, domain)
-        return hops or [Hop(self._state.controller, controller, domain)]
+        if domain not in self._routes:
+            self._routes[domain] = hops_between(self._state.authority, self.own_domain, domain)
+        return self._routes[domain] or [Hop(self._state.controller, controller, domain)]
 
     def _compute_as_of_ms(self, domain: str) -> int | None:
         controller = self._serving_controller(domain)
         if domain == self.own_domain or controller == self._state.controller:
             return self.known_ms
-        last_contact_ms = self._last_arrival_times_ms().get(controller)
-        if last_contact_ms is None:
+        last_contact_ms = self._get_last_arrival_ms(controller)
+        if not last_contact_ms:
             return None
         unreachable_since_ms = self.unreachable_since_ms(domain)
         if unreachable_since_ms is not None:
@@ -409,20 +399,23 @@ class Freshness:
         record = self._state.authority.records.get(domain)
         return record.master_of_record if record is not None else ""
 
-    def _last_arrival_times_ms(self) -> dict[str, int]:
-        """Returns the arrival time of the latest event from each controller, in milliseconds since the epoch."""
-        if self._last_heard_ms is None:
-            arrival_times_ms: dict[str, int] = {}
-            for stream, stream_state in self._state.streams.items():
-                time_ms = stream_state.index.commit_time_ms(stream_state.received)
+    def _get_last_arrival_ms(self, controller: str) -> int:
+        """Returns when a controller's latest event arrived, in milliseconds since the epoch, or 0 if none has."""
+        if controller not in self._last_arrival_ms:
+            latest_ms = 0
+            for index, last_sequence in self._iter_indexes(controller):
+                time_ms = index.commit_time_ms(last_sequence)
                 if time_ms is not None and time_ms > self.now_ms and self._historical_state is None:
                     # This controller's clock was ahead when the event arrived. Use the last event whose arrival time is
                     # not in the future.
-                    sequence = stream_state.index.first_after(self.now_ms) - 1
-                    time_ms = stream_state.index.commit_time_ms(sequence) if sequence else None
-                if time_ms is not None and time_ms > arrival_times_ms.get(
-                    stream.origin.controller, 0
-                ):
-                    arrival_times_ms[stream.origin.controller] = time_ms
-            self._last_heard_ms = arrival_times_ms
-        return self._last_heard_ms
+                    sequence = index.first_after(self.now_ms) - 1
+                    time_ms = index.commit_time_ms(sequence) if sequence else None
+                latest_ms = max(latest_ms, time_ms or 0)
+            self._last_arrival_ms[controller] = latest_ms
+        return self._last_arrival_ms[controller]
+
+    def _iter_indexes(self, controller: str) -> Iterator[tuple[StreamIndex, int]]:
+        """Yields the index and the last sequence number of each stream that a controller wrote."""
+        for stream in self._state.stream_directory.list_written_by(controller):
+            stream_state = self._state.streams[stream]
+            yield stream_state.index, stream_state.received

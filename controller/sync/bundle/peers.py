@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from controller.config.sections import ControllerConfig
-from controller.replica.children import get_child_controllers
+from controller.replica.children import get_child_controllers, is_child_controller
 from federation.errors import NotFound, WrongState
 from federation.events.identifiers import Lane, StreamId
 from federation.state.retirement import retirement_message
@@ -82,13 +82,13 @@ def get_link_scope(config: ControllerConfig, state: FederationState, controller:
         record = state.authority.records.get(own_domain)
         role, domain = PeerRole.PARENT, record.parent if record is not None else ""
     else:
-        children = get_child_controllers(config, state)
-        if controller not in children:
+        role, domain = PeerRole.CHILD, state.authority.find_domain_served_by(controller) or ""
+        if not is_child_controller(config, state, controller, domain):
+            children = get_child_controllers(config, state)
             peer_ids = sorted([*children, *([config.parent.controller] if config.parent else [])])
             raise NotFound(
                 f"{controller[:63]!r} is neither the parent nor a child of this controller; available "
                 f"peers: {', '.join(peer_ids) or 'none'}",
                 controller=controller[:63],
             )
-        role, domain = PeerRole.CHILD, children[controller]
     return LinkScope(state, own_domain, config.controller.id, role, controller, domain)

@@ -99,7 +99,7 @@ class Leader:
     def note(self, applied: AppliedCommit) -> None:
         """Queues the work that a commit causes."""
         self._changes.publish(applied)
-        self.queue(self._engine.on_commit(applied))
+        self.queue([*self._engine.on_commit(applied), *self._engine.pop_stale_runs()])
         nodes = self._rollouts.nodes
         if (
             applied.authority_changed

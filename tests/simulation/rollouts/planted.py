@@ -72,4 +72,4 @@ def leave_steps_behind(original: Function) -> Function:
 
 
 def wake_all_runs(original: Function) -> Function:
-    return lambda engine, rows, change: engine.runs()
+    return lambda engine, rows, change: list(engine.runs())

@@ -70,17 +70,11 @@ class PolicyTracker(Tracker):
 
         A zone can abort an ancestor's policy, and a zone patch depends on the policies that it inherits.
         """
-        if applied.authority_changed:
-            return self.all_sources()
         changed_domains = {
             key.domain for key in applied.select_keys(*REVISION_ASPECTS, DOMAIN_SPEC)
         }
         tree = get_authority_table(self.state_view)
-        related_domains = (
-            (*path_to(self.state_view, domain), *tree.list_subtree(domain))
-            for domain in changed_domains
-        )
-        return self._policies_in(set[str]().union(*related_domains))
+        return self._policies_in(tree.list_related(changed_domains | applied.authority_domains))
 
     def all_sources(self) -> Iterable[str]:
         """Returns all policies as "{domain}/{policy}"."""

@@ -77,19 +77,13 @@ class HeldBackArtifactTracker(Tracker):
 
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the domains whose artifacts a commit may have affected."""
-        if applied.authority_changed:
-            return self.all_sources()
         keys = applied.select_keys(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
         changed_domains = {
             key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))
         }
         table = get_authority_table(self.state_view)
         return self._find_domains_with_artifacts(
-            {
-                subdomain
-                for domain in changed_domains
-                for subdomain in (domain, *table.list_subtree(domain))
-            }
+            table.list_related(changed_domains | applied.authority_domains)
         )
 
     def all_sources(self) -> Iterable[str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
 from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
-from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
+from controller.fleet.rollouts.runs import DomainRun, iter_owner_runs, parse_run_subject
 from controller.fleet.state_view import committed_state, exists, is_retired
 from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
@@ -35,15 +35,9 @@ class BlockedRolloutTracker(Tracker):
             if run is not None and run.is_owner:
                 yield run.name
 
-    def all_sources(self) -> list[str]:
+    def all_sources(self) -> Iterator[str]:
         """Returns the names of all policies and jobs that have a rollout."""
-        state = committed_state(self.state_view)
-        return [
-            run.name
-            for domain in state.authority.records
-            for run in runs_in(state, domain)
-            if run.is_owner
-        ]
+        return (run.name for run in iter_owner_runs(committed_state(self.state_view)))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Checks whether the rollout of the policy or job `source` is blocked."""

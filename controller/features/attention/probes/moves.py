@@ -65,11 +65,12 @@ def _check_open_writers(context: ProbeContext, move: DomainMove) -> Iterator[Con
 def _check_late_writes(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
     """Reports writes to the source domain after the move was closed. The item expires after a fixed time."""
     window_start_ms = context.now_ms - context.limits.outcome_shown_for_s * 1000
+    state = context.replica.state
+    streams = state.stream_directory.list_streams([move.source])
     late_writers = [
         stream.origin.controller
-        for stream, progress in context.replica.state.streams.items()
-        if stream.domain == move.source
-        and stream.lane is not Lane.AUDIT
+        for stream, progress in ((stream, state.streams[stream]) for stream in streams)
+        if stream.lane is not Lane.AUDIT
         and is_after_cutoff(move, stream.origin, stream.lane, progress.applied)
         and (progress.index.commit_time_ms(progress.applied) or 0) > window_start_ms
     ]

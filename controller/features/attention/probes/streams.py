@@ -49,7 +49,9 @@ def check_streams(
         now_ms: The current time, in milliseconds since the epoch.
     """
     grace_period_ms = limits.stream_waits_after_s * 1000
-    for stream, progress in state.streams.items():
+    for stream in sorted(state.blocked.union(state.quarantined, state.evidence)):
+        if (progress := state.streams.get(stream)) is None:
+            continue
         rejected_count = state.evidence.count_undecided(stream)
         is_quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or rejected_count > 0
         if not (progress.waiting or is_quarantined) or is_blocked_by_collision(state, stream):

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from controller.features.domains.lag_history import (
     MINUTES_PER_DAY,
@@ -93,3 +96,20 @@ def test_last_in_sync_time_is_available(history: LagHistory) -> None:
     by_a_wrong_clock = Lag(NOW + 1000, 0, 0)
     history.add({"zone": by_a_wrong_clock})
     assert history.open(now_s) == {"zone": NOW * 60 + 40}
+
+
+LAGS = st.builds(Lag, st.integers(NOW, NOW + 1), st.integers(0, 1), st.sampled_from([None, 1]))
+
+
+@given(st.lists(st.dictionaries(st.sampled_from("ab"), LAGS), max_size=6))
+def test_skipping_repeated_points_does_not_change_the_history(
+    samples: list[dict[str, Lag]],
+) -> None:
+    with TemporaryDirectory() as directory:
+        history, reference_path = LagHistory(Path(directory, "actual")), Path(directory, "expected")
+        for sample in samples:
+            history.add(sample)
+            LagHistory(reference_path).add(sample)
+        for name in "ab":
+            expected = LagHistory(reference_path).read(name, NOW, NOW + 2, 1)
+            assert history.read(name, NOW, NOW + 2, 1) == expected

@@ -14,7 +14,7 @@ from controller.features.attention.conditions import Condition
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.probes.storage import DISK_FULL
 from controller.features.metrics.gauges import GaugeCollector
-from controller.features.rollouts.gauges import iter_rollout_gauges
+from controller.features.rollouts.gauges import RolloutGauges
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import CertificateSignal, Signals
 from controller.replica.blobs import BlobStore
@@ -38,14 +38,15 @@ async def gauging(
     attention.queue.refresh()
     webhook = Mock(delivery_delay_s=lambda: 12.5)
     webhook.name = "webhook/oncall"
+    rollouts = RolloutGauges(root.replica)
     readers = [
         attention.gauges,
         CertificateExpiry(lambda: certificates).gauges,
         SupervisedExport(webhook, Mock()).gauges,
-        lambda: iter_rollout_gauges(root.replica.state),
+        rollouts.gauges,
     ]
     gauges = GaugeCollector(root.replica, links, ["n1", "n2"], readers)
-    looking = asyncio.create_task(gauges.run())
+    looking = asyncio.gather(rollouts.run(), gauges.run())
     yield telemetry
     looking.cancel()
     await asyncio.gather(looking, return_exceptions=True)

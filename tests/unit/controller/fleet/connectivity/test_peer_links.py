@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from controller.fleet.connectivity.peer_links import (
     RECORDS_BURST,
@@ -203,3 +207,41 @@ def test_periodic_sync_with_a_backlog_is_recorded_with_its_end_time() -> None:
     )
     assert change is not None
     assert (change.state, change.heard_s) == (SCHEDULED, 100.5)
+
+
+@given(
+    state=st.sampled_from(PeerLinkState),
+    heard_s=st.sampled_from([None, 0.0]),
+    periods=st.lists(
+        st.tuples(
+            st.sampled_from(["closed", "brief contact", "synced", "backlog", "busy", "in sync"]),
+            st.sampled_from([1, 2, 12, 100]),
+        ),
+        max_size=25,
+    ),
+)
+def test_updating_only_when_due_records_the_same_changes_as_polling(
+    state: PeerLinkState, heard_s: float | None, periods: list[tuple[str, int]]
+) -> None:
+    polled, scheduled = PeerLinks(), PeerLinks()
+    contact = PeerContact(None, None, NextSync.after(20, 0) if state is SCHEDULED else None)
+    for links in (polled, scheduled):
+        links.restore(CHILD, state, heard_s, 0.0, contact.next_sync)
+    now_s = 0.0
+    due_s: float | None = now_s
+    for activity, duration_s in periods:
+        in_sync = {"backlog": False, "busy": False, "in sync": True}.get(activity)
+        if (in_sync is None) != (contact.in_sync is None):
+            due_s = now_s
+        contact = replace(contact, in_sync=in_sync, has_backlog=activity == "backlog")
+        if activity in ("brief contact", "synced"):
+            next_sync = NextSync.after(20, now_s) if activity == "synced" else None
+            contact, due_s = PeerContact(now_s, None, next_sync), now_s
+        for _ in range(duration_s):
+            now_s, change = now_s + 1, None
+            if in_sync is not None:
+                contact = replace(contact, heard_s=now_s)
+            if due_s is not None and due_s <= now_s:
+                change = scheduled.update(CHILD, contact, LIMIT_S, now_s)
+                due_s = scheduled.compute_next_update_s(CHILD, contact, now_s)
+            assert change == polled.update(CHILD, contact, LIMIT_S, now_s)

@@ -1,0 +1,95 @@
+"""Guards against timers whose cost grows with history, or faster than the number of children.
+
+Work is measured in executed lines of Python, which does not depend on the speed of the machine.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import controller
+import federation
+from tests.fleet.fleet import Fleet
+from tests.memory_channel import current_machine
+from tests.unit.controller.telemetry.recorded import RecordingTelemetry
+
+PACKAGES = tuple(str(Path(package.__path__[0])) for package in (controller, federation))
+
+#: A multiple of the intervals of all frequent timers.
+PERIOD_S = 60
+
+
+@pytest.fixture(autouse=True)
+def enable_metrics(fleet: Fleet) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("controller.app.start_telemetry", lambda _: RecordingTelemetry())
+        fleet.root.restart()
+
+
+def count_idle_lines(fleet: Fleet) -> Counter[str]:
+    """Returns how many lines the root controller executes in each function during an idle period."""
+    lines: Counter[str] = Counter()
+
+    def count_line(frame: FrameType, event: str, _: object) -> Any:
+        lines[frame.f_code.co_qualname] += event == "line"
+        return count_line
+
+    def trace_call(frame: FrameType, *_: object) -> Any:
+        is_root = current_machine.get() is fleet.root
+        return count_line if is_root and frame.f_code.co_filename.startswith(PACKAGES) else None
+
+    fleet.advance(seconds=15)
+    previous_tracer = sys.gettrace()
+    sys.settrace(trace_call)
+    try:
+        fleet.advance(seconds=PERIOD_S)
+    finally:
+        sys.settrace(previous_tracer)
+    assert lines
+    return lines
+
+
+def find_growth(before: Counter[str], after: Counter[str], factor: float) -> dict[str, str]:
+    """Returns the functions whose work grew by more than `factor`, with a margin for the phase of timers."""
+    return {
+        function: f"{before[function]} -> {count}"
+        for function, count in after.items()
+        if count > 1.25 * factor * before[function] + 100
+    }
+
+
+def test_idle_work_is_at_most_linear_in_the_number_of_children(fleet: Fleet) -> None:
+    def add_zones(numbers: range) -> None:
+        for number in numbers:
+            zone = fleet.add_controller(f"zone-{number}")
+            if number % 2 == 0:
+                zone.stop()
+
+    add_zones(range(2))
+    narrow = count_idle_lines(fleet)
+    add_zones(range(2, 8))
+    wide = count_idle_lines(fleet)
+
+    assert find_growth(narrow, wide, factor=4) == {}
+
+
+def test_completed_rollouts_cause_no_idle_work(fleet: Fleet) -> None:
+    def roll_out(numbers: range) -> None:
+        for number in numbers:
+            fleet.root.ctl(
+                f"create policy global/p{number} --config app{number}:port=1 --max-unavailable 1 --yes"
+            )
+            fleet.root.ctl(f"create job global/j{number} --action restart --yes")
+
+    roll_out(range(1))
+    young = count_idle_lines(fleet)
+    roll_out(range(1, 10))
+    old = count_idle_lines(fleet)
+
+    assert find_growth(young, old, factor=1) == {}

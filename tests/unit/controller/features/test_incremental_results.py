@@ -1,0 +1,185 @@
+"""Compares the results that timers and commit callbacks maintain incrementally with the full computation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from unittest.mock import Mock
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from controller.features.attention.sources import SourceEvaluator
+from controller.features.rollouts.engine import Engine
+from controller.features.rollouts.gauges import RolloutGauges
+from controller.fleet.attention.rules import AttentionLimits
+from controller.fleet.revisions.edits import write_policy
+from controller.fleet.rollouts.runs import DomainRun, runs_in
+from controller.fleet.twin.hops import Hop, get_link_key
+from controller.readmodel.changes import Changes
+from controller.readmodel.live_columns import LiveColumns
+from federation.events.identifiers import Origin
+from federation.state.applied import AppliedCommit
+from federation.sync.lag import compute_sync_debt
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from federation.writes.proposal import Proposal
+from federation.writes.transfers import authority_key, plan_transfer
+from souverix.internal.v1.facts_pb2 import PeerLink, RolloutRun
+from souverix.v1.authority_pb2 import AuthorityRecord
+from souverix.v1.policy_pb2 import PolicySpec
+from souverix.v1.rollout_pb2 import ROLLOUT_STATE_RUNNING
+from tests.federation_fixture import (
+    ROOT,
+    START_MS,
+    MemoryController,
+    controller_below,
+    root_controller,
+)
+
+ZONES = ("a", "b")
+ACTIONS = (
+    "declare",
+    "policy",
+    "start",
+    "complete",
+    "disconnect",
+    "transfer",
+    "take over",
+    "zone write",
+    "forge",
+)
+Steps = list[tuple[str, str]]
+STEPS = st.lists(st.tuples(st.sampled_from(ACTIONS), st.sampled_from(ZONES)), max_size=10)
+NOW_MS = START_MS + 86_400_000
+
+
+def draft(proposal: Proposal, action: str, zone: str) -> None:
+    """Drafts one of the root's actions. Policies belong to the zone if the root has taken it over."""
+    state, write = proposal.state, partial(proposal.write, principal="user:test")
+    owner = zone if state.authority.is_master_of_record(state.controller, zone) else ROOT
+    if action == "policy":
+        spec = PolicySpec(version=str(state.next_offset), strategy={"max_unavailable": 1})
+        write_policy(proposal, owner, "p", spec, principal="user:test")
+    elif action in ("start", "complete"):
+        phase = "ROLLOUT_STATE_RUNNING" if action == "start" else "ROLLOUT_STATE_COMPLETED"
+        write(*DomainRun(owner, owner, "policies/p").key_in(owner), RolloutRun(state=phase))
+    elif action == "disconnect":
+        hop = Hop(state.controller, f"{zone}-control", zone)
+        write(*get_link_key(hop), PeerLink(state="PEER_LINK_STATE_DOWN"))
+    else:
+        target = state.controller if owner == ROOT else f"{zone}-control"
+        is_forced = action == "take over" or bool(state.authority.records[zone].next_master)
+        record = plan_transfer(
+            state, state.controller, zone, target, force=is_forced, reason="test"
+        )
+        write(*authority_key(zone), record)
+
+
+def run_steps(root: MemoryController, steps: Steps) -> Iterator[AppliedCommit]:
+    """Adds two zones to the root and runs `steps`. Yields each of the root's commits."""
+    zones = {}
+    for number, (action, name) in enumerate([*(("join", zone) for zone in ZONES), *steps]):
+        if action == "join":
+            zones[name] = controller_below(root, f"{name}-control", name)
+        elif action == "declare":
+            root.declare(f"site-{number}", ROOT)
+        elif action in ("zone write", "forge"):
+            zone = zones[name]
+            if action == "forge":
+                # A zone may not write its own authority record.
+                record = zone.state.authority.records[name]
+                zone.submit(partial(forge_authority, record=record))
+            else:
+                zone.write_policy(name, str(number))
+            root.receive_from(zone)
+        else:
+            root.submit(partial(draft, action=action, zone=name))
+        assert root.last_applied is not None
+        yield root.last_applied
+
+
+def forge_authority(proposal: Proposal, record: AuthorityRecord) -> None:
+    proposal.write(*authority_key(record.domain), record, principal="user:test")
+
+
+@given(STEPS)
+@example([("forge", "a")])
+def test_state_indexes(steps: Steps) -> None:
+    root = root_controller()
+    state = root.state
+    list(run_steps(root, steps))
+
+    streams = state.streams
+    assert state.quarantined == {stream for stream in streams if streams[stream].quarantine_reason}
+    assert bool(state.quarantined) == ("forge" in dict(steps))
+    assert state.blocked == {stream for stream in streams if streams[stream].waiting}
+    for writer in (root.name, "a-control"):
+        written = [stream for stream in streams if stream.origin.controller == writer]
+        assert list(state.stream_directory.list_written_by(writer)) == written
+    policies = {key[:2] for key, _ in state.table.items() if key.subject.startswith("policies/")}
+    assert sorted(state.iter_subjects_in_all_domains("policies")) == sorted(policies)
+
+
+@given(STEPS, st.integers(0, 10))
+def test_sync_debt(steps: Steps, acked_offset: int) -> None:
+    root = root_controller()
+    state, acked = root.state, {}
+    scope = LinkScope(state, ROOT, root.name, PeerRole.CHILD, "a-control", "a")
+    for applied in run_steps(root, steps):
+        if applied.offset == acked_offset:
+            acked = {stream: state.received(stream) for stream in state.streams}
+        sent_streams = filter(scope.is_sent, state.streams)
+        expected = sum(state.received(stream) - acked.get(stream, 0) for stream in sent_streams)
+        assert compute_sync_debt(scope, acked, scope.is_sent, 0.0, NOW_MS).events == expected
+
+
+@given(STEPS)
+@example([("transfer", "a")])
+def test_attention_conditions(steps: Steps) -> None:
+    root = root_controller()
+    evaluator = SourceEvaluator(root.state, Mock(), AttentionLimits(), ROOT)
+    results = dict(map(evaluator.evaluate, evaluator.iter_domain_sources()))
+    for applied in run_steps(root, steps):
+        evaluator.start_slice(NOW_MS)
+        results.update(map(evaluator.evaluate, evaluator.affected_sources(applied)))
+        sources = [*evaluator.iter_domain_sources(), *evaluator.iter_resource_sources()]
+        for source, expected in map(evaluator.evaluate, sources):
+            assert (results[source].conditions if source in results else ()) == expected.conditions
+
+
+@given(STEPS)
+@example([("policy", "a"), ("declare", "a"), ("take over", "b")])
+def test_rollout_decisions(steps: Steps) -> None:
+    root = root_controller()
+    state, origin = root.state, Origin(root.name, 1)
+    nodes = LiveColumns(state, Changes(), lambda: NOW_MS)
+    engine = Engine(state, root.name, nodes)
+
+    def decide(decider: Engine, run: DomainRun) -> object:
+        decision = decider.decide(run, origin, NOW_MS)
+        return decision and decision.update
+
+    updates = {}
+    for applied in run_steps(root, steps):
+        for run in [*engine.on_commit(applied), *engine.pop_stale_runs()]:
+            updates[run] = decide(engine, run)
+        for domain in filter(engine.roles.manages_rollouts, state.authority.records):
+            for run in runs_in(state, domain):
+                assert updates.get(run) == decide(Engine(state, root.name, nodes), run)
+
+
+@given(STEPS)
+@example([("start", "a"), ("complete", "a"), ("start", "a")])
+def test_rollout_gauges(steps: Steps) -> None:
+    root = root_controller()
+    state, gauges = root.state, RolloutGauges(Mock(state=root.state))
+    for applied in run_steps(root, steps):
+        gauges.on_commit(applied)
+        assert {reading[2] for reading in gauges.gauges()} == {
+            f"{domain}/p"
+            for domain in state.authority.records
+            if state.authority.is_master_of_record(root.name, domain)
+            and (record := DomainRun(domain, domain, "policies/p").key_in(domain).read(state))
+            and record.state == ROLLOUT_STATE_RUNNING
+        }
