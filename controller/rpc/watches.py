@@ -45,6 +45,9 @@ BOOKMARK_INTERVAL_S = 10.0
 #: Polling interval for changes that are not caused by a commit.
 POLL_INTERVAL_S = 1.0
 
+#: Number of items to examine before yielding to the event loop. A node takes about a millisecond.
+ITEMS_PER_SLICE = 16
+
 
 @dataclass(frozen=True, slots=True)
 class WatchEvent(Generic[R]):
@@ -107,6 +110,7 @@ class Watch(Generic[R]):
         self._sent_items: set[str] = set()
         self._hidden_items: set[str] = set()
         self._resumed = False
+        self._examined_count = 0
 
     async def events(
         self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
@@ -116,7 +120,7 @@ class Watch(Generic[R]):
             resume_offset = self._tokens.decode(resume_token) if resume_token else None
             token = self._tokens.safe_token()
             if resume_offset is None:
-                for item in self._view.items():
+                async for item in self._iter_in_slices(self._view.items()):
                     resource = self._view.show(item)
                     if resource is not None:
                         self._sent_items.add(item)
@@ -128,7 +132,9 @@ class Watch(Generic[R]):
                 raise _build_domain_retired_error()
             else:
                 self._resumed = True
-                for item in self._changed_since(resume_offset):
+                async for item in self._iter_in_slices(self._view.items()):
+                    if not any(self._is_newer(key, resume_offset) for key in self._view.keys(item)):
+                        continue
                     event = self._build_event(item, resume_token)
                     if event is not None:
                         yield event
@@ -154,13 +160,14 @@ class Watch(Generic[R]):
             if applied_commit is not None:
                 if applied_commit.select_keys(RETIREMENT):
                     raise _build_domain_retired_error()
-                for item in dict.fromkeys(self._view.touched(applied_commit)):
+                touched_items = dict.fromkeys(self._view.touched(applied_commit))
+                async for item in self._iter_in_slices(touched_items):
                     event = self._build_event(item, token)
                     if event is not None:
                         yield event
                 token = self._tokens.safe_token(applied_commit.offset + 1)
             if self._poll is not None and now() >= next_poll_s:
-                for item in await self._poll():
+                async for item in self._iter_in_slices(await self._poll()):
                     event = self._build_event(item, token)
                     if event is not None:
                         yield event
@@ -183,12 +190,13 @@ class Watch(Generic[R]):
         self._hidden_items.add(item)
         return WatchEvent(token, item) if was_sent else None
 
-    def _changed_since(self, offset: int) -> list[str]:
-        return [
-            item
-            for item in self._view.items()
-            if any(self._is_newer(key, offset) for key in self._view.keys(item))
-        ]
+    async def _iter_in_slices(self, items: Iterable[str]) -> AsyncGenerator[str, None]:
+        """Yields items, pausing regularly. A watch whose filter matches nothing would otherwise never suspend."""
+        for item in list(items):
+            self._examined_count += 1
+            if self._examined_count % ITEMS_PER_SLICE == 0:
+                await asyncio.sleep(0)
+            yield item
 
     def _is_newer(self, key: Key, offset: int) -> bool:
         """Returns whether a key may have changed at or after `offset`.
@@ -267,7 +275,8 @@ def fully_applied_offset(state: FederationState, lanes: Collection[Lane] = tuple
     Quarantined streams and the streams of retired domains are ignored.
     """
     offset = state.next_offset
-    for stream, stream_state in state.streams.items():
+    for stream in state.blocked:
+        stream_state = state.streams[stream]
         has_pending_events = stream_state.waiting and not stream_state.quarantine_reason
         if (
             has_pending_events

@@ -7,6 +7,9 @@ import contextlib
 from datetime import timedelta
 from pathlib import Path
 
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import (
     CaSection,
@@ -119,3 +122,24 @@ async def test_expiring_certificate_raises_an_attention_item(
         DOMAIN,
         f"controllers/{DOMAIN}-control",
     )
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(toggled_nodes=st.lists(st.sampled_from(["n1", "n2", "n3"]), max_size=8))
+async def test_cached_client_certificates_match_the_open_calls(
+    certificate_tree: CertificateTree, toggled_nodes: list[str]
+) -> None:
+    inventory, authenticator = held_by(certificate_tree.controller(DOMAIN))
+    own_subjects = {signal.subject for signal in inventory.current()}
+    calls: dict[str, contextlib.AsyncExitStack] = {}
+    async with contextlib.AsyncExitStack() as cleanup:
+        for node in toggled_nodes:
+            if node in calls:
+                await calls.pop(node).aclose()
+            else:
+                leaf = certificate_tree.leaf(DOMAIN, Principal.NODE, node).read().leaf
+                client = authenticator.authenticate_pem(to_pem([leaf]))
+                calls[node] = await cleanup.enter_async_context(contextlib.AsyncExitStack())
+                await calls[node].enter_async_context(authenticator.track(client))
+            subjects = {signal.subject for signal in inventory.current()}
+            assert subjects - own_subjects == {f"nodes/{name}" for name in calls}

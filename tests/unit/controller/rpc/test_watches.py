@@ -2,13 +2,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
 from controller.errors.exceptions import ServiceError, SlowWatcher
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
-from controller.rpc.watches import Watch, WatchEvent, fully_applied_offset
+from controller.rpc.watches import ITEMS_PER_SLICE, Watch, WatchEvent, fully_applied_offset
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
@@ -156,3 +157,18 @@ def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
     assert fully_applied_offset(root.state) == waits_at
     root.receive_from(region)
     assert fully_applied_offset(root.state) == root.state.next_offset
+
+
+@pytest.mark.parametrize("phase", ["initial", "following"])
+async def test_watch_that_matches_nothing_yields_to_the_event_loop(phase: str) -> None:
+    root, changes = root_controller(), Changes()
+    view = Mock(wraps=Specs(root))
+    task = asyncio.create_task(collect(Watch(root.state, changes, view, REQUEST, LOG), age_s=1))
+    if phase == "following":
+        await asyncio.sleep(0)
+    for number in range(3 * ITEMS_PER_SLICE):
+        put(root, changes, f"n{number}", "hidden")
+    await asyncio.sleep(0)
+    assert 0 < view.show.call_count <= ITEMS_PER_SLICE
+    await task
+    assert view.show.call_count == 3 * ITEMS_PER_SLICE
