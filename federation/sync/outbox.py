@@ -207,6 +207,8 @@ class Outbox:
         self.batch_events = batch_events
         #: Lanes that the peer is currently throttling.
         self.paused_lanes: frozenset[Lane] = frozenset()
+        #: All commits from this offset on are routine (see `federation.sync.pacing`).
+        self.routine_from: float = math.inf
         self._live_from = state.next_offset
         self._control_cursor = state.next_offset
         self._cursor = state.next_offset
@@ -353,8 +355,13 @@ class Outbox:
                 if send_limit is None:
                     send_limit = send_limits[stream] = self._send_limit(stream)
                 self._join(stream, run, send_limit, batches, has_backlog)
+        # Routine control events need not overtake the rest of their batch, which saves the peer a second commit.
+        is_routine_control = read_request.first_offset >= self.routine_from and any(
+            stream.lane is Lane.CONTROL for stream in batches
+        )
+        shared_bytes = PART_BYTES if is_routine_control else SHARED_BYTES
         for stream in list(batches):
-            self._flush(batches, stream, has_backlog)
+            self._flush(batches, stream, has_backlog, shared_bytes)
         is_behind = bool(self._deferred_runs.runs) or self._cursor < self._state.next_offset
         return (
             has_backlog
@@ -472,11 +479,15 @@ class Outbox:
         self.sent[stream] = sequence
 
     def _flush(
-        self, batches: dict[StreamId, _JoinedRun], stream: StreamId, has_backlog: bool
+        self,
+        batches: dict[StreamId, _JoinedRun],
+        stream: StreamId,
+        has_backlog: bool,
+        shared_bytes: int = SHARED_BYTES,
     ) -> None:
         """Moves the stream's current batch to the ready queue, or defers it so that control events go first."""
         run = batches.pop(stream)
-        is_large = self._transport is not None and self._ready_runs.size + run.size > SHARED_BYTES
+        is_large = self._transport is not None and self._ready_runs.size + run.size > shared_bytes
         must_defer = stream.lane is not Lane.CONTROL and (
             has_backlog or is_large or self._deferred_runs.runs
         )

@@ -213,6 +213,7 @@ class SyncSession:
         if is_routine and self._settings.keep_open:
             self._pacer.on_routine_commit(self._state.next_offset, now_ms)
         else:
+            self._outbox.routine_from = self._state.next_offset
             self._pacer.release(self._state.next_offset)
         return self._pump(now_ms)
 
@@ -436,6 +437,7 @@ class SyncSession:
 
     def _start_streaming(self, now_ms: int) -> list[Effect]:
         self._outbox.reposition()
+        self._outbox.routine_from = self._state.next_offset
         self._pacer.release(self._state.next_offset)
         acknowledged = Acknowledged(self.peer_domain, self._acknowledgements.sent_positions())
         telemetry = send_effects(self._acknowledgements.telemetry_frames())

@@ -78,7 +78,7 @@ class SourceEvaluator:
         return self._context
 
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
-        """Yields the non-node sources affected by a commit. Called for every commit, so it must not decode values."""
+        """Yields the non-node sources affected by a commit. Called for every commit, so it must be cheap."""
         for domain, subject, aspect in applied.non_node_keys():
             collection = subject.partition("/")[0]
             for name, subject_check in _SUBJECT_CHECKS.items():

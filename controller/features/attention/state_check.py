@@ -67,7 +67,7 @@ class Tracker(ABC):
 
     @abstractmethod
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
-        """Returns the sources affected by a commit. Called for every commit, so it must not decode values."""
+        """Returns the sources affected by a commit. Called for every commit, so it must be cheap."""
 
     @abstractmethod
     def all_sources(self) -> Iterable[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -76,15 +77,17 @@ def test_tick_or_other_write_flushes_all_paced_reports(
         assert below.session.is_in_sync
 
 
+@pytest.mark.parametrize(("is_routine", "frames"), [(True, 1), (False, 2)])
 def test_large_batch_with_control_events_is_sent_without_waiting_for_acknowledgements(
-    root: MemoryController, region: MemoryController
+    root: MemoryController, region: MemoryController, is_routine: bool, frames: int
 ) -> None:
     below, _ = connected(region, root)
     below.sent.clear()
-    write_node(region, DOMAIN, size=2 * SHARED_BYTES)
     command = facts_pb2.CommandFact(command_id="c1")
     region.submit(lambda p: p.write(DOMAIN, "commands/c1", COMMAND, command, principal="user:a"))
+    write_node(region, DOMAIN, size=2 * SHARED_BYTES)
 
-    below.tick()
+    below.carry_out(below.session.on_commit(below.now_ms, is_routine=is_routine))
 
+    assert below.kinds_sent() == ["runs"] * frames
     assert [Lane(run.stream.lane) for run in below.runs_sent()] == [Lane.CONTROL, Lane.STATE]

@@ -77,8 +77,19 @@ class CommandFailureTracker(Tracker):
         self._failures: dict[str, _FailedDeliveries] = {}
 
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
-        """Returns the command deliveries that a commit changed."""
-        return [f"{key.domain}/{key.subject}" for key in applied.select_keys(DELIVERY)]
+        """Returns the changed deliveries that have failed, or whose command has other failures."""
+        sources = ((key, f"{key.domain}/{key.subject}") for key in applied.select_keys(DELIVERY))
+        return [
+            source
+            for key, source in sources
+            if self.owning_source(source) in self._failures or self._has_failed(key)
+        ]
+
+    def _has_failed(self, key: Key[command_pb2.Delivery]) -> bool:
+        # Reading one field without validation is cheaper than queueing the delivery.
+        return any(
+            write.unchecked_body().state in SEVERITIES for write in self.state_view.siblings(key)
+        )
 
     def all_sources(self) -> Iterator[str]:
         """Yields all command deliveries."""
