@@ -11,12 +11,14 @@ import binascii
 import hashlib
 import json
 from collections.abc import Callable, Iterable
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
 from controller.auth.methods import create_response
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField
 
 T = TypeVar("T")
@@ -125,6 +127,23 @@ def paginate(
         entries.append(message)
         last_key = item
     return reply
+
+
+async def paginate_in_slices(
+    request: Message,
+    items: Iterable[str],
+    to_message: Callable[[str], Message | None],
+    **fields: Any,
+) -> Any:
+    """Like `paginate`, but lets other tasks run in between. Use it if `to_message` is expensive."""
+    page, messages = parse_page(request), {}
+    async with aclosing(iter_in_slices(item for item in items if item > page.after)) as remaining:
+        async for item in remaining:
+            if (message := to_message(item)) is not None:
+                messages[item] = message
+            if len(messages) > page.size:
+                break
+    return paginate(request, messages, messages.get, **fields)
 
 
 def query_digest(request: Message, *, scope: bytes = b"") -> str:

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import AsyncGenerator, Callable, Hashable, Iterable
 from typing import Generic, TypeVar
 
 T = TypeVar("T", bound=Hashable)
+Item = TypeVar("Item")
 
 #: Items per event loop iteration. At 2 ms per item, the cost of verifying a certificate chain, a slice takes 0.13 s.
 SLICE_SIZE = 64
+
+
+async def iter_in_slices(items: Iterable[Item]) -> AsyncGenerator[Item, None]:
+    """Yields `items`, and lets other tasks run after each slice. The state can change between slices."""
+    for count, item in enumerate(items, 1):
+        yield item
+        if count % SLICE_SIZE == 0:
+            await asyncio.sleep(0)
 
 
 class SlicedScan(Generic[T]):

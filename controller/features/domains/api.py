@@ -58,10 +58,11 @@ from controller.replica.node_rules import (
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_domains
-from controller.rpc.paging import paginate
+from controller.rpc.paging import paginate_in_slices
 from controller.rpc.scopes import is_historical_request, retired_since
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import Watch, to_watch_response
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.sync.peer_view import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
@@ -170,8 +171,8 @@ class DomainView:
         self._reader = await self._read()
         return [
             domain
-            for domain, last_sent in self._last_sent.items()
-            if self._reader.derived_status(domain) != last_sent
+            async for domain in iter_in_slices(list(self._last_sent))
+            if self._reader.derived_status(domain) != self._last_sent[domain]
         ]
 
     def keys(self, item: str) -> Iterator[Key]:
@@ -281,7 +282,7 @@ class DomainMethods(ServicePart):
             )
         member_domains = reader.summaries.cluster_domains.values() if reader.summaries else ()
         as_of = reader.freshness.find_oldest_as_of_time(set(known_domains).union(*member_domains))
-        reply = paginate(request, sort_keys, get_if_matching, as_of_time=as_of)
+        reply = await paginate_in_slices(request, sort_keys, get_if_matching, as_of_time=as_of)
         if reader.summaries is not None and not request.HasField("as_of_time"):
             fill_read_model_lag(reply.read_model, self._replica.nodes.freshness())
         return reply

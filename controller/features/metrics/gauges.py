@@ -12,13 +12,17 @@ import logging
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from functools import cache
 from pathlib import Path
+
+from google.protobuf.descriptor import EnumDescriptor
 
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.disk import get_disk_space
-from controller.readmodel.domain_summaries import ScopeSums
+from controller.fleet.twin.freshness import Freshness
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from controller.telemetry import catalogue
@@ -71,7 +75,8 @@ class GaugeCollector:
         while True:
             readings: defaultdict[str, list[Reading]] = defaultdict(list)
             try:
-                for metric, value, *attributes in self._read_all():
+                node_gauges = await self._read_node_gauges()
+                for metric, value, *attributes in (*self._read_all(), *node_gauges):
                     readings[metric.name].append((value, *attributes))
             except Exception:  # noqa: BLE001 no gauge may end the replica
                 _log.exception("failed to read gauges")
@@ -95,7 +100,6 @@ class GaugeCollector:
         yield from self._journal_gauges()
         yield from self._storage_gauges()
         yield from self._iter_peer_gauges()
-        yield from self._iter_node_gauges()
         for read in self._readers:
             yield from read()
 
@@ -133,21 +137,38 @@ class GaugeCollector:
                 for kind, count in peer.debt.by_kind.items():
                     yield catalogue.SYNC_BACKLOG, count, peer.controller, kind
 
-    def _iter_node_gauges(self) -> Iterator[GaugeValue]:
-        """Yields node counts from the read model's per-domain totals, without scanning the nodes."""
-        columns, freshness = self._replica.nodes.columns, get_current_freshness(self._replica)
-        for domain in self._replica.state.authority.records:
-            scope = ScopeSums(columns, [domain], freshness)
-            sums, modes = scope.sums, scope.modes
-            if sums.nodes:
-                yield catalogue.NODE_MODES, scope.unknown_nodes, domain, "unknown"
-                modes[0] -= scope.unknown_nodes
-                for mode_value, count in enumerate(modes):
-                    mode = enum_name(ConnectivityMode.DESCRIPTOR, mode_value) or "unspecified"
-                    yield catalogue.NODE_MODES, count, domain, mode.lower()
-                for mode_value, count in enumerate(sums.counts_by("drift_state")):
-                    drift = enum_name(DriftState.DESCRIPTOR, mode_value) or "unspecified"
-                    yield catalogue.NODE_DRIFT, count, domain, drift.lower()
+    async def _read_node_gauges(self) -> list[GaugeValue]:
+        """Returns the node counts of all domains from the read model's totals, without scanning the nodes."""
+        freshness = get_current_freshness(self._replica)
+        return [
+            gauge
+            async for domain in iter_in_slices(list(self._replica.state.authority.records))
+            for gauge in self._iter_node_gauges(domain, freshness)
+        ]
+
+    def _iter_node_gauges(self, domain: str, freshness: Freshness) -> Iterator[GaugeValue]:
+        columns = self._replica.nodes.columns
+        sums = columns.totals.aggregate_numeric(columns.values["domain"].existing_codes([domain]))
+        if not sums.nodes:
+            return
+        modes = sums.counts_by("mode")
+        if freshness.unreachable_since_ms(domain) is not None:
+            modes[1:] = [0] * len(modes[1:])
+        yield catalogue.NODE_MODES, sums.nodes - sum(modes), domain, "unknown"
+        for mode, count in enumerate(modes):
+            yield (
+                catalogue.NODE_MODES,
+                count,
+                domain,
+                _format_label(ConnectivityMode.DESCRIPTOR, mode),
+            )
+        for state, count in enumerate(sums.counts_by("drift_state")):
+            yield catalogue.NODE_DRIFT, count, domain, _format_label(DriftState.DESCRIPTOR, state)
+
+
+@cache
+def _format_label(enum: EnumDescriptor, number: int) -> str:
+    return (enum_name(enum, number) or "unspecified").lower()
 
 
 def _resident_bytes() -> int:

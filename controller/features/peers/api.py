@@ -16,7 +16,7 @@ from controller.replica.replica import Replica
 from controller.replica.retention import get_effective_retention
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import ServicePart
-from controller.scheduling.sliced_scan import SLICE_SIZE
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.peers import get_link_scope
@@ -216,12 +216,8 @@ class ControllerService(ServicePart):
         ledger_entries = await asyncio.to_thread(
             lambda: [self._ledger.peer(view.controller) for view in views]
         )
-        peers = []
-        for view, ledger_entry in zip(views, ledger_entries, strict=True):
-            peers.append(self._to_peer_message(view, ledger_entry))
-            if len(peers) % SLICE_SIZE == 0:
-                await asyncio.sleep(0)
-        return peers
+        entries = iter_in_slices(zip(views, ledger_entries, strict=True))
+        return [self._to_peer_message(view, ledger_entry) async for view, ledger_entry in entries]
 
     def _to_peer_message(
         self, view: PeerView, ledger_entry: LedgerPeer | None

@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 
 from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
-from controller.features.rollouts.rollout import read_run_record
+from controller.features.rollouts.rollout import read_rollout, read_run_record
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import Assignment, serialize_outline, write_assignment
@@ -31,6 +31,7 @@ from controller.replica.journal import Journal
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from federation.events import aspects
@@ -142,7 +143,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if isinstance(key, DomainRun):
             return await self._reconcile_run(key)
         if key == _LINKS:
-            self._on_links_changed()
+            await self._on_links_changed()
             return None
         if key == _ALL_NODES:
             return self._queue_nodes_with_steps()
@@ -153,9 +154,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
     async def _reconcile_run(self, run: DomainRun) -> ReconcileResult:
         unreachable_children: set[str] = set()
         if self._engine.has_work(run):
+            await self._load_child_histories(run)
+            unreachable_children.update(await self._check_links(run.domain))
             while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
-            unreachable_children.update(self._check_links(run.domain))
         origin = Origin(self.controller_id, self.replica.incarnation)
         decision = self._engine.decide(run, origin, wall_clock_ms(), unreachable_children)
         if decision is None:
@@ -166,23 +168,30 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             else _requeue_delay_s(decision.deadline_ms)
         )
 
-    def _on_links_changed(self) -> None:
+    async def _load_child_histories(self, run: DomainRun) -> None:
+        """Caches each child's view of a new revision in slices. Otherwise, the first decision would build them all."""
+        children = self.state.authority.list_children(run.domain)
+        rollout = read_rollout(self.state, run) if children and not run.is_job else None
+        if rollout and not rollout.matches_record(read_run_record(self.state, run, run.domain)):
+            async for child in iter_in_slices(children):
+                read_rollout(self.state, run._replace(domain=child))
+
+    async def _on_links_changed(self) -> None:
         """Queues the work that depends on a controller that has connected or disconnected."""
         if self._engine.roles.update(get_current_freshness(self.replica).is_disconnected):
             self.queue.scan(self._engine.runs)
             self.queue.add(_ALL_NODES)
-        for domain in filter(self._engine.active_runs_in, self.state.authority.records):
-            self._check_links(domain)
+        for domain in list(filter(self._engine.active_runs_in, self.state.authority.records)):
+            await self._check_links(domain)
 
-    def _check_links(self, domain: str) -> list[str]:
+    async def _check_links(self, domain: str) -> list[str]:
         """Returns a domain's unreachable children. If that list has changed, also queues the domain's rollout runs."""
-        children, freshness = (
-            self.state.authority.list_children(domain),
-            get_current_freshness(self.replica),
-        )
-        disconnected_children = filter(freshness.is_disconnected, children)
+        children = self.state.authority.list_children(domain)
+        freshness = get_current_freshness(self.replica)
         unreachable_children = [
-            child for child in disconnected_children if not freshness.schedules(child)
+            child
+            async for child in iter_in_slices(children)
+            if freshness.is_disconnected(child) and not freshness.schedules(child)
         ]
         if unreachable_children != self._unreachable_children.get(domain, []):
             self._unreachable_children[domain] = unreachable_children

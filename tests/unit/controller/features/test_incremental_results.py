@@ -176,7 +176,7 @@ def test_rollout_gauges(steps: Steps) -> None:
     state, gauges = root.state, RolloutGauges(Mock(state=root.state))
     for applied in run_steps(root, steps):
         gauges.on_commit(applied)
-        assert {reading[2] for reading in gauges.gauges()} == {
+        assert {labels[0] for _, _, *labels in gauges.gauges()} == {
             f"{domain}/p"
             for domain in state.authority.records
             if state.authority.is_master_of_record(root.name, domain)
