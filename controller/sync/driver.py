@@ -272,7 +272,7 @@ class SessionDriver:
             elif isinstance(effect, ReadLog):
                 self.start_task(self._read(effect))
             elif isinstance(effect, Ingest):
-                self.start_task(self._ingest_in_order(effect))
+                self.start_task(self._queue_ingest(effect))
             elif isinstance(effect, Acknowledged):
                 self._links.on_acknowledgement(self, effect.domain, effect.positions)
                 self._announce_in_sync()
@@ -367,7 +367,7 @@ class SessionDriver:
         self._execute(self.session.on_log_read(commits, monotonic_ms()))
         self._announce_in_sync()
 
-    async def _ingest_in_order(self, effect: Ingest) -> None:
+    async def _queue_ingest(self, effect: Ingest) -> None:
         """Ingests a frame. Frames from children queue for a slot, so they cannot delay frames from the parent."""
         async with self._scheduler.ingest_slots if self.is_child else contextlib.nullcontext():
             await self._ingest(effect)

@@ -18,17 +18,14 @@ class StreamDirectory:
     """An index of the stream IDs in a log. Streams are never removed."""
 
     def __init__(self) -> None:
-        #: Each domain's streams, with the order in which they were added.
-        self._by_domain: dict[str, list[tuple[int, StreamId]]] = {}
-        self._by_writer: dict[str, list[StreamId]] = {}
-        self._stream_count = 0
+        self._by_domain: dict[str, list[StreamId]] = {}
+        self._ordinals: dict[StreamId, int] = {}
         self._recent_appends: deque[tuple[int, StreamId]] = deque(maxlen=MAX_RECENT_APPENDS)
 
     def add(self, stream: StreamId) -> None:
         """Adds a new stream."""
-        self._by_domain.setdefault(stream.domain, []).append((self._stream_count, stream))
-        self._by_writer.setdefault(stream.origin.controller, []).append(stream)
-        self._stream_count += 1
+        self._by_domain.setdefault(stream.domain, []).append(stream)
+        self._ordinals[stream] = len(self._ordinals)
 
     def record_append(self, stream: StreamId, offset: int) -> None:
         """Records that the commit at `offset` has events of `stream`."""
@@ -39,13 +36,15 @@ class StreamDirectory:
         return self._by_domain.keys()
 
     def list_streams(self, domains: Iterable[str]) -> list[StreamId]:
-        """Returns the streams of `domains`, in the order in which they were added."""
-        entries = [entry for domain in domains for entry in self._by_domain.get(domain, ())]
-        return [stream for _, stream in sorted(entries)]
+        """Returns the streams of `domains`."""
+        streams: list[StreamId] = []
+        for domain in domains:
+            streams += self._by_domain.get(domain, ())
+        return streams
 
-    def list_written_by(self, controller: str) -> Collection[StreamId]:
-        """Returns the streams that a controller wrote, in all its incarnations."""
-        return self._by_writer.get(controller, ())
+    def list_in_log_order(self, domains: Iterable[str]) -> list[StreamId]:
+        """Returns the streams of `domains`, in the order in which they were added."""
+        return sorted(self.list_streams(domains), key=self._ordinals.__getitem__)
 
     def list_changed(self, first_offset: int, domains: Collection[str]) -> Collection[StreamId]:
         """Returns the streams of `domains` that may have events in the commits from `first_offset` on.

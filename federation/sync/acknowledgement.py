@@ -13,7 +13,7 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
 from federation.sync.comparison import POSITIONS_PER_FRAME
-from federation.sync.lag import RateMeter, SyncDebt, compute_sync_debt
+from federation.sync.lag import RateMeter, SyncDebt, compute_sync_debt, sync_debt
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from souverix.internal.v1 import sync_pb2
@@ -97,6 +97,8 @@ class Acknowledgements:
         #: Revoked streams that are not sent, because the peer has a different fork of them.
         self.withheld: set[StreamId] = set()
         self._rate = RateMeter()
+        #: The end of the log when the peer last had no debt. Only a commit can create new debt.
+        self._debt_free_offset: int | None = None
         self._state = state
         self._domain = domain
         self._scope = scope
@@ -169,13 +171,15 @@ class Acknowledgements:
 
     def debt(self, now_ms: int) -> SyncDebt:
         """Returns the peer's sync debt."""
-        return compute_sync_debt(
-            self._scope,
-            self.acked,
-            self._is_unacknowledged,
-            self._rate.rate_events_per_s,
-            now_ms,
+        rate_events_per_s, end_offset = self._rate.rate_events_per_s, self._state.next_offset
+        if self._debt_free_offset == end_offset:
+            return sync_debt(None, {}, rate_events_per_s, now_ms)
+        debt = compute_sync_debt(
+            self._scope, self.acked, self._is_unacknowledged, rate_events_per_s, now_ms
         )
+        if not debt.events and self._scope.peer:
+            self._debt_free_offset = end_offset
+        return debt
 
     # Outgoing acknowledgements.
 

@@ -66,7 +66,7 @@ class LinkScope:
 
     def get_shared_streams(self) -> dict[StreamId, StreamState]:
         """Returns the streams of the domains that are replicated on this link in either direction."""
-        streams = self.state.stream_directory.list_streams(
+        streams = self.state.stream_directory.list_in_log_order(
             filter(self.is_shared, self.get_branch())
         )
         return {stream: self.state.streams[stream] for stream in streams}

@@ -92,6 +92,7 @@ def test_outbox_sends_the_same_events_as_a_full_scan(
         expected = {stream: root.state.received(stream) for stream in streams}
         assert link.outbox.is_drained == (link.delivered == expected)
         assert link.acks.all_acknowledged == (link.acks.acked == link.outbox.sent)
+        assert link.acks.debt(0).events == sum(expected.values()) - sum(link.acks.acked.values())
 
 
 def test_commits_of_siblings_are_not_read() -> None:
