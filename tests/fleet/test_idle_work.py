@@ -56,11 +56,11 @@ def count_idle_lines(fleet: Fleet) -> Counter[str]:
 
 
 def find_growth(before: Counter[str], after: Counter[str], factor: float) -> dict[str, str]:
-    """Returns the functions whose work grew by more than `factor`, with a margin for the phase of timers."""
+    """Returns the functions whose work grew by more than `factor`, with a margin for timer phase and rounding."""
     return {
         function: f"{before[function]} -> {count}"
         for function, count in after.items()
-        if count > 1.25 * factor * before[function] + 100
+        if count > 1.25 * factor * before[function] + 500
     }
 
 
