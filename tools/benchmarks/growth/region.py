@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -202,8 +203,12 @@ def _run_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
     with ThreadPoolExecutor(1) as thread:
         running = thread.submit(run)
+        # A full garbage collection would pause all zones at once for seconds, and their links could time out.
+        thresholds = gc.get_threshold()
+        gc.set_threshold(*thresholds[:2], 2**30)
         try:
             yield loop
         finally:
+            gc.set_threshold(*thresholds)
             loop.call_soon_threadsafe(stopped.set)
             running.result()
