@@ -19,12 +19,14 @@ class StreamDirectory:
 
     def __init__(self) -> None:
         self._by_domain: dict[str, list[StreamId]] = {}
+        self._by_writer: dict[str, list[StreamId]] = {}
         self._ordinals: dict[StreamId, int] = {}
         self._recent_appends: deque[tuple[int, StreamId]] = deque(maxlen=MAX_RECENT_APPENDS)
 
     def add(self, stream: StreamId) -> None:
         """Adds a new stream."""
         self._by_domain.setdefault(stream.domain, []).append(stream)
+        self._by_writer.setdefault(stream.origin.controller, []).append(stream)
         self._ordinals[stream] = len(self._ordinals)
 
     def record_append(self, stream: StreamId, offset: int) -> None:
@@ -45,6 +47,10 @@ class StreamDirectory:
     def list_in_log_order(self, domains: Iterable[str]) -> list[StreamId]:
         """Returns the streams of `domains`, in the order in which they were added."""
         return sorted(self.list_streams(domains), key=self._ordinals.__getitem__)
+
+    def list_written_by(self, controller: str) -> Collection[StreamId]:
+        """Returns the streams that a controller wrote, in all its incarnations."""
+        return self._by_writer.get(controller, ())
 
     def list_changed(self, first_offset: int, domains: Collection[str]) -> Collection[StreamId]:
         """Returns the streams of `domains` that may have events in the commits from `first_offset` on.
