@@ -46,8 +46,16 @@ class LoopMonitor:
         """Monitors the running event loop until the block exits."""
         stopped = threading.Event()
         stall_s = STALL_LEASE_FRACTION * lease_ttl_s
-        arguments = (asyncio.get_running_loop(), threading.get_ident(), stall_s, stopped)
-        threading.Thread(target=self._run, args=arguments, name="loop-monitor", daemon=True).start()
+        loop, loop_thread = asyncio.get_running_loop(), threading.get_ident()
+
+        def run() -> None:
+            try:
+                self._probe(loop, loop_thread, stall_s, stopped)
+            except Exception:
+                self.max_lag_s = None
+                _log.exception("event loop monitor failed")
+
+        threading.Thread(target=run, name="loop-monitor", daemon=True).start()
         try:
             yield
         finally:
@@ -63,7 +71,7 @@ class LoopMonitor:
             peaks.popleft()
         self.max_lag_s = peaks[0][1]
 
-    def _run(
+    def _probe(
         self,
         loop: asyncio.AbstractEventLoop,
         loop_thread: int,

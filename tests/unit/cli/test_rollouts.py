@@ -74,14 +74,14 @@ async def test_control_request_identifies_its_policy_or_job(
     assert MessageToDict(sent) == {"name": NAME, "requestId": "x"} | fields
 
 
-@pytest.mark.parametrize(("stable", "outcome"), [("1-cd", "aborted"), ("2-ab", "paused")])
+@pytest.mark.parametrize(("stable", "outcome"), [("1-cd", "aborted"), ("2-ab", "was not aborted")])
 async def test_abort_reports_when_it_only_pauses(
     serve: Serve, controller: ScriptedController, stable: str, outcome: str
 ) -> None:
     script(controller, stable_revision=stable)
     ran = await ctl("rollout", "abort", "a/r", "--server", await serve(controller))
     assert f"rollout a/r {outcome}" in ran.out
-    assert ("rollout undo a/r" in ran.err) == (outcome == "paused")
+    assert ("rollout undo a/r" in ran.err) == (outcome != "aborted")
 
 
 async def test_undo_specifies_the_revision_to_restore(
