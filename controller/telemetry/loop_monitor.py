@@ -53,7 +53,7 @@ class LoopMonitor:
                 self._probe(loop, loop_thread, stall_s, stopped)
             except Exception:
                 self.max_lag_s = None
-                _log.exception("event loop monitor failed")
+                raise
 
         threading.Thread(target=run, name="loop-monitor", daemon=True).start()
         try:

@@ -40,7 +40,7 @@ REVIEWED = {
     "controller/scheduling/tasks.py": (2, AWAITED),
     "controller/sync/bundle/exporter.py": (2, AWAITED),
     "controller/sync/bundle/importer.py": (1, AWAITED),
-    "controller/telemetry/loop_monitor.py": (1, "the thread logs, and the lag becomes unknown"),
+    "controller/telemetry/loop_monitor.py": (1, "Python prints it, and the lag becomes unknown"),
     "souverix/cli/completion.py": (1, "shell completion offers nothing"),
     "souverix/console/live.py": (1, AWAITED),
     "souverix/dial/attempts.py": (1, AWAITED),
