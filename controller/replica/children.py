@@ -63,6 +63,7 @@ def is_child_controller(
     record = state.authority.records.get(domain)
     return (
         record is not None
+        and bool(controller)
         and record.controller == controller
         and record.parent in state.authority.find_domains_represented_by(config.controller.id)
         and is_known_domain(state, domain)

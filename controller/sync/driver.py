@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -24,7 +23,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.downstream import DownstreamBatcher
 from controller.sync.fork_repair import StreamComparison
-from controller.sync.scheduler import SessionScheduler
+from controller.sync.scheduler import MAX_INGESTING_FRAMES_PER_CHILD, SessionScheduler
 from controller.telemetry.sessions import SessionTrace
 from federation.errors import InvalidWrite, PeerError
 from federation.events.aspects import DOMAIN_SPEC
@@ -68,6 +67,14 @@ REPAIR_RECONNECT_DELAY_MS = 1_000
 
 #: The frame types used to find and repair a stream fork.
 FORK_REPAIR_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_run", "run_shown"})
+
+#: Maximum number of event frames from a child that are not committed yet. Flow control does not limit them, because
+#: pruned events cost no credit.
+MAX_PENDING_FRAMES = 4096
+
+#: Number of `durability_wait` frames per tick after which the end of a wait is announced only at the next tick.
+#: Otherwise, a child could fill the link to the parent by starting and ending waits.
+MAX_WAIT_FRAMES_PER_TICK = 16
 
 #: Retry delay while the log is unavailable.
 RETRY_S = 0.5
@@ -148,6 +155,10 @@ class SessionDriver:
         self._tree_changed = False
         self._is_routine = True
         self._unpaced_until_s = 0.0
+        self._is_wait_announced = False
+        self._wait_frames_since_tick = 0
+        self._pending_frame_count = 0
+        self._ingest_slots = asyncio.Semaphore(MAX_INGESTING_FRAMES_PER_CHILD)
         self._trace = SessionTrace(replica.telemetry)
 
     async def run(self, incoming_frames: AsyncIterator[sync_pb2.Frame]) -> Close:
@@ -229,7 +240,12 @@ class SessionDriver:
     def announce_waiters(self) -> None:
         """Tells the parent whether callers are waiting for acknowledgements. If so, sends all batched events now."""
         has_waiters = self._replica.durability.has_waiters
-        self.send(sync_pb2.Frame(durability_wait={"active": has_waiters}))
+        self.next_tick_ms = 0
+        may_send = has_waiters or self._wait_frames_since_tick < MAX_WAIT_FRAMES_PER_TICK
+        if may_send and has_waiters != self._is_wait_announced:
+            self._is_wait_announced = has_waiters
+            self._wait_frames_since_tick += 1
+            self.send(sync_pb2.Frame(durability_wait={"active": has_waiters}))
         if has_waiters:
             self._schedule_wake()
 
@@ -272,7 +288,7 @@ class SessionDriver:
             elif isinstance(effect, ReadLog):
                 self.start_task(self._read(effect))
             elif isinstance(effect, Ingest):
-                self.start_task(self._queue_ingest(effect))
+                self._start_ingest(effect)
             elif isinstance(effect, Acknowledged):
                 self._links.on_acknowledgement(self, effect.domain, effect.positions)
                 self._announce_in_sync()
@@ -346,6 +362,9 @@ class SessionDriver:
         self.start_task(self._tick())
 
     async def _tick(self) -> None:
+        self._wait_frames_since_tick = 0
+        if self._is_wait_announced:
+            self.announce_waiters()
         now_ms, clock = monotonic_ms(), self._read_clock()
         self._execute(self.session.tick(now_ms, clock))
         self._execute(self.session.announce_in_sync(now_ms, clock))
@@ -367,10 +386,20 @@ class SessionDriver:
         self._execute(self.session.on_log_read(commits, monotonic_ms()))
         self._announce_in_sync()
 
-    async def _queue_ingest(self, effect: Ingest) -> None:
+    def _start_ingest(self, effect: Ingest) -> None:
         """Ingests a frame. Frames from children queue for a slot, so they cannot delay frames from the parent."""
-        async with self._scheduler.ingest_slots if self.is_child else contextlib.nullcontext():
+        if not self.is_child:
+            self.start_task(self._ingest(effect))
+        elif self._pending_frame_count < MAX_PENDING_FRAMES:
+            self._pending_frame_count += 1
+            self.start_task(self._queue_ingest(effect))
+        elif self.closed is None:
+            self._fail(f"too many frames are waiting to be committed (limit {MAX_PENDING_FRAMES})")
+
+    async def _queue_ingest(self, effect: Ingest) -> None:
+        async with self._ingest_slots, self._scheduler.ingest_slots:
             await self._ingest(effect)
+        self._pending_frame_count -= 1
 
     async def _ingest(self, effect: Ingest) -> None:
         """Commits received runs and acknowledges them once they are durable.

@@ -40,6 +40,8 @@ class StreamComparison:
         self._journal = journal
         self._session = session
         self._send = send
+        #: Keeps the peer's requests from occupying all of the replica's log read slots.
+        self._read_lock = asyncio.Lock()
         self._pending_response: asyncio.Future[sync_pb2.ForkFound | sync_pb2.RunShown] | None = None
 
     async def compare(self, effect: Compare) -> bool:
@@ -129,7 +131,8 @@ class StreamComparison:
             while True:
                 request = search.send(reply)
                 if isinstance(request, int):
-                    [reply] = await self._replica.read_commits(request, 1)
+                    async with self._read_lock:
+                        [reply] = await self._replica.read_commits(request, 1)
                     continue
                 if isinstance(request, event_pb2.Run):
                     adopt_peer_run = partial(adopt, run=request, peer=self._session.peer)

@@ -31,6 +31,9 @@ TURNS_PER_ITERATION = 8
 #: frames wait undecoded, within each child's flow-control credit.
 MAX_INGESTING_FRAMES = 128
 
+#: One child's share of those frames, so that its siblings do not queue behind its whole backlog.
+MAX_INGESTING_FRAMES_PER_CHILD = 32
+
 
 class ScheduledSession(Protocol):
     """The scheduler's view of a `SessionDriver`."""
