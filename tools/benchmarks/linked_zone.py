@@ -36,6 +36,8 @@ class LinkedZone:
     domain: str
     swarm: Swarm
     leader: int = 1
+    #: The time that all nodes have to connect.
+    connect_timeout_s: float = LIMIT_S
 
     def grow(self, size: int) -> bool:
         """Creates nodes until there are `size`, and connects them. Returns whether all are live."""
@@ -62,7 +64,8 @@ class LinkedZone:
         said_s = began_s
         while not self.swarm.wait(lambda now: now.live == self.swarm.size, 1.0):
             now_s, counters = time.monotonic(), self.swarm.counters()
-            if counters.live / self.swarm.size < (now_s - began_s - GRACE_S) / (LIMIT_S - GRACE_S):
+            expected_share = (now_s - began_s - GRACE_S) / (self.connect_timeout_s - GRACE_S)
+            if counters.live / self.swarm.size < expected_share:
                 return False
             if now_s - said_s > SAY_S:
                 said_s = now_s

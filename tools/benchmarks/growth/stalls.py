@@ -32,6 +32,9 @@ HEARTBEAT_CORES = 0.15
 QUIET_S = 3.0
 SETTLE_TIMEOUT_S = 30.0
 
+#: Connecting the agents is not part of the measurement, and takes a long time on a slow machine.
+CONNECT_TIMEOUT_S = 1_800.0
+
 #: The maximum number of unacknowledged reports.
 REPORT_WINDOW = 100
 
@@ -143,7 +146,7 @@ def _start_zone(agents: int) -> Iterator[LinkedZone]:
         controller = deployment.start_controller(ZONE, module=f"{__package__}.pruning_controller")
         say(f"the zone's process ID is {controller.pid}")
         deployment.wait_for_authority(ZONE)
-        zone = LinkedZone(deployment, ZONE, swarm)
+        zone = LinkedZone(deployment, ZONE, swarm, connect_timeout_s=CONNECT_TIMEOUT_S)
         zone.fill(agents)
         _send_reports(swarm, agents)
         _settle(zone)
