@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import signal
 from collections.abc import AsyncIterator, Iterable
@@ -185,8 +186,13 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, on_signal)
     known_invalidations: KnownInvalidations | None = None
+    is_restart = False
     while not stop.is_set():
         config = await asyncio.to_thread(complete_switch, config)
+        if is_restart:
+            # Only a full collection frees the previous replica. The pause is safe now, because no lease is held.
+            gc.collect()
+        is_restart = True
         try:
             is_assembling = True
             async with run_replica(config, known_invalidations, config_file):
