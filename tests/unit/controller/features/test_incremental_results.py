@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from functools import partial
 from unittest.mock import Mock
@@ -10,23 +11,38 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from controller.features.attention.sources import SourceEvaluator
+from controller.features.lifecycle.maintenance import MaintenanceExpiry
+from controller.features.rollouts import prefetch
 from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.gauges import RolloutGauges
+from controller.features.rotation.reconciler import RotationReconciler
+from controller.features.rotation.status import report_key
 from controller.fleet.attention.rules import AttentionLimits
+from controller.fleet.log_rollback import rollback_record_key
+from controller.fleet.recovery import is_recovering
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.rollouts.runs import DomainRun, runs_in
+from controller.fleet.trust import trust_key, trust_on_path
 from controller.fleet.twin.hops import Hop, get_link_key
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
-from federation.events.identifiers import Origin
+from federation.events.aspects import LIFECYCLE
+from federation.events.identifiers import Key, Origin
 from federation.state.applied import AppliedCommit
 from federation.sync.lag import compute_sync_debt
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1.facts_pb2 import PeerLink, RolloutRun
+from souverix.internal.v1.facts_pb2 import (
+    CertificateAuthority,
+    LogRolledBack,
+    PeerLink,
+    RolloutRun,
+    TrustReport,
+)
 from souverix.v1.authority_pb2 import AuthorityRecord
+from souverix.v1.lifecycle_pb2 import LifecycleState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import ROLLOUT_STATE_RUNNING
 from tests.federation_fixture import (
@@ -54,6 +70,12 @@ STEPS = st.lists(st.tuples(st.sampled_from(ACTIONS), st.sampled_from(ZONES)), ma
 NOW_MS = START_MS + 86_400_000
 
 
+def generate_steps(*actions: str) -> st.SearchStrategy[Steps]:
+    """Returns a strategy that mixes `actions` with changes to the domain tree."""
+    choices = st.sampled_from([*actions, "declare", "transfer", "take over"])
+    return st.lists(st.tuples(choices, st.sampled_from(ZONES)), max_size=10)
+
+
 def draft(proposal: Proposal, action: str, zone: str) -> None:
     """Drafts one of the root's actions. Policies belong to the zone if the root has taken it over."""
     state, write = proposal.state, partial(proposal.write, principal="user:test")
@@ -64,6 +86,19 @@ def draft(proposal: Proposal, action: str, zone: str) -> None:
     elif action in ("start", "complete"):
         phase = "ROLLOUT_STATE_RUNNING" if action == "start" else "ROLLOUT_STATE_COMPLETED"
         write(*DomainRun(owner, owner, "policies/p").key_in(owner), RolloutRun(state=phase))
+    elif action == "wait":
+        run = DomainRun(owner, ROOT, "policies/p")
+        write(*run.key_in(owner), RolloutRun(waves=[{"ready": 1}]))
+    elif action == "lifecycle":
+        write(owner, f"nodes/{owner}-1", LIFECYCLE, LifecycleState(reason=str(state.next_offset)))
+    elif action in ("rotate", "rotate root"):
+        domain = zone if action == "rotate" else ROOT
+        ca_record = CertificateAuthority(domain=domain, rotation={"id": str(state.next_offset)})
+        write(*trust_key(domain), ca_record)
+    elif action == "report":
+        write(*report_key(zone), TrustReport(rotations=[{"id": str(state.next_offset)}]))
+    elif action == "restore":
+        write(*rollback_record_key(ROOT, state.controller), LogRolledBack(incarnation=1))
     elif action == "disconnect":
         hop = Hop(state.controller, f"{zone}-control", zone)
         write(*get_link_key(hop), PeerLink(state="PEER_LINK_STATE_DOWN"))
@@ -182,4 +217,70 @@ def test_rollout_gauges(steps: Steps) -> None:
             if state.authority.is_master_of_record(root.name, domain)
             and (record := DomainRun(domain, domain, "policies/p").key_in(domain).read(state))
             and record.state == ROLLOUT_STATE_RUNNING
+        }
+
+
+def mock_replica(root: MemoryController) -> Mock:
+    return Mock(state=root.state, config=Mock(controller=Mock(id=root.name, domain=ROOT)))
+
+
+def hand_back_and_take_over(action: str) -> Steps:
+    """Returns steps in which the root regains a zone where it ran `action` earlier."""
+    return [("take over", "a"), (action, "a"), ("take over", "a"), ("take over", "a")]
+
+
+@given(generate_steps("rotate", "rotate root", "report", "restore"))
+@example([("rotate", "a"), ("rotate root", "a"), ("report", "b"), ("restore", "a")])
+def test_rotation_queues_every_child_whose_inputs_changed(steps: Steps) -> None:
+    root = root_controller()
+    state, reconciler = root.state, RotationReconciler(mock_replica(root), None, Mock())
+
+    def read_inputs(child: str) -> object:
+        records = [trust.fact for trust in trust_on_path(state, child)]
+        return records, report_key(child).read(state), is_recovering(state, root.identity)
+
+    inputs = {}
+    for applied in run_steps(root, steps):
+        children = state.authority.list_children(ROOT)
+        reconciler.on_commit(applied)
+        for child in set(reconciler.queue.pop_due(math.inf)).intersection(children):
+            inputs[child] = read_inputs(child)
+        assert inputs == {child: read_inputs(child) for child in children}
+
+
+@given(generate_steps("lifecycle"))
+@example(hand_back_and_take_over("lifecycle"))
+def test_maintenance_queues_every_node_under_its_authority(steps: Steps) -> None:
+    root = root_controller()
+    state, reconciler = root.state, MaintenanceExpiry(mock_replica(root))
+    reconciler.enqueue_initial()
+    tracked: dict[Key, object] = {}
+    for applied in run_steps(root, steps):
+        reconciler.on_commit(applied)
+        tracked |= {key: key.read(state) for key in reconciler.queue.pop_due(math.inf)}
+        # `reconcile` does not requeue the nodes of another master-of-record.
+        tracked = {key: tracked[key] for key in tracked if reconciler.has_authority(key.domain)}
+        assert tracked == {
+            key: key.read(state)
+            for key, _ in state.table.items()
+            if key.aspect == LIFECYCLE and reconciler.has_authority(key.domain)
+        }
+
+
+@given(generate_steps("policy", "wait", "complete"))
+@example(hand_back_and_take_over("wait"))
+def test_prefetch_plans_every_run_with_waiting_nodes(steps: Steps) -> None:
+    root = root_controller()
+    state, links = root.state, Mock(drift_corrector=Mock(withheld={}))
+    prefetcher = prefetch.ReleasePrefetcher(mock_replica(root), links, Mock(downloads=0))
+    for applied in run_steps(root, [("policy", "a"), *steps]):
+        prefetcher.on_commit(applied)
+        # The pass needs no event loop, because it only suspends between slices.
+        list(prefetcher.run_pass().__await__())
+        assert set(vars(prefetcher)["_plans"]) == {
+            run
+            for domain in state.authority.records
+            if state.authority.is_master_of_record(root.name, domain)
+            for run in runs_in(state, domain)
+            if (record := run.key_in(domain).read(state)) and record.waves
         }

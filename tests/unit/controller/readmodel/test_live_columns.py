@@ -207,3 +207,21 @@ def test_constant_changes_do_not_starve_a_stale_row(staleness: int) -> None:
             followed.changes.publish(AppliedCommit(0, [Key(domain, subject, NODE_SPEC)]))
             live.refresh_slice(1)
     assert not waiting_rows
+
+
+@examples(percent=20)
+@given(seed=st.integers(0, 10_000), limit=st.integers(1, 4))
+def test_small_slices_stop_only_when_all_rows_are_current(seed: int, limit: int) -> None:
+    followed = Followed(seed)
+    live = followed.live
+    live.start()
+    for _ in range(6):
+        for _ in range(20):
+            followed.step()
+        live.columns.mark_expired(followed.fleet.controller.now_ms)
+        assert not all(live.refresh_slice(limit) for _ in range(100))
+        assert live.freshness().pending == 0
+        rows = contents(live.columns)
+        live.columns.mark_stale(live.columns.column("present"), READ)
+        followed.settle()
+        assert contents(live.columns) == rows
