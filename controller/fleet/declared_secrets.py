@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from controller.fleet.revisions.history import PolicyHistory, histories_in
+from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.state_view import exists, get_resource_name
 from federation.events.aspects import JOB
 from federation.state.state import FederationState
@@ -51,39 +51,48 @@ def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]])
     return replaced_ms
 
 
-def secrets_in_domain(
-    state: FederationState, domain: str, matches_key: Callable[[str], bool] = lambda _: True
+def secrets_in_domain(state: FederationState, domain: str) -> Iterator[Secret]:
+    """Yields the secrets in a domain's policies and jobs. See `iter_subject_secrets`."""
+    for subject in list_secret_holders(state, domain):
+        yield from iter_subject_secrets(state, domain, subject, lambda _: True)
+
+
+def list_secret_holders(state: FederationState, domain: str) -> list[str]:
+    """Returns the subjects in a domain that can contain secrets: all policies and jobs, including deleted ones."""
+    return [*sorted(state.iter_subjects(domain, "policies")), *state.iter_subjects(domain, "jobs")]
+
+
+def iter_subject_secrets(
+    state: FederationState, domain: str, subject: str, matches_key: Callable[[str], bool]
 ) -> Iterator[Secret]:
-    """Yields the secrets in a domain's policies and jobs, filtered by calling `matches_key` on the encryption key name.
+    """Yields the secrets in a policy or job, filtered by calling `matches_key` on the encryption key name.
 
-    Includes each policy's current and stable revisions, which can still be delivered after the policy is edited.
+    Includes a policy's current and stable revisions, which can still be delivered after the policy is edited.
     """
-    for subject, specs in _iter_declared_specs(state, domain):
-        matching_specs = (
-            candidate
-            for candidate in specs
-            if any(map(matches_key, find_key_names(candidate.SerializeToString())))
-        )
-        for field, ciphertext in dict.fromkeys(
-            secret for spec in matching_specs for secret in iter_spec_secrets(spec)
-        ):
-            if (key := parse_key_name(ciphertext)) and matches_key(key):
-                resource = get_resource_name(domain, subject)
-                yield Secret(
-                    resource=resource,
-                    domain=domain,
-                    field=field,
-                    id=compute_secret_id(ciphertext),
-                    key=key,
-                )
+    matching_specs = (
+        spec
+        for spec in _read_specs(state, domain, subject)
+        if any(map(matches_key, find_key_names(spec.SerializeToString())))
+    )
+    for field, ciphertext in dict.fromkeys(
+        secret for spec in matching_specs for secret in iter_spec_secrets(spec)
+    ):
+        if (key := parse_key_name(ciphertext)) and matches_key(key):
+            yield Secret(
+                resource=get_resource_name(domain, subject),
+                domain=domain,
+                field=field,
+                id=compute_secret_id(ciphertext),
+                key=key,
+            )
 
 
-def _iter_declared_specs(
-    state: FederationState, domain: str
-) -> Iterator[tuple[str, list[PolicySpec | ApplyConfig]]]:
-    for history in histories_in(state, domain):
-        revisions = dict.fromkeys((history.latest, history.current, history.stable))
-        yield history.subject, [revision.spec for revision in revisions if revision is not None]
-    for subject in state.iter_subjects(domain, "jobs"):
-        if (job := JOB.read(state, domain, subject)) and exists(state, domain, subject):
-            yield subject, [job.action.apply_config]
+def _read_specs(
+    state: FederationState, domain: str, subject: str
+) -> list[PolicySpec | ApplyConfig]:
+    if subject.startswith("jobs/"):
+        job = JOB.read(state, domain, subject)
+        return [job.action.apply_config] if job and exists(state, domain, subject) else []
+    history = read_policy_history(state, domain, subject.partition("/")[2])
+    revisions = dict.fromkeys((history.latest, history.current, history.stable))
+    return [revision.spec for revision in revisions if revision is not None]

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from functools import cache
-from itertools import groupby
 
 from controller.fleet import log_rollback
-from controller.fleet.declared_secrets import secrets_in_domain
+from controller.fleet.declared_secrets import iter_subject_secrets, list_secret_holders
 from controller.fleet.secret_keys import get_key_names
 from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.missing_content import (
@@ -18,6 +17,7 @@ from controller.fleet.supply.missing_content import (
 )
 from controller.pki.domain_keys import DomainKeys
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin, StreamId
 from federation.state.audit_gaps import AuditGapFinder
@@ -37,11 +37,15 @@ async def list_losses(replica: Replica) -> list[Loss]:
     permissions. Raises `LogError`.
     """
     audit_gaps = await _find_audit_gaps(replica)
-    return [*audit_gaps, *_find_missing_content(replica), *undecryptable_secrets(replica)]
+    secrets = [loss async for loss in iter_in_slices(scan_secrets(replica)) if loss is not None]
+    return [*audit_gaps, *_find_missing_content(replica), *secrets]
 
 
-def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
-    """Yields a `Loss` for each policy or job whose secrets can no longer be decrypted because the key was lost."""
+def scan_secrets(replica: Replica) -> Iterator[Loss | None]:
+    """Yields a `Loss` for each policy or job whose secrets can no longer be decrypted because the key was lost.
+
+    Yields None for every other policy or job that it reads, so that the caller can pause.
+    """
     state = replica.state
     keys = DomainKeys(replica.keys.store, state, replica.config.controller)
     is_key_lost = cache(keys.is_lost)
@@ -51,11 +55,14 @@ def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
     ):
         return
     for domain in sorted(state.authority.records):
-        secrets = secrets_in_domain(state, domain, is_key_lost)
-        for resource, group in groupby(secrets, lambda secret: secret.resource):
-            first_secret, *other_secrets = group
+        for subject in list_secret_holders(state, domain):
+            secrets = list(iter_subject_secrets(state, domain, subject, is_key_lost))
+            if not secrets:
+                yield None
+                continue
+            first_secret, *other_secrets = secrets
             count_suffix = f" and {len(other_secrets)} more" if other_secrets else ""
-            _, _, collection, resource_id = resource.split("/", 3)
+            collection, _, resource_id = subject.partition("/")
             if collection == "policies":
                 advice = "set the value again"
                 fix = f"souverixctl set policy {domain}/{resource_id} --secret FIELD=-"
@@ -65,7 +72,7 @@ def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
             yield Loss(
                 kind=backup_pb2.LOSS_KIND_SECRET_KEY,
                 domain=domain,
-                resource=resource,
+                resource=first_secret.resource,
                 message=f"{state.controller} has lost the decryption key for secret "
                 f"{first_secret.field[:80]}{count_suffix}; {advice}",
                 fix=fix,

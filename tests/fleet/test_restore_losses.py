@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import time
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from controller.config.file import load_config
+from controller.fleet.declared_secrets import iter_subject_secrets
 from controller.pki.key_store import KeyStore
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
@@ -211,18 +214,46 @@ def test_backup_taken_before_the_first_secret_includes_the_domain_key(
     assert config_of(fleet.add_node("edge-1", controller)) == {"password": "opensesame"}
 
 
-def test_a_secret_without_its_key_is_reported_until_it_is_set_again(
-    fleet: Fleet, zone: Controller
-) -> None:
-    fleet.root.ctl("set domain global --drift-correction correct")
-    fleet.root.ctl("create policy global/base --secret app:token=- --yes", stdin="inherited")
-    zone.ctl("create policy zone/db --secret app:password=- --yes", stdin="old")
+def lose_secret_keys(fleet: Fleet, zone: Controller) -> None:
     zone.stop()
     store = KeyStore(zone.data_dir)
     seeds = [name for name in store.shared.entries if name.startswith("secret-seed/")]
     store.replace(store.shared.with_changes(store.shared.signing_keys[-1], dict.fromkeys(seeds)))
     zone.start()
     fleet.advance(seconds=35)
+
+
+def test_lost_secrets_are_found_in_slices_and_stay_reported_during_a_scan(
+    fleet: Fleet, zone: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads_by_time: Counter[float] = Counter()
+
+    def count_read(*arguments: Any) -> Any:
+        reads_by_time[time.monotonic()] += 1
+        return iter_subject_secrets(*arguments)
+
+    monkeypatch.setattr("controller.replica.losses.iter_subject_secrets", count_read)
+    monkeypatch.setattr("controller.features.attention.probes.secrets.SLICE_SIZE", 1)
+    for name in "az":
+        zone.ctl(f"create policy zone/{name} --secret {name}:password=- --yes", stdin="old")
+    for name in "bcdef":
+        zone.ctl(f"create policy zone/{name} --config {name}:port=1 --yes")
+    lose_secret_keys(fleet, zone)
+
+    reads_by_time.clear()
+    for _ in range(35):
+        assert len(zone.attention("SECRET_KEY_LOST")) == 2
+        fleet.advance(seconds=1)
+    assert set(reads_by_time.values()) == {1}
+
+
+def test_a_secret_without_its_key_is_reported_until_it_is_set_again(
+    fleet: Fleet, zone: Controller
+) -> None:
+    fleet.root.ctl("set domain global --drift-correction correct")
+    fleet.root.ctl("create policy global/base --secret app:token=- --yes", stdin="inherited")
+    zone.ctl("create policy zone/db --secret app:password=- --yes", stdin="old")
+    lose_secret_keys(fleet, zone)
 
     [item] = zone.attention("SECRET_KEY_LOST")
     assert not fleet.root.attention("SECRET_KEY_LOST")

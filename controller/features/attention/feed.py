@@ -97,11 +97,17 @@ class AttentionFeed:
         self._screening = NodeScreener(
             self._nodes.columns, self.queue, self.is_enabled, self._sources.add_all
         )
-        self._named_sources: dict[str, Callable[[int], CheckResult]] = {
-            "probes": partial(self._run_probes, slow=False),
-            "slow probes": partial(self._run_probes, slow=True),
-            _ALL_NODES: self._mark_all_nodes,
+        self._named_sources: dict[str, Callable[[int], CheckResult | None]] = {
+            _ALL_NODES: self._mark_all_nodes
         }
+        #: The probes of each source. Every slow probe has its own source, so that it can pause independently.
+        self._probes: dict[str, list[Probe]] = {}
+        for probe in _PROBES:
+            source = probe.run.__name__ if probe.slow else "probes"
+            self._probes.setdefault(source, []).append(probe)
+            self._named_sources[source] = partial(self._run_probes, source)
+        #: For each paused probe, the remaining steps and the conditions found so far.
+        self._paused_probes: dict[str, tuple[Iterator[Condition | None], list[Condition]]] = {}
         #: Scheduled re-evaluations, with deadlines in milliseconds since the epoch.
         self._requeue_deadlines: DeadlineQueue[str] = DeadlineQueue()
         #: For each node check, the root domains of the subtrees in which it must run again.
@@ -152,7 +158,7 @@ class AttentionFeed:
                 start_s = time.monotonic()
                 self._evaluate(self._sources.pop_due(), DESCRIPTIONS_PER_SLICE)
                 if self._is_idle:
-                    self.has_caught_up = self._nodes.has_caught_up
+                    self.has_caught_up |= self._nodes.has_caught_up and not self._paused_probes
                     await self._sources.wait(PAUSE_S, self._longest_wait_s())
                 else:
                     await slices.pause(min(time.monotonic() - start_s, MAX_COUNTED_S))
@@ -233,7 +239,8 @@ class AttentionFeed:
         for source in sources:
             with self._sources.attempt(source):
                 if source in self._named_sources:
-                    self._store_result(source, self._named_sources[source](now_ms))
+                    if (result := self._named_sources[source](now_ms)) is not None:
+                        self._store_result(source, result)
                 elif source.startswith(_VULNERABILITY_PREFIX):
                     items = self._vulnerabilities.get(source, ())
                     self._store_result(
@@ -316,17 +323,25 @@ class AttentionFeed:
             if old_items.get(source) != new_items.get(source)
         )
 
-    def _run_probes(self, now_ms: int, *, slow: bool) -> CheckResult:
-        """Runs either the slow or the regular probes, and schedules their next run."""
-        self._sources.add(
-            "slow probes" if slow else "probes", SLOW_PROBE_INTERVAL_S if slow else PROBE_INTERVAL_S
+    def _run_probes(self, source: str, now_ms: int) -> CheckResult | None:
+        """Starts or resumes the probes of a source, and schedules their next run. Returns None if a probe paused."""
+        probes = self._probes[source]
+        steps, conditions = self._paused_probes.pop(
+            source, (self._iter_probe_steps(probes, now_ms), [])
         )
+        for condition in steps:
+            if condition is None:
+                self._paused_probes[source] = steps, conditions
+                self._sources.add(source, PAUSE_S)
+                return None
+            conditions.append(condition)
+        self._sources.add(source, SLOW_PROBE_INTERVAL_S if probes[0].slow else PROBE_INTERVAL_S)
+        return CheckResult(tuple(conditions))
+
+    def _iter_probe_steps(self, probes: list[Probe], now_ms: int) -> Iterator[Condition | None]:
         context = ProbeContext(
             self._replica, cache(self._peers), self._signals, self._limits, now_ms
         )
-        probes = (
-            probe
-            for probe in _PROBES
-            if probe.slow == slow and (self._replica.is_leader or not probe.leader_only)
-        )
-        return CheckResult(tuple(condition for probe in probes for condition in probe.run(context)))
+        for probe in probes:
+            if self._replica.is_leader or not probe.leader_only:
+                yield from probe.run(context)

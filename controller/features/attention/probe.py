@@ -33,7 +33,7 @@ class ProbeContext(NamedTuple):
         return self.replica.config.controller.domain
 
 
-RunProbe = Callable[[ProbeContext], Iterable[Condition]]
+RunProbe = Callable[[ProbeContext], Iterable[Condition | None]]
 
 
 class Probe(NamedTuple):
@@ -45,7 +45,10 @@ class Probe(NamedTuple):
 
 
 def probe(*, leader_only: bool = False, slow: bool = False) -> Callable[[RunProbe], Probe]:
-    """Declares a probe. It runs every two seconds, or every thirty if it is `slow`, and must not block."""
+    """Declares a probe. It runs every two seconds, or every thirty if it is `slow`, and must not block.
+
+    A slow probe can yield None to pause. Its previous conditions remain in the queue until it has finished.
+    """
     return lambda run: Probe(leader_only, slow, run)
 
 

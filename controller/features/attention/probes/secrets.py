@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
-from controller.replica.losses import undecryptable_secrets
+from controller.replica.losses import scan_secrets
+from controller.scheduling.sliced_scan import SLICE_SIZE
 from souverix.v1 import attention_pb2
 
 SECRET_KEY_LOST = AttentionKind(
@@ -22,9 +23,13 @@ SECRET_KEY_LOST = AttentionKind(
 
 
 @probe(leader_only=True, slow=True)
-def probe_secret_keys(context: ProbeContext) -> Iterator[Condition]:
+def probe_secret_keys(context: ProbeContext) -> Iterator[Condition | None]:
     """Yields the policies and rollouts with secrets whose key this controller has lost."""
-    for lost_secret in undecryptable_secrets(context.replica):
+    for count, lost_secret in enumerate(scan_secrets(context.replica), 1):
+        if count % SLICE_SIZE == 0:
+            yield None
+        if lost_secret is None:
+            continue
         yield Condition(
             SECRET_KEY_LOST,
             lost_secret.domain,

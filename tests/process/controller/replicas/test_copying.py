@@ -93,7 +93,7 @@ async def test_full_replica_is_reported_and_does_not_block_uploads(
 
     def messages() -> list[str]:
         context = ProbeContext(first.replica, list, first.signals, AttentionLimits(), 0)
-        return [each.message for each in probe_copies.run(context)]
+        return [each.message for each in probe_copies.run(context) if each]
 
     first, second, stub = replicas.hosts["r1"], await replicas.start("r2"), replicas.stubs["r1"]
     await replicas.in_step("r1")

@@ -71,7 +71,8 @@ class Fed(Follower):
             telemetry=SimpleNamespace(instrument=lambda _: lambda *e: self.errors.append(e)),
             wait_until_replayed=lambda: asyncio.sleep(0),
         )
-        return AttentionFeed(replica, list, Signals())
+        with patch.object(feed_module, "_PROBES", []):
+            return AttentionFeed(replica, list, Signals())
 
     async def items(self, feed: AttentionFeed) -> set[QueueItem]:
         """Returns the items of nodes as soon as the feed says that they are complete."""
@@ -99,10 +100,7 @@ class Fed(Follower):
 
 @contextlib.asynccontextmanager
 async def running(fed: Fed, feed: AttentionFeed) -> AsyncIterator[None]:
-    with (
-        patch.object(time, "time_ns", lambda: fed.controller.now_ms * 1_000_000),
-        patch.object(feed_module, "_PROBES", []),
-    ):
+    with patch.object(time, "time_ns", lambda: fed.controller.now_ms * 1_000_000):
         task = asyncio.create_task(feed.run())
         for _ in range(2):
             await asyncio.sleep(0)
