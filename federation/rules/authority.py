@@ -77,6 +77,8 @@ class AuthorityTable:
         self.retirements: set[str] = set()
         #: The highest term seen for each domain, including terms of records that lost a conflict.
         self.highest_terms: dict[str, int] = {}
+        #: The domains that any record names as its parent. Their own records may not have arrived yet.
+        self._parents: set[str] = set()
         self._paths: dict[str, tuple[str, ...] | None] = {}
         self._terms: dict[str, Term] = {}
         self._controllers: dict[str, tuple[str, ...]] = {}
@@ -88,9 +90,14 @@ class AuthorityTable:
     def put(self, record: authority_pb2.AuthorityRecord) -> None:
         """Makes `record` the active authority record of its domain."""
         domain = record.domain
+        is_new_leaf = self.get_record(domain) is None and domain not in self._parents
         self.records[domain] = record
+        self._parents.add(record.parent)
         self.observe_term(record)
-        self._clear_caches()
+        if is_new_leaf:
+            self._add_leaf_to_caches(record)
+        else:
+            self._clear_caches()
         if domain in self.retirements or record.parent in self.retired:
             self._remove_subtree(domain)
 
@@ -111,6 +118,29 @@ class AuthorityTable:
                 subtree.extend(self.list_children(member))
                 self.retired[member] = self.records.pop(member)
         self._clear_caches()
+
+    def _add_leaf_to_caches(self, record: authority_pb2.AuthorityRecord) -> None:
+        """Updates the caches for a new domain. Collections are replaced, because callers may be iterating over them."""
+        domain, parent = record.domain, record.parent
+        for cache in (self._paths, self._terms, self._controllers):
+            cache.pop(domain, None)
+        representative = self._get_representative(domain)
+        if representative in self._represented_domains:
+            self._represented_domains[representative] |= {domain}
+        if record.controller in self._domain_by_controller:
+            self._domain_by_controller.clear()
+        elif self._domain_by_controller:
+            self._domain_by_controller[record.controller] = domain
+        if self._children:
+            self._children[parent] = sorted([*self.list_children(parent), domain])
+        if self._branches:
+            path = self.get_path(domain) or (domain,)
+            self._branches[domain] = set(path)
+            for ancestor in path[:-1]:
+                self._branches[ancestor] = self._branches[ancestor] | {domain}
+
+    def _get_representative(self, domain: str) -> str:
+        return next(iter(self.controllers_on_path(domain)), "")
 
     def _clear_caches(self) -> None:
         self._paths.clear()
@@ -195,9 +225,7 @@ class AuthorityTable:
         domains = self._represented_domains.get(controller)
         if domains is None:
             domains = self._represented_domains[controller] = frozenset(
-                domain
-                for domain in self.records
-                if (self.controllers_on_path(domain) or ("",))[0] == controller
+                domain for domain in self.records if self._get_representative(domain) == controller
             )
         return domains
 

@@ -8,10 +8,12 @@ from hypothesis import strategies as st
 from controller.sync.scheduler import find_affected_children
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
+from federation.rules.authority import AuthorityTable
 from federation.sync.acknowledgement import Acknowledgements
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import SPARSE_COMMITS_PER_RUN, Outbox
 from federation.sync.settings import PeerRole
+from souverix.v1.authority_pb2 import AuthorityRecord
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 from tests.unit.federation.session_wire import write_node
 
@@ -130,3 +132,45 @@ def test_indexed_streams_and_children_match_a_full_scan(
     for stream in state.streams:
         children = {child for child, scope in scopes.items() if scope.is_shared(stream.domain)}
         assert find_affected_children(state.authority, [stream], CHILDREN) == children
+
+
+CONTROLLERS = ("", "first", "second", "third")
+
+
+def query_tree(table: AuthorityTable) -> list[object]:
+    return [
+        *map(table.get_path, DOMAINS),
+        *map(table.get_term, DOMAINS),
+        *map(table.controllers_on_path, DOMAINS),
+        *map(table.list_subtree, DOMAINS),
+        *(set(table.get_branch(domain)) for domain in DOMAINS),
+        *map(table.find_domains_represented_by, CONTROLLERS),
+        *map(table.find_domain_served_by, CONTROLLERS),
+    ]
+
+
+@given(st.permutations([ROOT, *PARENTS]), st.sampled_from(DOMAINS), st.data())
+def test_cached_tree_equals_a_rebuilt_tree(
+    domains: list[str], retired_domain: str, data: st.DataObject
+) -> None:
+    cached, records = AuthorityTable(), []
+    cached.retire(retired_domain)
+    for domain in domains:
+        parent, controller = PARENTS.get(domain), data.draw(st.sampled_from(CONTROLLERS))
+        records.append(AuthorityRecord(domain=domain, parent=parent, controller=controller, term=1))
+        cached.put(records[-1])
+        rebuilt = AuthorityTable()
+        rebuilt.retire(retired_domain)
+        for record in records:
+            rebuilt.put(record)
+
+        assert query_tree(cached) == query_tree(rebuilt)
+
+
+def test_new_domain_keeps_the_cached_branches_of_its_siblings() -> None:
+    root = build_root()
+    branch = root.state.authority.get_branch("a")
+
+    root.declare("d", "group")
+
+    assert root.state.authority.get_branch("a") is branch
