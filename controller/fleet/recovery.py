@@ -283,12 +283,15 @@ def _children_awaiting_target(
 
     parents = sorted(tree.find_domains_represented_by(identity.controller))
     children = (domain for parent in parents for domain in tree.list_children(parent))
-    for domain in sorted(children, key=last_write_offset):
-        record = unfinished_recovery_record(state, domain)
-        if (
-            record is not None
-            and not _find_catch_up_targets(state, domain, record)
-            and not is_preempted(state, _get_target_key(domain), origin)
+    records = {
+        domain: record
+        for domain in children
+        if (record := unfinished_recovery_record(state, domain)) is not None
+    }
+    for domain in sorted(records, key=last_write_offset):
+        record = records[domain]
+        if not _find_catch_up_targets(state, domain, record) and not is_preempted(
+            state, _get_target_key(domain), origin
         ):
             yield tree.records[domain], record
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import heapq
 import shlex
 from collections.abc import Callable, Iterator, Mapping
+from functools import lru_cache
 
 from cryptography import x509
 
@@ -26,6 +27,9 @@ MACHINE_COLLECTIONS = {Kind.CONTROLLER: "controllers", Kind.NODE: "nodes", Kind.
 
 #: Only this many client certificates are listed, soonest expiry first. Listing 10,000 would be too slow.
 MAX_CLIENT_CERTIFICATES = 200
+
+#: Enough for the CAs of all children, which would otherwise be parsed again for every listing.
+MAX_CACHED_CAS = 4096
 
 
 class CertificateInventory:
@@ -115,6 +119,7 @@ def _client_certificates(authenticator: CertificateAuthenticator) -> Iterator[Ce
         )
 
 
+@lru_cache(maxsize=MAX_CACHED_CAS)
 def _describe_ca(certificate: x509.Certificate, next_step: str) -> CertificateSignal:
     identity = certificate_identity(certificate)
     return CertificateSignal(
