@@ -35,6 +35,8 @@ ATTEMPTS_PER_PING = 2
 
 At most six keep-alives are in flight.
 """
+OVERLOAD_LAG_S = 0.05
+"""A timer that fires this late indicates that the event loop is too busy to read responses promptly."""
 
 _log = logging.getLogger(__name__)
 
@@ -124,7 +126,11 @@ class Lease:
         renewal.add_done_callback(self._on_renewal_done)
         done, _ = await asyncio.wait((renewal,), timeout=max(0.0, deadline_s - time.monotonic()))
         if not done:
-            self._connection.mark_unhealthy(member)
+            # If this process is overloaded, the member is probably healthy, and reconnecting would take even more
+            # round trips. The member then gets a second attempt.
+            is_overloaded = time.monotonic() - deadline_s > OVERLOAD_LAG_S
+            if not is_overloaded or len(self._in_flight) > 1:
+                self._connection.mark_unhealthy(member)
             raise NoResponse(f"{member.address} did not respond within {attempt_s:.2f} s")
         renewal.result()
 

@@ -18,6 +18,7 @@ from controller.eventlog.etcd.connection import EtcdConnection
 from controller.eventlog.etcd.lease import Lease
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
+from tests.clock import Clock
 
 TTL_S = 100.0
 
@@ -141,3 +142,23 @@ async def test_response_to_an_abandoned_keepalive_still_extends_the_lease(etcd: 
         await etcd.pings[1].taken.wait()
         etcd.now_s = 99.0
         assert lease.valid
+
+
+@pytest.mark.parametrize(("lag_s", "disconnects"), [(0, [1, 2]), (1, [0, 1])])
+async def test_silent_member_gets_a_second_attempt_only_from_an_overloaded_client(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, lag_s: int, disconnects: list[int]
+) -> None:
+    monkeypatch.setattr(under_test, "now_s", lambda: 0.0)
+    pings: asyncio.Queue[pb.LeaseKeepAliveRequest] = asyncio.Queue()
+    member = Mock()
+    member.lease.LeaseKeepAlive.return_value = Mock(write=pings.put, read=asyncio.Event().wait)
+    connection = Mock(spec=EtcdConnection, metadata=(), get_member=AsyncMock(return_value=member))
+    lease = Lease(connection, 7, ttl_s=6, sent_s=0.0)
+    lease.keep_alive()
+    await pings.get()
+
+    for expected in disconnects:
+        clock.block(seconds=0.5 + lag_s)
+        await pings.get()
+        assert connection.mark_unhealthy.call_count == expected
+    await lease.abandon()
