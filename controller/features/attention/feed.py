@@ -21,7 +21,7 @@ from controller.features.attention.catalogue import find_declarations
 from controller.features.attention.checks.trust import check_attestation, check_supply_chain
 from controller.features.attention.conditions import AttentionKind, Cause, CheckResult, Condition
 from controller.features.attention.node_check import NodeCheck
-from controller.features.attention.probe import Probe, ProbeContext
+from controller.features.attention.probe import Cadence, Probe, ProbeContext
 from controller.features.attention.probes.vulnerabilities import (
     VULNERABILITY,
     build_vulnerability_condition,
@@ -34,6 +34,7 @@ from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.attention.signals import Signals, VulnerabilityItem, VulnerabilitySignal
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.live_columns import SLICE
+from controller.replica.children import get_child_controllers
 from controller.replica.replica import Replica
 from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -53,6 +54,9 @@ PROBE_INTERVAL_S = 2.0
 
 #: Interval between runs of slow probes, in seconds.
 SLOW_PROBE_INTERVAL_S = 30.0
+
+#: Average rate at which peers are probed. For example, a region with 200 zones probes them every ten seconds.
+PROBED_PEERS_PER_S = 20
 
 #: Maximum number of pending sources that an RPC evaluates inline so that it reflects recent writes (about 5 ms). The
 #: rest are evaluated in the background.
@@ -103,7 +107,7 @@ class AttentionFeed:
         #: The probes of each source. Every slow probe has its own source, so that it can pause independently.
         self._probes: dict[str, list[Probe]] = {}
         for probe in _PROBES:
-            source = probe.run.__name__ if probe.slow else "probes"
+            source = probe.run.__name__ if probe.cadence is Cadence.SLOW else probe.cadence.value
             self._probes.setdefault(source, []).append(probe)
             self._named_sources[source] = partial(self._run_probes, source)
         #: For each paused probe, the remaining steps and the conditions found so far.
@@ -335,8 +339,15 @@ class AttentionFeed:
                 self._sources.add(source, PAUSE_S)
                 return None
             conditions.append(condition)
-        self._sources.add(source, SLOW_PROBE_INTERVAL_S if probes[0].slow else PROBE_INTERVAL_S)
+        self._sources.add(source, self._compute_probe_interval_s(probes[0].cadence))
         return CheckResult(tuple(conditions))
+
+    def _compute_probe_interval_s(self, cadence: Cadence) -> float:
+        if cadence is Cadence.PER_PEER:
+            children = get_child_controllers(self._replica.config, self._state)
+            interval_s = len(children) / PROBED_PEERS_PER_S
+            return min(max(PROBE_INTERVAL_S, interval_s), SLOW_PROBE_INTERVAL_S)
+        return SLOW_PROBE_INTERVAL_S if cadence is Cadence.SLOW else PROBE_INTERVAL_S
 
     def _iter_probe_steps(self, probes: list[Probe], now_ms: int) -> Iterator[Condition | None]:
         context = ProbeContext(

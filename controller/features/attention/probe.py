@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
@@ -36,20 +37,33 @@ class ProbeContext(NamedTuple):
 RunProbe = Callable[[ProbeContext], Iterable[Condition | None]]
 
 
+class Cadence(enum.Enum):
+    """How often a probe runs."""
+
+    #: Every two seconds.
+    REGULAR = "probes"
+    #: Every thirty seconds.
+    SLOW = "slow probes"
+    #: Between the other two, in proportion to the number of child domains. For probes that examine every peer.
+    PER_PEER = "peer probes"
+
+
 class Probe(NamedTuple):
     """See `probe`."""
 
     leader_only: bool
-    slow: bool
+    cadence: Cadence
     run: RunProbe
 
 
-def probe(*, leader_only: bool = False, slow: bool = False) -> Callable[[RunProbe], Probe]:
-    """Declares a probe. It runs every two seconds, or every thirty if it is `slow`, and must not block.
+def probe(
+    *, leader_only: bool = False, cadence: Cadence = Cadence.REGULAR
+) -> Callable[[RunProbe], Probe]:
+    """Declares a probe, which must not block.
 
     A slow probe can yield None to pause. Its previous conditions remain in the queue until it has finished.
     """
-    return lambda run: Probe(leader_only, slow, run)
+    return lambda run: Probe(leader_only, cadence, run)
 
 
 def quantize_extent(extent: float) -> float:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.probe import ProbeContext, probe
+from controller.features.attention.probe import Cadence, ProbeContext, probe
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.attention.signals import (
     CaKeySignal,
@@ -31,7 +31,7 @@ CERTIFICATE_EXPIRING = AttentionKind(
 )
 
 
-@probe(slow=True)
+@probe(cadence=Cadence.SLOW)
 def probe_certificates(context: ProbeContext) -> Iterator[Condition]:
     """Checks all certificates in use for expiry.
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.probe import ProbeContext, probe, quantize_extent
+from controller.features.attention.probe import Cadence, ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.state_view import find_node_placement
 from federation.sync.phases import SyncPhase
@@ -45,7 +45,7 @@ class PeerSignals(NamedTuple):
     skew_ms: int | None = None
 
 
-@probe(leader_only=True)
+@probe(leader_only=True, cadence=Cadence.PER_PEER)
 def probe_peers(context: ProbeContext) -> Iterator[Condition]:
     """Checks each peer that has an active sync session."""
     for peer_status in context.peers():
@@ -119,7 +119,7 @@ class LimitSignal(NamedTuple):
     throttle_reasons: tuple[str, ...] = ()
 
 
-@probe(leader_only=True)
+@probe(leader_only=True, cadence=Cadence.PER_PEER)
 def probe_child_limits(context: ProbeContext) -> Iterator[Condition]:
     """Checks whether any child controller is at or near its sync limits."""
     for peer_status in context.peers():

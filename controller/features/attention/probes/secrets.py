@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.probe import ProbeContext, probe
+from controller.features.attention.probe import Cadence, ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from controller.replica.losses import scan_secrets
 from controller.scheduling.sliced_scan import SLICE_SIZE
@@ -22,7 +22,7 @@ SECRET_KEY_LOST = AttentionKind(
 )
 
 
-@probe(leader_only=True, slow=True)
+@probe(leader_only=True, cadence=Cadence.SLOW)
 def probe_secret_keys(context: ProbeContext) -> Iterator[Condition | None]:
     """Yields the policies and rollouts with secrets whose key this controller has lost."""
     for count, lost_secret in enumerate(scan_secrets(context.replica), 1):
