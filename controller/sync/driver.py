@@ -500,13 +500,15 @@ class SessionDriver:
         return is_awaited or time.monotonic() < self._unpaced_until_s
 
     def _schedule_wake(self) -> None:
-        """Wakes the session once for all commits that arrive in one iteration of the event loop."""
+        """Wakes the session once for all commits that arrive before its turn."""
         if not self._wake_scheduled:
             self._wake_scheduled = True
-            asyncio.get_running_loop().call_soon(self._wake)
+            self.start_task(self._wake())
 
-    def _wake(self) -> None:
+    async def _wake(self) -> None:
         """Notifies the session of the commits applied since the last wake-up."""
+        if self.is_child:
+            await self._scheduler.turns.wait()
         self._wake_scheduled = False
         self.next_tick_ms = 0
         tree_changed, self._tree_changed = self._tree_changed, False

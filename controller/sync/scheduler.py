@@ -24,8 +24,11 @@ from souverix.tasks import spawn
 #: Interval at which a session checks its timers and sends batched events.
 TICK_S = 1.0
 
-#: Frames and log pages that are processed per iteration of the event loop. The largest take about 10 ms each.
+#: Frames, log pages and wake-ups per iteration of the event loop. The largest take about 10 ms each.
 TURNS_PER_ITERATION = 8
+
+#: Ticks per iteration of the event loop. A lease renewal takes several iterations, so all of them must be short.
+TICKS_PER_ITERATION = 32
 
 #: Maximum number of frames from children that wait in the journal, whose queue they share with API writes. Further
 #: frames wait undecoded, within each child's flow-control credit.
@@ -105,10 +108,13 @@ class SessionScheduler:
         while True:
             await asyncio.sleep(TICK_S)
             now_ms = time.monotonic_ns() // 1_000_000
-            for session in [due for due in self._sessions if due.next_tick_ms <= now_ms]:
-                session.start_tick()
-            # Let the ticks run first, so that a timer that they start does not narrowly miss a later tick.
-            await asyncio.sleep(0)
+            due = [session for session in self._sessions if session.next_tick_ms <= now_ms]
+            for start in range(0, len(due), TICKS_PER_ITERATION):
+                for session in due[start : start + TICKS_PER_ITERATION]:
+                    if session in self._sessions:
+                        session.start_tick()
+                # Yield after the last ticks too, so that a timer that they start does not narrowly miss a later tick.
+                await asyncio.sleep(0)
 
 
 def find_affected_children(

@@ -214,8 +214,7 @@ class FederationState:
         """Returns the lowest incarnation under which this controller may write, according to its log."""
         used_incarnations = [
             stream.origin.incarnation
-            for stream in self.streams
-            if stream.origin.controller == self.controller
+            for stream in self.stream_directory.list_written_by(self.controller)
         ]
         return max([self.ended_incarnation() + 1, *used_incarnations])
 

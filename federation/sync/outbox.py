@@ -36,8 +36,8 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 #: Maximum size of a joined run. It is half of what a receiver accepts, which leaves space for one more run.
 MAX_JOINED_BYTES = 256 * 1024
 
-#: Maximum runs per frame. With many small runs, the stream IDs and seals are larger than the events.
-MAX_RUNS_PER_FRAME = 512
+#: Maximum runs per frame. The receiver verifies a signature for each run, and commits a frame in one step.
+MAX_RUNS_PER_FRAME = 64
 
 #: Maximum unacknowledged backlog while unread control events remain in the log. At half the peer's credit, it keeps the
 #: peer busy during the next log read, and limits how long an urgent event waits on a slow link.

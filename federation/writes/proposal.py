@@ -59,6 +59,10 @@ MAX_EVENT_BYTES = 256 * 1024
 #: last request adds a run of the maximum size.
 FULL_BYTES = 448 * 1024
 
+#: Number of received runs at which a proposal stops accepting requests. A commit is applied in one step, and even a
+#: small run has a fixed cost.
+FULL_RUNS = 256
+
 #: Aspects that close a proposal to further requests, because later decisions depend on their being applied.
 CLOSING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.closes_commit)
 
@@ -180,7 +184,8 @@ class Proposal:
         This is the case if the commit is large, or if it contains a grant or a truncation, whose effects are not
         visible until the commit is applied.
         """
-        return self.size >= FULL_BYTES or self._closed or bool(self.repair.truncations)
+        is_large = self.size >= FULL_BYTES or len(self._received_runs) >= FULL_RUNS
+        return is_large or self._closed or bool(self.repair.truncations)
 
     def close(self) -> None:
         """Makes further requests wait for the next commit, so that they see this commit's effects."""

@@ -9,12 +9,13 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from controller.features.domains.lag_history import Lag, LagHistory
 from controller.replica.journal import Journal
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.sync.peer_view import PeerView
 from federation.events.identifiers import is_valid_id
 
@@ -54,7 +55,9 @@ class LagRecorder:
             self._in_sync_s = await asyncio.to_thread(self.history.open, time.time())
         try:
             while True:
-                self.latest = self.measure()
+                self.latest = {
+                    controller: lag async for controller, lag in iter_in_slices(self._iter_lags())
+                }
                 problem = await asyncio.to_thread(self.history.try_add, self.latest)
                 if problem and problem != logged_error:
                     _log.warning("failed to store the replication lag", extra={"error": problem})
@@ -65,8 +68,11 @@ class LagRecorder:
 
     def measure(self) -> dict[str, Lag]:
         """Returns the current lag of each controller whose lag is known. The result is empty on a standby."""
+        return dict(self._iter_lags())
+
+    def _iter_lags(self) -> Iterator[tuple[str, Lag]]:
         if not self._replica.is_leader:
-            return {}
+            return
         is_grace_over = time.monotonic() - self._leader_since_s >= CONNECT_GRACE_S
         table, freshness = self._replica.state.authority, get_current_freshness(self._replica)
         debts = {peer.controller: peer.debt for peer in self._peers()}
@@ -80,7 +86,6 @@ class LagRecorder:
             domain_by_controller,
             key=lambda controller: len(table.get_path(domain_by_controller[controller]) or ()),
         )
-        lags = {}
         for controller in by_depth[:MAX_CONTROLLERS]:
             domain, behind_ms = domain_by_controller[controller], 0
             if freshness.as_of_ms(domain) is None and debts.get(controller) is None:
@@ -102,7 +107,5 @@ class LagRecorder:
             debt, waiting_events = debts.get(controller), None
             if debt is not None:
                 behind_ms, waiting_events = max(behind_ms, debt.behind_ms), debt.events
-            lags[controller] = Lag(
-                freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting_events
-            )
-        return lags
+            lag = Lag(freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting_events)
+            yield controller, lag

@@ -27,6 +27,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.deadline_queue import DeadlineQueue
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from federation.events.aspects import EXISTENCE, PEER_LINK
@@ -72,10 +73,11 @@ class PeerLinkRecorder:
                 now_s = time.monotonic()
                 peers = self._find_changed_sessions() | self._find_changed_members()
                 peers.update(iter(partial(self._checks.pop_due, now_s), None))
+                hops = filter(None, map(self._find_hop, sorted(peers)))
                 changes = [
                     (hop, change)
-                    for hop in filter(None, map(self._find_hop, sorted(peers)))
-                    if (change := self._check_link(peer_links, hop, now_s)) is not None
+                    async for hop in iter_in_slices(hops)
+                    if (change := self._check_link(peer_links, hop, time.monotonic())) is not None
                 ]
                 for start in range(0, len(changes), LINKS_PER_COMMIT):
                     batch = changes[start : start + LINKS_PER_COMMIT]

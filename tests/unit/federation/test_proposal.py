@@ -10,7 +10,7 @@ from federation.events.chain import MAX_OWN_RUN_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_hlc
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.writes.pending_records import find_pending_timestamp_caps
-from federation.writes.proposal import FULL_BYTES, MAX_EVENT_BYTES, Proposal
+from federation.writes.proposal import FULL_BYTES, FULL_RUNS, MAX_EVENT_BYTES, Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
@@ -237,6 +237,18 @@ def test_proposal_is_full_before_a_commit_would_be_too_large(region: MemoryContr
         put(proposal, POLICY, policy("x" * 60_000))
     assert FULL_BYTES <= proposal.size < FULL_BYTES + 61_000
     assert len(proposal.build(bytes(16), "r1", 1).data) <= proposal.size
+
+
+def test_proposal_is_full_after_many_small_received_runs(
+    root: MemoryController, region: MemoryController
+) -> None:
+    proposal = proposal_of(root)
+    for _ in range(FULL_RUNS):
+        assert not proposal.is_full
+        region.submit(lambda draft: put(draft, POLICY, policy("x")))
+        assert proposal.receive(region.name, region.commits[-1].runs[0]) is Receipt.ACCEPTED
+    assert proposal.is_full
+    assert proposal.size < FULL_BYTES
 
 
 def test_size_estimate_is_an_upper_bound_for_small_events_in_many_streams(

@@ -33,6 +33,8 @@ SETUP_BATCH = 50
 
 NODES_PER_COMMIT = 100
 
+POLLED_ZONES_PER_S = 2_000
+
 #: At higher report rates, several reports share a commit, as they do in a real zone.
 MAX_COMMITS_PER_S = 50
 
@@ -83,7 +85,8 @@ class Region:
                     f"{len(late)} of {len(zones)} zones failed to {action}, and the region lost its lease "
                     f"{self.deployment.count_lost_leases(REGION)} times; last error: {late[0].last_error}"
                 )
-            time.sleep(0.1)
+            # Polling a thousand zones would otherwise take much of the time that they need to make progress.
+            time.sleep(max(0.1, len(zones) / POLLED_ZONES_PER_S))
 
     def grow(self, nodes: int) -> None:
         """Adds nodes until there are `nodes`, and waits until the root has indexed them."""

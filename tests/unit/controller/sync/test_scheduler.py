@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import time
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
-from controller.sync.scheduler import TICK_S
+from controller.sync.scheduler import TICK_S, TICKS_PER_ITERATION
 from federation.sync.link.heartbeats import MAX_MISSED_HEARTBEATS
 from federation.sync.settings import HEARTBEAT_MS
 from tests.unit.controller.linked_federation import Tree
@@ -46,3 +48,18 @@ async def test_silent_child_times_out_within_a_tick_of_the_limit(pair: Tree) -> 
 
     assert driver.closed is not None
     assert "timed out" in driver.closed.message
+
+
+async def test_many_due_sessions_are_ticked_in_slices(pair: Tree) -> None:
+    root, has_ticked = pair["global"], asyncio.Event()
+    start_tick = Mock(side_effect=has_ticked.set)
+    with contextlib.ExitStack() as sessions:
+        for _ in range(3 * TICKS_PER_ITERATION):
+            session = Mock(next_tick_ms=0, start_tick=start_tick)
+            sessions.enter_context(root.links.scheduler.schedule(session))
+
+        await has_ticked.wait()
+        assert start_tick.call_count <= TICKS_PER_ITERATION
+
+        await root.clock.advance(seconds=TICK_S / 2)
+        assert start_tick.call_count == 3 * TICKS_PER_ITERATION
