@@ -20,8 +20,11 @@ class DurabilityTracker:
         self._vectors: dict[str, dict[StreamId, int]] = {}
         self._changed = asyncio.Condition()
         self._waiters: set[Hashable] = set()
-        #: Called when `has_waiters` changes.
-        self.on_waiters_changed: Callable[[], None] = lambda: None
+        self._waiter_listeners: list[Callable[[], None]] = []
+
+    def add_waiter_listener(self, listener: Callable[[], None]) -> None:
+        """Calls `listener` whenever `has_waiters` changes."""
+        self._waiter_listeners.append(listener)
 
     @property
     def has_waiters(self) -> bool:
@@ -36,7 +39,8 @@ class DurabilityTracker:
         else:
             self._waiters.discard(waiter)
         if self.has_waiters != had_waiters:
-            self.on_waiters_changed()
+            for listener in self._waiter_listeners:
+                listener()
 
     async def advance(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Records an acknowledgement from `domain`, and wakes any writes that are waiting for it."""

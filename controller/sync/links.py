@@ -116,7 +116,7 @@ class Links:
         self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.audit_denial)
         self.sboms = SbomExchange(replica, blobs, self.budgets, self.audit_denial)
         self._forwarder = WriteForwarder(replica, local, self._next_hop)
-        replica.durability.on_waiters_changed = self._announce_waiters
+        replica.durability.add_waiter_listener(self._announce_waiters)
 
     # Sessions.
 
