@@ -18,7 +18,7 @@ import pytest
 from controller.fleet.state_view import compute_resource_etag, get_siblings_by_key
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
-from federation.events.identifiers import Identity, StreamId
+from federation.events.identifiers import Identity, Lane, StreamId
 from federation.state.state import FederationState
 from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus
 from federation.sync.link_scope import LinkScope
@@ -218,10 +218,15 @@ def test_bundles_and_links_produce_the_same_state(
 @pytest.mark.parametrize(
     ("name", "wrong"),
     [
-        ("runs", lambda original: lambda self: list(original(self))[:-1]),
+        (
+            "runs",
+            lambda original: (
+                lambda self: [run for run in original(self) if int(run.stream.lane) != Lane.STATE]
+            ),
+        ),
         ("_end_offset", None),
     ],
-    ids=["a run is left out", "the end of the log is"],
+    ids=["a lane is omitted", "the end of the log is omitted"],
 )
 def test_the_comparison_finds_a_planted_bug(
     name: str, wrong: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

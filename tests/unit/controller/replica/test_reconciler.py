@@ -152,7 +152,7 @@ async def test_keys_that_are_always_due_do_not_starve_a_write(controller: Contro
     class OverloadedCopier(Copier):
         async def reconcile(self, key: str) -> ReconcileResult:
             self.queue.add("busy")
-            await asyncio.sleep(0.01)
+            await controller.clock.advance(seconds=0.01)
             return None if key == "busy" else await super().reconcile(key)
 
     copier = OverloadedCopier(controller.replica)

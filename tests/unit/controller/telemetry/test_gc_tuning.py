@@ -12,6 +12,7 @@ import pytest
 
 from controller.scheduling.tasks import cancel_and_wait
 from controller.telemetry import gc_tuning
+from tests.clock import Clock
 
 
 @pytest.fixture(autouse=True)
@@ -38,16 +39,16 @@ async def test_collections_are_less_frequent_during_consecutive_large_commits(
 
 
 async def test_full_collection_runs_only_when_the_heap_has_doubled(
-    monkeypatch: pytest.MonkeyPatch,
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     collect, count_blocks = Mock(return_value=0), Mock(return_value=1)
     monkeypatch.setattr(gc, "collect", collect)
     monkeypatch.setattr(sys, "getallocatedblocks", count_blocks)
     monkeypatch.setattr(gc_tuning, "HEAP_CHECK_INTERVAL_S", 1)
     task = asyncio.create_task(gc_tuning.collect_on_heap_growth())
-    await asyncio.sleep(0.5)
+    await clock.advance(seconds=0.5)
     for blocks, collections in ((100, 0), (199, 0), (200, 1), (399, 1), (400, 2)):
         count_blocks.return_value = blocks
-        await asyncio.sleep(1)
+        await clock.advance(seconds=1)
         assert collect.call_count == collections
     await cancel_and_wait(task)

@@ -77,7 +77,7 @@ def test_removed_signers_cannot_sign_an_alternative_history() -> None:
         ),
         (pins(ALICE.pinned(signs_pins=True), threshold=2), "threshold is 2, but .* is 1"),
         (pins(ALICE.pinned("app"), require_statements=["app"]), "unknown setting"),
-        ("#" * (MAX_PINS_BYTES + 1), "exceed the size limit"),
+        ("#" * (MAX_PINS_BYTES + 1), "exceeds the size limit"),
     ],
     ids=range(11),
 )
