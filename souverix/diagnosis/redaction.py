@@ -47,7 +47,7 @@ _SECRET_PATTERNS = re.compile(
             r"\beyJ[\w-]+\.[\w-]+\.[\w-]*",  # a JSON Web Token
             r"\b(?:whsec_|AGE-SECRET-KEY-)[\w+/=]+",
             r"\b(?:Bearer|Basic) [\w+/=.-]{8,}",
-            r"(?<= is )['\"\[{].{0,80}(?=, but must be )",  # a value in a settings error
+            r"(?<= is )['\"\[{].{0,1024}(?=, but must be )",  # a value in a settings error
         )
     )
 )
