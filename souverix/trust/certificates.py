@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import lru_cache
 from typing import TypeVar
 
 from cryptography import x509
@@ -339,6 +340,8 @@ def _check_well_formed(certificate: x509.Certificate) -> None:
         raise CertificateRejected(Reason.MALFORMED, f"malformed certificate: {error}") from error
 
 
+# All clients share the same few CA certificates, whose signatures would otherwise be verified for every connection.
+@lru_cache(maxsize=256)
 def _is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     if certificate.issuer != ca.subject or not has_tls_key(ca):
         return False
