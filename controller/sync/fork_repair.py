@@ -25,6 +25,9 @@ from federation.sync.settings import PeerRole
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 
+#: Maximum number of concurrent searches in a session. A correct peer sends one request at a time.
+MAX_OPEN_SEARCHES = 64
+
 
 class StreamComparison:
     """Runs the fork searches of one session, whether initiated locally or by the peer."""
@@ -42,6 +45,7 @@ class StreamComparison:
         self._send = send
         #: Keeps the peer's requests from occupying all of the replica's log read slots.
         self._read_lock = asyncio.Lock()
+        self._open_searches = 0
         self._pending_response: asyncio.Future[sync_pb2.ForkFound | sync_pb2.RunShown] | None = None
 
     async def compare(self, effect: Compare) -> bool:
@@ -126,6 +130,9 @@ class StreamComparison:
 
     async def _run_search(self, search: Generator[Any, Any, Any]) -> Any:
         """Runs a fork search generator to completion, serving its log reads, log writes and peer requests."""
+        if self._open_searches >= MAX_OPEN_SEARCHES:
+            raise PeerError(f"too many concurrent fork searches (limit {MAX_OPEN_SEARCHES})")
+        self._open_searches += 1
         reply: Any = None
         try:
             while True:
@@ -146,3 +153,5 @@ class StreamComparison:
                 reply = await self._pending_response
         except StopIteration as done:
             return done.value
+        finally:
+            self._open_searches -= 1

@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, patch
 
 from controller.eventlog.recent_commits import RecentCommits
 from controller.replica.replica import MAX_CONCURRENT_READS
+from controller.sync.fork_repair import MAX_OPEN_SEARCHES
 from controller.sync.scheduler import MAX_INGESTING_FRAMES, TICK_S
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -117,7 +118,7 @@ async def test_concurrent_log_reads_are_limited(childless: Tree) -> None:
     assert all(await asyncio.gather(*reads[MAX_CONCURRENT_READS:]))
 
 
-async def test_fork_searches_of_one_child_read_the_log_in_turn(pair: Tree) -> None:
+async def test_fork_searches_of_one_child_are_serialized_and_limited(pair: Tree) -> None:
     root, uplink = pair["global"], pair["zone"].links.parent
     assert uplink is not None
     await root.clock.advance(seconds=30)
@@ -128,3 +129,9 @@ async def test_fork_searches_of_one_child_read_the_log_in_turn(pair: Tree) -> No
             uplink.send(sync_pb2.Frame(show_run={"after": {"stream": stream, "sequence": 1}}))
         await root.idle()
         assert read.call_count == 1
+        assert not uplink.closed
+
+        for _ in range(MAX_OPEN_SEARCHES):
+            uplink.send(sync_pb2.Frame(show_run={"after": {"stream": stream, "sequence": 1}}))
+        await root.idle()
+        assert "too many concurrent fork searches" in str(uplink.closed)
