@@ -26,7 +26,6 @@ AWAITED = "the code that starts it reads its result"
 #: The number of direct starts in each file, and who handles their failures.
 REVIEWED = {
     "controller/eventlog/embedded_etcd.py": (1, AWAITED),
-    "controller/eventlog/etcd/lease.py": (1, "a callback logs it, and the next ping retries"),
     "controller/eventlog/etcd/watch.py": (1, AWAITED),
     "controller/eventlog/etcd_reader.py": (3, AWAITED),
     "controller/features/alerts/audit_export.py": (2, AWAITED),

@@ -88,6 +88,14 @@ class MemberChannel:
     maintenance: Any
     cluster: Any
     auth: Any
+    #: Carries lease keep-alives, which must not wait for a busy event loop. It connects on first use.
+    blocking_channel: grpc.Channel
+    blocking_lease: Any
+
+    async def close(self) -> None:
+        """Close the channel, and cancel its in-flight RPCs."""
+        self.blocking_channel.close()
+        await self.channel.close()
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +167,7 @@ class EtcdConnection:
         """Close all channels. This cancels in-flight RPCs, so stop their tasks first."""
         self._is_closed = True
         if self._member is not None:
-            await self._member.channel.close()
+            await self._member.close()
             self._member = None
         for closing in self._closing_channels:
             closing.cancel()
@@ -261,7 +269,7 @@ class EtcdConnection:
                     await self._log_in(token, time.monotonic() + ATTEMPT_TIMEOUT_S)
             return EndpointHealth(is_up=not isinstance(failure, NotProposed | NoResponse))
         finally:
-            await member.channel.close()
+            await member.close()
         return EndpointHealth(is_up=True, member_id=reply.header.member_id)
 
     def mark_unhealthy(self, member: MemberChannel) -> None:
@@ -310,12 +318,13 @@ class EtcdConnection:
             await asyncio.sleep(backoff.next_s())
 
     def _open_channel(self, address: str) -> MemberChannel:
-        tls = self._access.tls
-        channel = (
-            grpc.aio.secure_channel(address, tls.read(), _CHANNEL_OPTIONS)
-            if tls is not None
-            else grpc.aio.insecure_channel(address, _CHANNEL_OPTIONS)
-        )
+        if self._access.tls is None:
+            channel = grpc.aio.insecure_channel(address, _CHANNEL_OPTIONS)
+            blocking_channel = grpc.insecure_channel(address, _CHANNEL_OPTIONS)
+        else:
+            credentials = self._access.tls.read()
+            channel = grpc.aio.secure_channel(address, credentials, _CHANNEL_OPTIONS)
+            blocking_channel = grpc.secure_channel(address, credentials, _CHANNEL_OPTIONS)
         return MemberChannel(
             address,
             channel,
@@ -325,6 +334,8 @@ class EtcdConnection:
             maintenance=rpc.MaintenanceStub(channel),
             cluster=rpc.ClusterStub(channel),
             auth=rpc.AuthStub(channel),
+            blocking_channel=blocking_channel,
+            blocking_lease=rpc.LeaseStub(blocking_channel),
         )
 
     async def _validate_member(self, member: MemberChannel) -> str | None:
@@ -370,7 +381,13 @@ class EtcdConnection:
 
     def _close_later(self, member: MemberChannel) -> None:
         # Closing immediately would fail in-flight RPCs that may still succeed.
-        task = spawn(member.channel.close(CHANNEL_GRACE_S), on_failure=None)
+        async def drain() -> None:
+            await asyncio.gather(
+                member.channel.close(CHANNEL_GRACE_S), asyncio.sleep(CHANNEL_GRACE_S)
+            )
+
+        task = spawn(drain(), on_failure=None)
+        task.add_done_callback(lambda _: member.blocking_channel.close())
         self._closing_channels.add(task)
         task.add_done_callback(self._closing_channels.discard)
 

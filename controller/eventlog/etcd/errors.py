@@ -6,8 +6,7 @@ regardless of its status.
 
 from __future__ import annotations
 
-from grpc import StatusCode
-from grpc.aio import AioRpcError
+from grpc import RpcError, StatusCode
 
 
 class EtcdError(Exception):
@@ -107,7 +106,7 @@ _PERMANENT_CODES = frozenset(
 )
 
 
-def translate_error(error: AioRpcError) -> EtcdError:
+def translate_error(error: RpcError) -> EtcdError:
     """Map a gRPC error to the corresponding `EtcdError`."""
     code, details = error.code(), error.details() or ""
     text = f"{details or 'no details'} ({code.name})"

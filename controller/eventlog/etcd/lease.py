@@ -4,20 +4,28 @@ The TTL is measured from the time at which the last acknowledged keep-alive was 
 lease valid for longer than the server does. This local check is still only advisory: a write that requires the lease
 must also compare the key attached to it.
 
-Late responses still extend the lease. An overloaded process, for example one that is closing ten thousand streams,
-reads responses late. Discarding them would make it give up a lease that the server has renewed.
+The event loop starts each keep-alive, so a replica whose loop hangs loses its lease. A thread completes it, because an
+asynchronous call needs about a dozen iterations of the loop, which can add up to more than the TTL under heavy load.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
+import math
+import threading
 import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from queue import SimpleQueue
 
-from grpc import aio
+import grpc
 
-from controller.eventlog.etcd.connection import EtcdConnection, MemberChannel, RetryBackoff
+from controller.eventlog.etcd.connection import (
+    EtcdConnection,
+    MemberChannel,
+    Metadata,
+    RetryBackoff,
+)
 from controller.eventlog.etcd.errors import (
     AccessDenied,
     EtcdError,
@@ -35,8 +43,6 @@ ATTEMPTS_PER_PING = 2
 
 At most six keep-alives are in flight.
 """
-OVERLOAD_LAG_S = 0.05
-"""A timer that fires this late indicates that the event loop is too busy to read responses promptly."""
 
 _log = logging.getLogger(__name__)
 
@@ -58,14 +64,17 @@ class Lease:
         self.lease_id = lease_id
         self.ttl_s = ttl_s
         self._valid_until_s = sent_s + ttl_s
+        self._expiry_lock = threading.Lock()
         self._lost = asyncio.Event()
         self._keep_alive_task: asyncio.Task[None] | None = None
-        self._in_flight: set[asyncio.Task[None]] = set()
+        self._calls: list[grpc.Call] = []
+        # The loop's default executor could be busy with slow disk I/O.
+        self._threads = ThreadPoolExecutor(PINGS_PER_TTL * ATTEMPTS_PER_PING, "etcd-lease")
 
     @property
     def valid(self) -> bool:
         """Whether the lease is guaranteed to be valid. A lost lease never becomes valid again."""
-        if now_s() >= self._valid_until_s:
+        if not self._remaining_s():
             self._lost.set()
         return not self._lost.is_set()
 
@@ -100,78 +109,78 @@ class Lease:
         backoff = RetryBackoff(max_s=attempt_s)
         try:
             while self.valid:
-                delay_s = interval_s
+                next_ping_s = time.monotonic() + interval_s
                 try:
                     await self._ping(min(attempt_s, self._remaining_s()))
                     backoff.reset()
+                    delay_s = next_ping_s - time.monotonic()
                 except EtcdError as error:
                     _log.info("failed to renew lease %x: %s; retrying", self.lease_id, error)
                     delay_s = backoff.next_s()
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._lost.wait(), min(delay_s, self._remaining_s()))
+                await asyncio.sleep(min(delay_s, self._remaining_s()))
         finally:
             self._lost.set()
-            for renewal in self._in_flight:
-                renewal.cancel()
+            self._threads.shutdown(wait=False)
+            for call in self._calls:
+                call.cancel()
 
     async def _ping(self, attempt_s: float) -> None:
         """Send one keep-alive. Raises EtcdError if it fails or gets no response within `attempt_s` seconds.
 
         A response that arrives after the timeout still extends the lease.
         """
-        deadline_s = time.monotonic() + attempt_s
-        member = await self._connection.get_member(deadline_s)
-        renewal = asyncio.create_task(self._renew(member))
-        self._in_flight.add(renewal)
-        renewal.add_done_callback(self._on_renewal_done)
-        done, _ = await asyncio.wait((renewal,), timeout=max(0.0, deadline_s - time.monotonic()))
-        if not done:
-            # If this process is overloaded, the member is probably healthy, and reconnecting would take even more
-            # round trips. The member then gets a second attempt.
-            is_overloaded = time.monotonic() - deadline_s > OVERLOAD_LAG_S
-            if not is_overloaded or len(self._in_flight) > 1:
-                self._connection.mark_unhealthy(member)
-            raise NoResponse(f"{member.address} did not respond within {attempt_s:.2f} s")
-        renewal.result()
-
-    def _on_renewal_done(self, renewal: asyncio.Task[None]) -> None:
-        self._in_flight.discard(renewal)
-        if not renewal.cancelled() and (error := renewal.exception()) is not None:
-            level = logging.DEBUG if isinstance(error, EtcdError) else logging.ERROR
-            _log.log(level, "keep-alive of lease %x failed: %r", self.lease_id, error)
-
-    async def _renew(self, member: MemberChannel) -> None:
+        member = await self._connection.get_member(time.monotonic() + attempt_s)
         metadata = self._connection.metadata
+        outcome = self._send(member, metadata)
+        await asyncio.wait([asyncio.wrap_future(outcome)], timeout=attempt_s)
+        # Check the thread's own future, because a busy event loop learns of the result late.
+        failure = (
+            outcome.result()
+            if outcome.done()
+            else NoResponse(f"{member.address} did not respond within {attempt_s:.2f} s")
+        )
+        if failure is None:
+            return
+        if isinstance(failure, TokenStale | AccessDenied):
+            deadline_s = time.monotonic() + self._remaining_s()
+            await self._connection.renew_token(dict(metadata).get("token"), failure, deadline_s)
+        else:
+            self._connection.mark_unhealthy(member)
+        raise failure
+
+    def _send(self, member: MemberChannel, metadata: Metadata) -> Future[EtcdError | None]:
+        """Start a keep-alive without blocking. The future yields its error, or None once its response is applied."""
         sent_s = now_s()
-        # Open a new stream per keep-alive, so that it uses the current token and a healthy member.
-        call = member.lease.LeaseKeepAlive(metadata=metadata)
-        try:
-            await call.write(pb.LeaseKeepAliveRequest(ID=self.lease_id))
-            reply = await call.read()
-        except asyncio.InvalidStateError as error:
-            self._connection.mark_unhealthy(member)
-            raise NoResponse(f"{member.address} closed the keep-alive stream") from error
-        except aio.AioRpcError as error:
-            failure = translate_error(error)
-            if isinstance(failure, TokenStale | AccessDenied):
-                stale_token = dict(metadata).get("token")
-                deadline_s = time.monotonic() + self._remaining_s()
-                await self._connection.renew_token(stale_token, failure, deadline_s)
-            else:
-                self._connection.mark_unhealthy(member)
-            raise failure from error
-        finally:
-            call.cancel()
-        if reply is aio.EOF:
-            self._connection.mark_unhealthy(member)
-            raise NoResponse(f"{member.address} closed the keep-alive stream")
-        self._on_reply(reply, sent_s)
+        # Open a new stream per keep-alive, so that it uses the current token and a healthy member. The request side
+        # stays open until the response arrives, as it does with etcd's own client.
+        requests = SimpleQueue[pb.LeaseKeepAliveRequest | None]()
+        requests.put(pb.LeaseKeepAliveRequest(ID=self.lease_id))
+        call = member.blocking_lease.LeaseKeepAlive(
+            iter(requests.get, None), metadata=metadata, timeout=self._remaining_s()
+        )
+        self._calls = [*(earlier for earlier in self._calls if earlier.is_active()), call]
+
+        def receive() -> EtcdError | None:
+            try:
+                self._on_reply(next(call), sent_s)
+            except StopIteration:
+                return NoResponse(f"{member.address} closed the keep-alive stream")
+            except grpc.RpcError as error:
+                return translate_error(error)
+            finally:
+                call.cancel()
+                requests.put(None)
+            return None
+
+        return self._threads.submit(receive)
 
     def _remaining_s(self) -> float:
-        return max(0.0, self._valid_until_s - now_s())
+        with self._expiry_lock:
+            return max(0.0, self._valid_until_s - now_s())
 
     def _on_reply(self, reply: pb.LeaseKeepAliveResponse, sent_s: float) -> None:
-        if reply.TTL <= 0:
-            self._lost.set()
-        elif self.valid:
-            self._valid_until_s = max(self._valid_until_s, sent_s + reply.TTL)
+        with self._expiry_lock:
+            if reply.TTL <= 0:
+                self._valid_until_s = -math.inf
+            elif now_s() < self._valid_until_s:
+                self._valid_until_s = max(self._valid_until_s, sent_s + reply.TTL)

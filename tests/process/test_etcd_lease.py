@@ -1,10 +1,12 @@
-"""Tests how long a lease is considered valid, using a fake clock."""
+"""Tests how long a lease is considered valid, using a fake clock and real gRPC threads."""
 
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import defaultdict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -18,7 +20,6 @@ from controller.eventlog.etcd.connection import EtcdConnection
 from controller.eventlog.etcd.lease import Lease
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
-from tests.clock import Clock
 
 TTL_S = 100.0
 
@@ -43,6 +44,7 @@ class Etcd(rpc.LeaseServicer):
     def __init__(self) -> None:
         self.address = ""
         self.now_s = 0.0
+        self.mark_unhealthy = Mock()
         #: What each ping takes to arrive.
         self.takes_s = 0.0
         self.ttl_s = int(TTL_S)
@@ -77,10 +79,13 @@ async def etcd(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Etcd]:
 @asynccontextmanager
 async def kept_alive(etcd: Etcd, *, until_s: float, ttl_s: float = TTL_S) -> AsyncIterator[Lease]:
     """A lease that is valid until a time, unless a ping prolongs it."""
-    async with grpc.aio.insecure_channel(etcd.address) as channel:
-        member = SimpleNamespace(address=etcd.address, lease=rpc.LeaseStub(channel))
+    with grpc.insecure_channel(etcd.address) as channel:
+        member = SimpleNamespace(address=etcd.address, blocking_lease=rpc.LeaseStub(channel))
         connection = Mock(
-            spec=EtcdConnection, metadata=(), get_member=AsyncMock(return_value=member)
+            spec=EtcdConnection,
+            metadata=(),
+            get_member=AsyncMock(return_value=member),
+            mark_unhealthy=etcd.mark_unhealthy,
         )
         lease = Lease(connection, 7, ttl_s, until_s - ttl_s)  # type: ignore[arg-type]
         lease.keep_alive()
@@ -125,13 +130,13 @@ async def test_lease_expired_by_the_server_is_lost_immediately(etcd: Etcd) -> No
 
 
 async def test_out_of_order_response_does_not_shorten_the_lease(etcd: Etcd) -> None:
-    etcd.takes_s = 20.0
     async with kept_alive(etcd, until_s=90.0, ttl_s=SHORT_TTL_S) as lease:
         etcd.pings[2].answer.set()
         await etcd.pings[2].taken.wait()
+        etcd.ttl_s = 95
         etcd.pings[1].answer.set()
         await etcd.pings[1].taken.wait()
-        etcd.now_s = 110.0
+        etcd.now_s = 99.0
         assert lease.valid
 
 
@@ -144,21 +149,30 @@ async def test_response_to_an_abandoned_keepalive_still_extends_the_lease(etcd: 
         assert lease.valid
 
 
-@pytest.mark.parametrize(("lag_s", "disconnects"), [(0, [1, 2]), (1, [0, 1])])
-async def test_silent_member_gets_a_second_attempt_only_from_an_overloaded_client(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch, lag_s: int, disconnects: list[int]
-) -> None:
-    monkeypatch.setattr(under_test, "now_s", lambda: 0.0)
-    pings: asyncio.Queue[pb.LeaseKeepAliveRequest] = asyncio.Queue()
-    member = Mock()
-    member.lease.LeaseKeepAlive.return_value = Mock(write=pings.put, read=asyncio.Event().wait)
-    connection = Mock(spec=EtcdConnection, metadata=(), get_member=AsyncMock(return_value=member))
-    lease = Lease(connection, 7, ttl_s=6, sent_s=0.0)
-    lease.keep_alive()
-    await pings.get()
+async def test_keepalive_completes_while_the_event_loop_is_blocked(etcd: Etcd) -> None:
+    finished = threading.Event()
 
-    for expected in disconnects:
-        clock.block(seconds=0.5 + lag_s)
-        await pings.get()
-        assert connection.mark_unhealthy.call_count == expected
-    await lease.abandon()
+    def answer(requests: Iterator[Any], context: Any) -> Iterator[pb.LeaseKeepAliveResponse]:
+        context.add_callback(finished.set)
+        for request in requests:
+            yield pb.LeaseKeepAliveResponse(ID=request.ID, TTL=int(TTL_S))
+
+    # This server runs in threads, so that it can respond while the loop is blocked.
+    server = grpc.server(ThreadPoolExecutor(1))
+    rpc.add_LeaseServicer_to_server(Mock(LeaseKeepAlive=answer), server)
+    etcd.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.start()
+    try:
+        async with kept_alive(etcd, until_s=40.0) as lease:
+            await asyncio.sleep(0)
+            assert finished.wait(timeout=30)
+            etcd.now_s = 99.0
+            assert lease.valid
+    finally:
+        server.stop(None).wait()
+
+
+async def test_silent_member_is_marked_unhealthy(etcd: Etcd) -> None:
+    async with kept_alive(etcd, until_s=50.0, ttl_s=SHORT_TTL_S):
+        await etcd.pings[2].arrived.wait()
+        etcd.mark_unhealthy.assert_called()
