@@ -41,7 +41,7 @@ def is_update_needed(
         return last_update.state is UpdateState.UNDONE and not (
             last_update.has_passed_verification or is_reverted_repeatedly(target, record, now_us)
         )
-    if last_update.state is UpdateState.UNDONE:
+    if last_update.state is UpdateState.UNDONE or last_update.is_superseded:
         return not is_reverted_repeatedly(target, record, now_us)
     return last_update.has_passed_verification or last_update.rejection_digest not in (
         "",
@@ -140,14 +140,32 @@ def describe_difference(measured: Measurement, update: Update) -> str:
             measured.files.describe_difference(desired_target.labels) if measured.files else ""
         )
         return file_difference or "the desired configuration is not in effect"
-    # The component only has to be as healthy as before. A rollback accepts degraded health, because it has no
-    # alternative.
-    may_be_degraded = update.was_unhealthy or update.state is UpdateState.ROLLING_BACK
-    acceptable_health = ("", "ok", "degraded") if may_be_degraded else ("", "ok")
-    if measured.health not in acceptable_health:
+    if not is_health_acceptable(measured, update):
         result = "failed" if measured.health == "failed" else f"reports {measured.health}"
         return f"health check {result}: {measured.reason or 'no reason given'}"
     return ""
+
+
+def is_health_acceptable(measured: Measurement, update: Update) -> bool:
+    """Returns whether the component is healthy enough for an update or rollback to succeed.
+
+    The component only has to be as healthy as before. A rollback accepts degraded health, because it has no
+    alternative.
+    """
+    if measured.health == "degraded":
+        return update.was_unhealthy or update.state is UpdateState.ROLLING_BACK
+    return measured.health in ("", "ok")
+
+
+def supersedes(target: Target, update: Update, measured: Measurement | None) -> bool:
+    """Returns whether `target` is a new request to change the component that `update` is waiting for."""
+    if target.is_empty or target == update.target.persistent:
+        return False
+    if target.group and target.attempt == update.target.attempt:
+        return False  # A rollback would fail the whole attempt, including the new target.
+    if target.is_same_change(update.target) and update.has_same_labels(target):
+        return False
+    return measured is None or not measured.matches(target)
 
 
 def find_rollback_blocker(update: Update) -> str:

@@ -7,7 +7,8 @@ Invariants:
 
 Example: an update from 1.0 to 2.0 runs `stage`, records APPLYING, and loses power during `apply`. After the reboot,
 `apply` runs again. If inspections then show 2.0 as healthy for `healthy_s`, the update runs `commit`. If 2.0 is still
-unhealthy after `start_timeout_s`, the update runs `rollback` and verifies 1.0 in the same way.
+unhealthy after `start_timeout_s`, the update runs `rollback` and verifies 1.0 in the same way. A definite failure or a
+new target starts that rollback early, but never interrupts a verb.
 
 `states` lists all transitions. The design is specific to Souverix.
 """
@@ -28,9 +29,11 @@ from souverix.node.updates.comparison import (
     describe_difference,
     find_downgrade_blocker,
     find_rollback_blocker,
+    is_health_acceptable,
     is_reverted_repeatedly,
     is_update_needed,
     new_update,
+    supersedes,
 )
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
 from souverix.node.updates.group import GroupMember, UpdateGroup
@@ -229,7 +232,7 @@ class Component:
             return self._advance_state(replace(update, reason=""), StateOutcome.DONE)
         if not self.is_verb_done and update.state in VERBS:
             return self._call_verb(update, VERBS[update.state])
-        return self._verify_change(update)
+        return self._verify_change(update, group)
 
     # Starting an update.
 
@@ -242,6 +245,9 @@ class Component:
         if target.attempt and measurement is not None:
             record = replace(record, compared_attempt=target.attempt)
         if not is_update_needed(target, record, self._gate.input_digest(target), self._wall_us()):
+            if self._is_earlier_attempt_undecided(target):
+                self._write(replace(self.record, measured=measurement))
+                return CHECK_INTERVAL_S
             self._write(
                 replace(record, soaking=attach_soak_to_target(record.soaking, target, measurement))
             )
@@ -249,6 +255,17 @@ class Component:
         # Use a single write, so that the agent never sees the comparison without the resulting update.
         self._enter_state(new_update(target, record, self._wall_us()), record)
         return 0.0
+
+    def _is_earlier_attempt_undecided(self, target: Target) -> bool:
+        """Returns whether the component soaks for an earlier rollout attempt whose group has not come up.
+
+        If `target` took over that soak now, the group's rollback would count as a failure of the new attempt.
+        """
+        soaking = self.record.soaking
+        if soaking is None or target.attempt in ("", soaking.target.attempt):
+            return False
+        group = UpdateGroup(self.name, soaking, self._members)
+        return group.has_member_starting or group.find_member_failure() is not None
 
     def _stage(self, update: Update, group: UpdateGroup) -> float:
         """Stages an update, and moves on to APPLYING once its group and the before-change hooks allow it."""
@@ -415,8 +432,8 @@ class Component:
         )
         return TEMPFAIL_RETRY_S
 
-    def _verify_change(self, update: Update) -> float:
-        """Inspects the component after a change, and leaves the state once it is stable or has timed out."""
+    def _verify_change(self, update: Update, group: UpdateGroup) -> float:
+        """Inspects the component after a change, and leaves the state once it is stable or waiting is pointless."""
         desired_target = (
             update.previous if update.state is UpdateState.ROLLING_BACK else update.target
         )
@@ -440,10 +457,34 @@ class Component:
                 )
             return CHECK_INTERVAL_S
         self._healthy_since_s = None
-        if now_s - self._state_start_s > self._settings.start_timeout_s:
-            reason = "; ".join(filter(None, (update.reason, problem)))
+        reason = "; ".join(filter(None, (update.reason, problem)))
+        waited_s = now_s - self._state_start_s
+        if waited_s > self._settings.start_timeout_s or self._has_failed_definitely(update):
             return self._advance_state(replace(update, reason=reason), StateOutcome.FAILED)
+        if self._should_yield(update, group, waited_s):
+            superseded_update = replace(
+                update,
+                reason=f"{reason}; stopped waiting because the target changed",
+                is_superseded=update.is_superseded or update.state is UpdateState.VERIFYING,
+            )
+            return self._advance_state(superseded_update, StateOutcome.FAILED)
         return CHECK_INTERVAL_S
+
+    def _has_failed_definitely(self, update: Update) -> bool:
+        """Returns whether the last inspection shows that the component will never be healthy enough for `update`."""
+        measurement = self.record.measured
+        if measurement is None or self._runner.is_restart_pending:
+            return False
+        return measurement.is_final and not is_health_acceptable(measurement, update)
+
+    def _should_yield(self, update: Update, group: UpdateGroup, waited_s: float) -> bool:
+        """Returns whether to stop waiting for an unhealthy component, so that a new target can be applied."""
+        has_new_target = supersedes(self._target or Target(), update, self.record.measured)
+        if update.state is UpdateState.ROLLING_BACK:
+            # Let the restored release start, because the next update is judged against its health.
+            return has_new_target and waited_s > self._settings.healthy_s
+        # An irreversible release may be migrating its data while it starts.
+        return (has_new_target or group.is_superseded) and not update.irreversible_reason
 
     def _measure(self, expected_target: Target) -> Measurement | None:
         return self._runner.measure(expected_target, self._target or Target(), self.record)

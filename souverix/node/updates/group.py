@@ -43,7 +43,7 @@ class UpdateGroup:
     """A snapshot of the other members of an update's group. An ungrouped update has no other members."""
 
     def __init__(self, name: str, update: Update, members: Mapping[str, GroupMember]) -> None:
-        self._update, self._attempt = update, update.target.attempt
+        self._name, self._update, self._attempt = name, update, update.target.attempt
         order = update.target.group if name in update.target.group else (name,)
         self._earlier_members = order[: order.index(name)]
         self._other_members = {
@@ -75,6 +75,16 @@ class UpdateGroup:
     def has_member_starting(self) -> bool:
         """Whether another member is still staging, applying or verifying."""
         return any(update.state in _STARTING_STATES for update in self._member_updates.values())
+
+    @property
+    def is_superseded(self) -> bool:
+        """Whether a soaking member has an update from a later attempt, which has to wait for this update."""
+        return any(
+            update.state is UpdateState.SOAKING
+            and (next_update := self._other_members[name].record.update) is not None
+            and self._name in next_update.target.group
+            for name, update in self._member_updates.items()
+        )
 
     @property
     def has_soaked(self) -> bool:

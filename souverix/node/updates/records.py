@@ -216,6 +216,8 @@ class Measurement:
     config: str = ""
     #: "ok", "degraded" or "failed", or empty if the updater does not report health.
     health: str = ""
+    #: Whether the health cannot improve without intervention, for example because systemd has given up on the unit.
+    is_final: bool = False
     reason: str = ""
     values: dict[str, str] = field(default_factory=dict)
     #: None if the component has no templates.
@@ -273,6 +275,8 @@ class Update:
     rejection_digest: str = ""
     #: Whether the component was degraded or failed before the update. If so, degraded health is accepted afterwards.
     was_unhealthy: bool = False
+    #: Whether a new target ended the health wait. The update's own target may be sound, so it can be attempted again.
+    is_superseded: bool = False
     #: When the soak started, or 0 if it has not.
     soak_start_us: int = 0
     #: The healthy time accumulated during the soak, measured with the monotonic clock.

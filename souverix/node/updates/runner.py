@@ -101,13 +101,15 @@ class UpdaterRunner:
         return any(PREFIX in config for config in configs)
 
     @property
+    def is_restart_pending(self) -> bool:
+        """Whether the component has yet to be restarted with its restored secret files."""
+        secret_directory = self._work.secret_directory
+        return bool(secret_directory and secret_directory.restarts_left)
+
+    @property
     def is_restart_due(self) -> bool:
         """Whether `restart_with_secrets` should be called now."""
-        secret_directory = self._work.secret_directory
-        return (
-            bool(secret_directory and secret_directory.restarts_left)
-            and self._monotonic_s() >= self._restart_s
-        )
+        return self.is_restart_pending and self._monotonic_s() >= self._restart_s
 
     def restart_with_secrets(self, record: ComponentRecord) -> bool:
         """Restarts a component that may have started without its secret files. Returns whether the updater ran."""
@@ -244,7 +246,7 @@ class UpdaterRunner:
         if update.state is UpdateState.ROLLING_BACK and update.is_first_config:
             extra_env["SOUVERIX_REMOVE_CONFIG"] = "1"
         result = self._write_files(desired, update, extra_env)
-        if (secret_directory := self._work.secret_directory) and secret_directory.restarts_left:
+        if self.is_restart_pending:
             extra_env.pop("SOUVERIX_RELOAD", None)
         # Roll back the release even if its configuration files could not be restored.
         if not result.exit_code or update.state is UpdateState.ROLLING_BACK:

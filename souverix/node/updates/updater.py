@@ -284,6 +284,7 @@ def parse_inspection(
         damage=damage[-MAX_REASON_CHARS:],
         is_adoptable=digest == "unknown",
         health=fields.get("health", "").strip(),
+        is_final=fields.get("final") == "yes",
         reason=mask(fields.get("reason", "").strip())[:MAX_REASON_CHARS],
         values=dict(sorted(values.items())[:MAX_VALUES]),
     )

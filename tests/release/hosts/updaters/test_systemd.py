@@ -86,6 +86,7 @@ def test_custom_health_check_supplements_the_unit_state(updater: Updater) -> Non
     updater.environment["CHECK"] = "echo no answer; false"
     assert updater.inspect()["health"] == "failed"
     assert updater.inspect()["reason"] == "no answer"
+    assert "final" not in updater.inspect()
 
 
 def test_unit_starts_at_boot(updater: Updater, machine: Machine) -> None:
@@ -96,10 +97,22 @@ def test_crashing_version_is_detected(updater: Updater, place: Path, old: Target
     updater.do("stage", "apply", target=release(place, "2.0", CRASHES))
     wait_until(lambda: updater.inspect()["health"] == "failed", "systemd gives up")
     assert updater.inspect()["reason"] == "the unit is failed: exit-code"
+    assert updater.inspect()["final"] == "yes"
     # systemd would refuse to start it now.
     updater.do("rollback", target=old)
     wait_until(lambda: is_running(updater, "1.0"), "the old version runs again")
     assert updater.inspect()["health"] == "ok"
+
+
+def test_slow_crash_loop_is_a_definite_failure(updater: Updater, place: Path) -> None:
+    """Observed with systemd 252: this unit stays below the start rate limit, so it never becomes `failed`."""
+    override = f"{CRASHES}\n[Unit]\nStartLimitIntervalSec=10ms\n[Service]"
+    updater.do("stage", "apply", target=release(place, "2.0", override))
+    wait_until(
+        lambda: {"health": "degraded", "final": "yes"}.items() <= updater.inspect().items(),
+        "the crash loop is reported",
+    )
+    updater.do("remove", target=Target())
 
 
 def test_crashes_between_inspections_are_detected(updater: Updater, machine: Machine) -> None:
@@ -108,6 +121,7 @@ def test_crashes_between_inspections_are_detected(updater: Updater, machine: Mac
     wait_until(lambda: "restarted" in updater.inspect().get("reason", ""), "the crash is seen")
     assert machine.run("systemctl", "is-active", unit) == "active\n"
     assert updater.inspect()["health"] == "degraded"
+    assert updater.inspect()["final"] == "yes"
     machine.run("systemctl", "reset-failed", unit)
     assert updater.inspect()["health"] == "ok"
 
