@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from controller.features.supply.sboms import spdx
+from controller.features.supply.sboms.dependencies import find_dependents
 from controller.features.supply.sboms.distributions import matches_os_name, parse_distro_release
 from controller.features.supply.sboms.purls import (
     DISTRIBUTION_TYPES,
@@ -33,6 +34,7 @@ from controller.features.supply.sboms.purls import (
 from controller.fleet.supply import content_access
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument, read_json
+from souverix.trust.evidence.sbom_formats import reject_unsupported_format
 from souverix.v1 import observation_pb2
 
 MEDIA_TYPE: Final = "application/vnd.cyclonedx+json"
@@ -64,7 +66,8 @@ ALL_TYPES: Final = "*"
 COVERS: Final = "souverix:covers"
 _AGENT_SOURCE_PROPERTIES: Final = ("souverix:debian:source", "souverix:debian:source-version")
 
-_TRIVY: Final = "aquasecurity:trivy:Src"
+#: Component types with which trivy groups packages by file or directory. A group has no package URL or version.
+_GROUP_TYPES: Final = frozenset({"application", "container", "source"})
 
 #: Component types that are not packages.
 _NON_PACKAGE_TYPES: Final = frozenset(
@@ -84,6 +87,10 @@ class SbomComponent(NamedTuple):
     distro_release: str = ""
 
 
+#: Maps a library to the packages that directly depend on it. Libraries that may have other users are omitted.
+Dependents = Mapping[SbomComponent, Set[SbomComponent]]
+
+
 @dataclass(frozen=True, slots=True)
 class Sbom:
     """A parsed, valid SBOM."""
@@ -101,6 +108,8 @@ class Sbom:
     covers: frozenset[str] = frozenset()
     #: The package types for which the SBOM does not specify source packages.
     without_sources: frozenset[str] = frozenset()
+    #: Excludes OS packages, which any program can use without declaring a dependency.
+    dependents: Dependents = field(default_factory=dict)
 
     @property
     def media_type(self) -> str:
@@ -125,8 +134,16 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
     if root.get("purl"):
         # The document's root component is also installed.
         items = [*items, root]
+    edges = [
+        (entry["ref"], child)
+        for entry in document.get("dependencies", ())
+        for child in entry.get("dependsOn", ())
+    ]
+    parent_references, instances = {parent for parent, _ in edges}, []
     for item in items:
-        component = _parse_component(item, system)
+        component = None if _is_group(item, parent_references) else _parse_component(item, system)
+        if component is not None and component.package.type not in ("", *DISTRIBUTION_TYPES):
+            instances.append((item.get("bom-ref", ""), component))
         if component is not None and component.version and component.package.type:
             components[component] = None
         else:
@@ -153,6 +170,16 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
         if declared_coverage is not None
         else _composition_coverage(document, types),
         without_sources,
+        find_dependents(instances, edges) if edges else {},
+    )
+
+
+def _is_group(item: Mapping[str, Any], parent_references: Set[str]) -> bool:
+    """Returns whether a component only groups other components, as "usr/bin/proxy" groups a program's modules."""
+    return (
+        item.get("type") in _GROUP_TYPES
+        and item.get("bom-ref") in parent_references
+        and not any(map(item.get, ("purl", "cpe", "version")))
     )
 
 
@@ -206,10 +233,15 @@ def _parse_source(item: Mapping[str, Any], purl: Purl, version: str) -> tuple[st
         name, declared_version = _parse_upstream(purl, version)
     elif get_property(_AGENT_SOURCE_PROPERTIES[0]):
         name, declared_version = map(get_property, _AGENT_SOURCE_PROPERTIES)
-    elif get_property(_TRIVY + "Name"):
-        name = get_property(_TRIVY + "Name")
-        parts = (get_property(_TRIVY + "Version"), get_property(_TRIVY + "Release"))
-        declared_version = with_epoch("-".join(filter(None, parts)), get_property(_TRIVY + "Epoch"))
+    elif get_property(spdx.TRIVY_SOURCE + "Name"):
+        name = get_property(spdx.TRIVY_SOURCE + "Name")
+        parts = (
+            get_property(spdx.TRIVY_SOURCE + "Version"),
+            get_property(spdx.TRIVY_SOURCE + "Release"),
+        )
+        declared_version = with_epoch(
+            "-".join(filter(None, parts)), get_property(spdx.TRIVY_SOURCE + "Epoch")
+        )
     return name.lower(), (declared_version or version) if name else ""
 
 
@@ -270,10 +302,14 @@ def _properties(item: Mapping[str, Any]) -> dict[str, list[str]]:
 
 def read_sbom(data: bytes) -> Sbom:
     """Validates and parses an SBOM, which takes about 0.1 ms per component. Raises `BadDocument`."""
+    reject_unsupported_format(data)
     document = read_json(data, max_bytes=MAX_SBOM_BYTES, max_values=MAX_VALUES)
     if isinstance(document, dict) and "spdxVersion" in document:
-        items = spdx.parse_components(document)
-        return read_contents({"specVersion": spdx.SPEC_VERSION}, _collect_components(items))
+        items = _collect_components(spdx.parse_components(document))
+        dependencies = spdx.parse_dependencies(document)
+        return read_contents(
+            {"specVersion": spdx.SPEC_VERSION, "dependencies": dependencies}, items
+        )
     if not isinstance(document, dict) or document.get("bomFormat") != "CycloneDX":
         raise BadDocument(
             "SBOM_FORMAT_UNKNOWN",

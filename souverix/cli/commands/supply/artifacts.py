@@ -48,7 +48,9 @@ from souverix.tpm.efi_programs import authenticode_digest
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import to_der
 from souverix.trust.documents import sha256_digest
+from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES
+from souverix.trust.evidence.sbom_formats import HEADER_BYTES, reject_unsupported_format
 from souverix.v1 import artifact_pb2, attestation_pb2, observation_pb2, supply_chain_pb2
 
 #: The size limit for files that are read into memory. Payloads are streamed and can be larger.
@@ -137,6 +139,18 @@ add_wait(ARTIFACTS, "verdict.state=VERIFIED")
 def read_file(path: str) -> bytes:
     """Reads a whole file. Raises FilesUnusable."""
     return read_bounded(Path(path), MAX_FILE_BYTES)
+
+
+def read_sbom_file(path: str) -> bytes:
+    """Reads an SBOM, reporting an unsupported format before an excessive size. Raises BadInput or FilesUnusable."""
+    try:
+        with contextlib.suppress(OSError):  # `read_file` reports the error.
+            if Path(path).is_file():  # A pipe can be read only once.
+                with Path(path).open("rb") as file:
+                    reject_unsupported_format(file.read(HEADER_BYTES))
+    except BadDocument as error:
+        raise BadInput(f"invalid SBOM {path}: {error}") from error
+    return read_file(path)
 
 
 def extract_signature(data: bytes) -> bytes:
@@ -304,7 +318,7 @@ def create_artifact(
     if measurements.ByteSize():
         spec.measurements.CopyFrom(measurements)
     if sbom_file:
-        spec.sbom.CopyFrom(upload_sbom(session, read_file(sbom_file), domain))
+        spec.sbom.CopyFrom(upload_sbom(session, read_sbom_file(sbom_file), domain))
     contents = (
         [(payload, spec)] if payload else [_add_platform(spec, text) for text in platform_files]
     )

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,9 +11,13 @@ from cyclonedx.output.json import JsonV1Dot5, JsonV1Dot6
 from packageurl import PackageURL
 
 from controller.features.supply.sboms import sbom
+from controller.features.supply.sboms.dependencies import find_dependents
 from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import SbomComponent, read_sbom
+from souverix.cli.commands.supply.artifacts import MAX_FILE_BYTES, read_sbom_file
+from souverix.client.errors import BadInput
 from souverix.trust.evidence.documents import BadDocument
+from tests.advisories import case
 
 
 def component(name: str, version: str = "1.0", **more: Any) -> dict[str, Any]:
@@ -198,3 +203,80 @@ def test_spdx_packages_are_read_by_their_package_urls() -> None:
 def test_malformed_spdx_is_rejected_with_the_error_location(package: Any, place: str) -> None:
     with pytest.raises(BadDocument, match=place):
         read_sbom(spdx(package))
+
+
+def test_trivy_spdx_and_cyclonedx_have_the_same_contents() -> None:
+    """In SPDX, trivy 0.67.2 and 0.70.0 name the source package only in `sourceInfo`."""
+    from_spdx, from_cyclonedx = read_sbom(case("trivy-spdx")), read_sbom(case("trivy-cyclonedx"))
+    for field in ("components", "incomplete", "covers", "without_sources", "dependents"):
+        assert getattr(from_spdx, field) == getattr(from_cyclonedx, field), field
+    sources = {
+        entry.package.name: (entry.source, entry.source_version) for entry in from_spdx.components
+    }
+    assert sources["bsdutils"] == ("util-linux", "2.38.1-5+deb12u3")
+    assert sources["zlib1g"] == ("zlib", "1:1.2.13.dfsg-1")
+    assert [entry.package.name for entry in from_spdx.incomplete] == ["terraform"]
+
+
+@pytest.mark.parametrize(
+    ("header", "name"),
+    [
+        (
+            b'{"@context":"https://spdx.org/rdf/3.0.1/spdx-context.jsonld","@graph":[',
+            "SPDX 3 .*Yocto",
+        ),
+        (b"\x28\xb5\x2f\xfd", "Yocto's SPDX 2.2"),
+        (b"index.json".ljust(257, b"\0") + b"ustar\0", "tar archive"),
+        (b"\x1f\x8b", "gzip"),
+        (b"SPDXVersion: SPDX-2.3\n", "tag-value"),
+    ],
+    ids=["spdx3", "zstd", "tar", "gzip", "tag-value"],
+)
+def test_unsupported_format_is_named_regardless_of_size(
+    header: bytes, name: str, tmp_path: Path
+) -> None:
+    """The first header is from Yocto's core-image-minimal in github.com/savoirfairelinux/vulnscout at e6e85e3."""
+    with pytest.raises(BadDocument, match=name):
+        read_sbom(header + b"[" * 40)
+    with (path := tmp_path / "sbom").open("wb") as file:
+        file.write(header)
+        file.truncate(MAX_FILE_BYTES + 1)
+    with pytest.raises(BadInput, match=name):
+        read_sbom_file(str(path))
+
+
+@pytest.mark.parametrize(
+    ("references", "edges", "expected"),
+    [
+        pytest.param("a b l", "a>l b>l", {"l": {"a", "b"}}, id="shared"),
+        pytest.param("a b l1 l2", "a>l1 b>l2", {"l": {"a", "b"}}, id="one copy per program"),
+        pytest.param("a l1 l2", "a>l1", {}, id="copy without a user"),
+        pytest.param("a l", "a>l x>l", {}, id="unidentified user"),
+        pytest.param("a l l", "a>l", {}, id="ambiguous reference"),
+        pytest.param("a b c l", "a>l b>l b>c c>b", {"l": {"a", "b"}}, id="cycle without a user"),
+    ],
+)
+def test_dependents_are_recorded_only_if_all_are_known(
+    references: str, edges: str, expected: dict[str, set[str]]
+) -> None:
+    instances = [(reference, reference[0]) for reference in references.split()]
+    assert find_dependents(instances, [(edge[0], edge[2:]) for edge in edges.split()]) == expected
+
+
+@pytest.mark.parametrize(("kind", "count"), [("CONTAINS", 1), ("DEPENDS_ON", 0)])
+def test_spdx_root_does_not_use_a_library_merely_by_containing_it(kind: str, count: int) -> None:
+    """The root of a syft 1.44.0 document contains every package."""
+    packages = [
+        {"name": name, "SPDXID": name, "externalRefs": purls(f"pkg:npm/{name}@1")}
+        for name in ("app", "lib")
+    ]
+    relationships = [
+        {"spdxElementId": first, "relationshipType": type_, "relatedSpdxElement": second}
+        for first, type_, second in (
+            ("document", "DESCRIBES", "root"),
+            ("root", kind, "lib"),
+            ("lib", "DEPENDENCY_OF", "app"),
+        )
+    ]
+    content = json.loads(spdx(*packages)) | {"relationships": relationships}
+    assert len(read_sbom(json.dumps(content).encode()).dependents) == count
