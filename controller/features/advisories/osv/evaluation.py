@@ -186,19 +186,21 @@ def _find_uncertainty(
     if entry.has_custom_ranges and interval.is_unbounded:
         return UnknownReason.CUSTOM_RANGE
     if entry.stream.is_uncertain or (
-        interval.fixed and _module_series(interval.fixed) != _module_series(version)
+        interval.fixed and _module_series(interval.fixed, entry) != _module_series(version, entry)
     ):
         return UnknownReason.OTHER_STREAM
     return None
 
 
-def _module_series(version: str) -> str:
-    """Returns "major.minor" for an RPM module build, or an empty string for other versions.
+def _module_series(version: str, entry: AffectedEntry) -> str:
+    """Returns the module stream of an RPM module build, or an empty string for other versions.
 
-    This approximates the module stream, which advisories do not specify.
+    Unless the version starts with the stream that the advisory names, "major.minor" approximates the stream.
     """
     series = _SERIES_PATTERN.match(version) if ".module" in version else None
-    return series[1] if series else ""
+    if series is None:
+        return ""
+    return entry.module_stream if series[1].startswith(f"{entry.module_stream}.") else series[1]
 
 
 def _lowest_fix(

@@ -34,6 +34,7 @@ MAX_SUMMARY_CHARACTERS: Final = 200
 MAX_EVENTS: Final = 2000
 
 _ID_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+-]{0,127}")
+_MODULE_STREAM_PATTERN: Final = re.compile(r"\w:(\d+(?:\.\d+)?) ")
 _RANGE_EVENT_TYPES: Final = frozenset({"introduced", "fixed", "last_affected", "limit"})
 _TYPE_NAMES: Final[dict[type, str]] = {dict: "an object", list: "a list", str: "a string"}
 
@@ -63,6 +64,8 @@ class AffectedEntry(NamedTuple):
     severity: SeverityRating
     #: Whether the actual bounds use a non-standard version numbering (Go's `custom_ranges`).
     has_custom_ranges: bool
+    #: The RPM module stream, such as "20" for nodejs:20. Empty if the advisory does not name one.
+    module_stream: str = ""
 
 
 class Advisory(NamedTuple):
@@ -104,6 +107,11 @@ def read_advisory(content: bytes) -> Advisory:
     if schema.partition(".")[0] not in ("", "1"):
         raise InvalidAdvisory(f"schema_version: {schema[:40]!r} is not supported; expected 1.x")
     entries = _parse_entries(record)
+    if id_.startswith(("ALSA-", "ALBA-", "ALEA-")):
+        is_security_fix = id_.startswith("ALSA-") or b"CVE-" in content
+        entries = _apply_almalinux_summary(
+            entries, _parse_summary(record), is_security_fix=is_security_fix
+        )
     upstream_ids = _parse_ids(record, "upstream")
     if not upstream_ids and any(key.ecosystem == "AlmaLinux" for key in entries):
         # AlmaLinux lists fixed CVEs under `related_id`. Other databases use that field for distinct vulnerabilities.
@@ -162,6 +170,26 @@ def _parse_entries(record: dict[str, Any]) -> dict[PackageKey, tuple[AffectedEnt
                 f"events: package {key.name} has more than {MAX_EVENTS} range events"
             )
     return {key: tuple(package_entries) for key, package_entries in entries.items()}
+
+
+def _apply_almalinux_summary(
+    entries: Mapping[PackageKey, tuple[AffectedEntry, ...]], summary: str, *, is_security_fix: bool
+) -> dict[PackageKey, tuple[AffectedEntry, ...]]:
+    """Adds the severity and module stream from a summary such as "Important: nodejs:20 security update".
+
+    AlmaLinux's feed also contains bug fix and enhancement notices. Those without a rating or a CVE affect no version.
+    """
+    severity = rate_severity((), summary.partition(":")[0], "")
+    if not (severity.level or is_security_fix):
+        return dict.fromkeys(entries, ())
+    stream = match[1] if (match := _MODULE_STREAM_PATTERN.search(summary)) else ""
+    return {
+        key: tuple(
+            entry._replace(severity=max(severity, entry.severity), module_stream=stream)
+            for entry in package_entries
+        )
+        for key, package_entries in entries.items()
+    }
 
 
 def _parse_entry(
