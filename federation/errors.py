@@ -85,7 +85,7 @@ class NotVerified(WrongState):
 
 
 class SeverityLimitExceeded(WrongState):
-    """A release has a vulnerability above the domain's severity limit. Use another release or add an exemption."""
+    """A release has, or may have, a vulnerability above the domain's severity limit."""
 
     reason = "SEVERITY_LIMIT_EXCEEDED"
 

@@ -26,6 +26,8 @@ class ReviewedRelease(NamedTuple):
     #: The artifact's resource name. The artifact might not be committed yet.
     artifact: str
     encoded_spec: bytes
+    #: If true, only confirmed findings count, regardless of the supply policy.
+    allow_incomplete_scan: bool = False
 
     @classmethod
     def from_spec(
@@ -55,7 +57,7 @@ class ReleaseReview(Protocol):
     """Checks releases against this controller's advisory feeds."""
 
     async def rejection_reason(self, release: ReviewedRelease) -> str:
-        """Returns a message if a release is known to exceed its domain's severity limit, otherwise an empty string."""
+        """Returns why its domain's severity limit rejects a release, or an empty string if the release passes."""
 
     async def compare(self, change: ReleaseChange) -> plan_pb2.VulnerabilityChange:
         """Returns the vulnerabilities that an update fixes and introduces. The node count is left unset."""

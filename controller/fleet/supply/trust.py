@@ -25,7 +25,7 @@ from souverix.trust.certificates import parse_pem
 from souverix.trust.documents import sha256_digest
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.evidence.keys import PublicKey
-from souverix.v1 import artifact_pb2
+from souverix.v1 import artifact_pb2, supply_chain_pb2
 
 #: Size of the merged policy cache, which is keyed by the policy events. Every write of a desired version reads it.
 MERGE_CACHE_SIZE: Final = 1024
@@ -97,8 +97,15 @@ def _merge_policies(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
     """Merges encoded supply policy events, ordered from the root down."""
     merged_policy = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_OFF)
     requirements = set(BASE_REQUIREMENTS)
-    for event in events:
-        spec = event_pb2.Event.FromString(event).supply_policy
+    specs = [event_pb2.Event.FromString(event).supply_policy for event in events]
+    if limiting_specs := list(filter(has_severity_limit, specs)):
+        merged_policy.allow_unknown_severity = all(
+            spec.allow_unknown_severity for spec in limiting_specs
+        )
+        merged_policy.allow_incomplete_scan = all(
+            spec.allow_incomplete_scan for spec in limiting_specs
+        )
+    for spec in specs:
         merged_policy.enforcement = max(merged_policy.enforcement, spec.enforcement)
         requirements.update(spec.requirements)
         merged_policy.min_slsa_build_level = max(
@@ -115,6 +122,14 @@ def _merge_policies(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
     return merged_policy
 
 
+def has_severity_limit(policy: artifact_pb2.SupplyPolicySpec) -> bool:
+    """Returns whether a policy has a severity limit that a vulnerability can exceed."""
+    return policy.severity_limit not in (
+        supply_chain_pb2.VULNERABILITY_SEVERITY_UNSPECIFIED,
+        supply_chain_pb2.VULNERABILITY_SEVERITY_CRITICAL,
+    )
+
+
 def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
     """Returns an effective policy's digest, excluding the enforcement mode and severity limit, which do not affect
     verdicts.
@@ -123,6 +138,7 @@ def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
     hashed_fields.CopyFrom(policy)
     hashed_fields.enforcement = artifact_pb2.ENFORCEMENT_MODE_UNSPECIFIED
     hashed_fields.ClearField("severity_limit")
+    hashed_fields.allow_unknown_severity = hashed_fields.allow_incomplete_scan = False
     return sha256_digest(hashed_fields.SerializeToString(deterministic=True))
 
 

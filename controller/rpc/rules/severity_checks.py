@@ -17,7 +17,7 @@ from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.supply.platforms import release_contents, select_sbom
-from controller.fleet.supply.trust import effective_policy
+from controller.fleet.supply.trust import effective_policy, has_severity_limit
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.revision_checks import history_before
 from federation.errors import SeverityLimitExceeded
@@ -47,7 +47,9 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
         _check_releases(change, [ReviewedRelease.from_spec(domain, name, change.new)])
     elif _sbom_references(change.old) - _sbom_references(change.new):
         suffix = "; the artifact's SBOM therefore cannot be removed or replaced"
-        _check_releases(change, [ReviewedRelease.from_spec(domain, name, change.old)], suffix)
+        # Replacing an SBOM that cannot be matched hides no findings.
+        release = ReviewedRelease.from_spec(domain, name, change.old)
+        _check_releases(change, [release._replace(allow_incomplete_scan=True)], suffix)
 
 
 def check_versions(change: RecordChange[Any]) -> None:
@@ -120,7 +122,7 @@ def _has_severity_limit(change: RecordChange) -> bool:
     domain = change.key.domain
     return change.memoize(
         (_has_severity_limit, domain),
-        lambda: bool(effective_policy(change.after, domain).severity_limit),
+        lambda: has_severity_limit(effective_policy(change.after, domain)),
     )
 
 

@@ -19,8 +19,10 @@ from controller.features.advisories.matching.messages import SEVERITIES
 from controller.features.advisories.matching.scan import VulnerabilityScan
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import MatchStatus
+from controller.features.advisories.osv.severity import SeverityLevel
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.fleet.desired.release_review import ReleaseChange, ReviewedRelease
+from controller.fleet.supply.trust import has_severity_limit
 from controller.sync.content.stored_sboms import DeclaredSbom
 from federation.events.aspects import SUPPLY_POLICY
 from federation.state.state import FederationState
@@ -30,7 +32,7 @@ from souverix.v1 import artifact_pb2, plan_pb2
 MAX_LISTED_VULNERABILITIES: Final = 10
 MAX_REASONS: Final = 8
 
-#: How long a write waits for an SBOM and its feeds, in seconds. A slow link must not block a zone's writes.
+#: How long a write waits for an SBOM and its feeds, in seconds. After that, the scan is incomplete.
 FETCH_TIMEOUT_S = 5.0
 
 #: How long to skip fetching after a timeout, in seconds. A single request can review many releases.
@@ -51,11 +53,12 @@ class ReleaseFindings:
             for vulnerability in vulnerabilities
             if vulnerability.status is MatchStatus.AFFECTED
         }
-        self.undecided = [
-            vulnerability.id
+        self.undecided = {
+            vulnerability.id: vulnerability
             for vulnerability in vulnerabilities
             if vulnerability.status is MatchStatus.UNKNOWN
-        ]
+        }
+        self.unidentified_names = scan.list_unidentified_names()
         self.gaps = [gap.reason for gap in scan.gaps()]
         self.has_pending_sbom = bool(scan.locations_with_pending_sbom())
         #: Whether a suppression may apply. If not, the findings are the same in all domains.
@@ -103,28 +106,60 @@ FindingsLoader = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]
 async def find_severity_violation(
     state: FederationState, release: ReviewedRelease, load_findings: FindingsLoader
 ) -> str:
-    """Describes the first severity limit that a release exceeds, or returns an empty string.
+    """Describes the first severity limit that rejects a release, or returns an empty string.
 
     The limits of the release's domain and all ancestors apply. Each limit is evaluated with the suppressions of the
     domain that set it, so a zone cannot use its own suppressions to bypass an ancestor's limit.
     """
     for domain in state.authority.get_path(release.domain) or (release.domain,):
         policy = SUPPLY_POLICY.read(state, domain, f"domains/{domain}")
-        if policy is None or not (limit := _LEVELS.get(policy.severity_limit)):
+        if policy is None or not has_severity_limit(policy):
             continue
-        vulnerabilities = (await load_findings(release._replace(domain=domain))).affected.values()
-        levels = (
-            (vulnerability.id, vulnerability.severity.level) for vulnerability in vulnerabilities
-        )
-        if violations := [
-            f"{id_} ({level.name.lower()})" for id_, level in levels if level > limit
-        ]:
-            spec = release.spec
-            return (
-                f"{spec.component} {spec.version} is affected by {format_list(violations)}, but the severity "
-                f"limit of domain {domain} is {limit.name.lower()}"
-            )
+        scoped_release = release._replace(domain=domain)
+        if violation := _check_limit(policy, scoped_release, await load_findings(scoped_release)):
+            return violation
     return ""
+
+
+def _check_limit(
+    policy: artifact_pb2.SupplyPolicySpec, release: ReviewedRelease, findings: ReleaseFindings
+) -> str:
+    """Returns why the policy of `release.domain` rejects a release, or an empty string if the release passes."""
+    limit = _LEVELS.get(policy.severity_limit, SeverityLevel.UNKNOWN)
+    too_severe = {level for level in SeverityLevel if level > limit}
+    unrated = set() if policy.allow_unknown_severity else {SeverityLevel.UNKNOWN}
+    name = f"{release.spec.component} {release.spec.version}"
+    rule = f"the severity limit of domain {release.domain} is {limit.name.lower()}"
+    command = f"souverixctl set supply-policy {release.domain}"
+    if ids := _format_with_levels(findings.affected.values(), too_severe):
+        return f"{name} is affected by {ids}, but {rule}"
+    if ids := _format_with_levels(findings.affected.values(), unrated):
+        return (
+            f"{name} is affected by {ids}, but {rule}; to accept vulnerabilities without a severity, "
+            f"run `{command} --allow-unknown-severity`"
+        )
+    reasons = findings.gaps[:MAX_REASONS]
+    if findings.unidentified_names:
+        reasons.append(f"unmatched components: {format_list(findings.unidentified_names)}")
+    if ids := _format_with_levels(findings.undecided.values(), too_severe | unrated):
+        reasons.append(f"it may be affected by {ids}")
+    if not reasons or policy.allow_incomplete_scan or release.allow_incomplete_scan:
+        return ""
+    return (
+        f"{rule}, but {name} cannot be checked completely: {'; '.join(reasons)}; "
+        f"to accept such releases, run `{command} --allow-incomplete-scan`"
+    )
+
+
+def _format_with_levels(
+    vulnerabilities: Iterable[MatchedVulnerability], levels: set[SeverityLevel]
+) -> str:
+    """Lists the vulnerabilities that have one of `levels`, as in "CVE-2021-44228 (critical)"."""
+    return format_list(
+        f"{vulnerability.id} ({level.name.lower()})"
+        for vulnerability in vulnerabilities
+        if (level := vulnerability.severity.level) in levels
+    )
 
 
 class ReleaseReviewer:

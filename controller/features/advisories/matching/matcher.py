@@ -327,7 +327,9 @@ def _package_origin(component: SbomComponent, key: PackageKey | None) -> Package
     package = component.package
     if package.type in DISTRIBUTION_TYPES:
         return PackageOrigin(f"pkg:{package.type}/{package.namespace}".rstrip("/"), "", None)
-    return PackageOrigin("", "", UnknownReason.NO_ECOSYSTEM)
+    return PackageOrigin(
+        "", "", UnknownReason.NO_ECOSYSTEM if package.type else UnknownReason.NO_PURL
+    )
 
 
 def _batches(texts: Sequence[str]) -> Iterator[Sequence[str]]:

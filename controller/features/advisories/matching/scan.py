@@ -207,6 +207,11 @@ class VulnerabilityScan:
         ]
         return sorted(gaps, key=lambda gap: (-gap.nodes, gap.reason))
 
+    def list_unidentified_names(self) -> list[str]:
+        """Returns the sorted names of the components that cannot be looked up in any feed."""
+        names = {id_: name for name, ids in self.matches.unidentified.items() for id_ in ids}
+        return sorted({names[id_] for id_ in self._present_components(set(names))})
+
     def count_unknown_nodes(self) -> int:
         """Returns the number of nodes with at least one coverage gap."""
         return self._count_nodes(self._gaps.values())

@@ -47,6 +47,7 @@ class UnknownReason(enum.StrEnum):
     """Why a match status is unknown. The values are shown to users."""
 
     NO_ECOSYSTEM = "advisory matching is not supported for this package type"
+    NO_PURL = "a component has no package URL, and CPEs are not matched"
     NO_SOURCE = "the SBOM does not specify the source package"
     NO_NAMESPACE = "the SBOM does not specify the package's group or vendor"
     NO_RELEASE = "the SBOM does not specify the distribution release"

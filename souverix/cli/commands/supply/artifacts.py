@@ -540,6 +540,17 @@ POLICIES = Resource(
                 ("unimportant", "low", "medium", "high", "critical"), case_sensitive=False
             ),
         ),
+        option(
+            "--allow-unknown-severity",
+            "Let vulnerabilities without a severity pass this domain's severity limit.",
+            default=None,
+        ),
+        option(
+            "--allow-incomplete-scan",
+            "Let releases pass this domain's severity limit even if they cannot be checked completely, "
+            "for example because an SBOM, a feed or a package URL is missing.",
+            default=None,
+        ),
     ),
 )
 POLICIES.add_describe(

@@ -77,8 +77,8 @@ async def exempt(root: Controller, number: int, domain: str = "global") -> Any:
     )
 
 
-async def limit(root: Controller, word: str, domain: str = "global") -> None:
-    spec = {"severity_limit": f"VULNERABILITY_SEVERITY_{word}"}
+async def limit(root: Controller, word: str, domain: str = "global", **fields: bool) -> None:
+    spec = {"severity_limit": f"VULNERABILITY_SEVERITY_{word}", **fields}
     policy = {"name": f"domains/{domain}/supply-policy", "spec": spec}
     await root.stub.UpdateSupplyPolicy(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
 

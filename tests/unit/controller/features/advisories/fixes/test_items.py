@@ -208,7 +208,7 @@ async def test_lowest_newer_verified_and_unaffected_release_is_suggested(root: C
     await items(root, 1, "web 5 would fix the vulnerability, but is not verified souverixctl get")
     await release(root, "6")
     await items(root, 1, "web 6 fixes it, but is affected by CVE-2026-1002 souverixctl create")
-    await limit(root, "LOW")
+    await limit(root, "LOW", allow_incomplete_scan=True)
     await items(root, 1, "the severity limit of domain global is low souverixctl get")
     await release(root, "10", "9")
     await items(root, 1, "--version web=9 ")

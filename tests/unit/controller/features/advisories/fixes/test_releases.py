@@ -129,7 +129,7 @@ async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: 
     await release(root, "1")
     await runs(root, "n1", "0")
     await policy("earlier")
-    await limit(root, "MEDIUM")
+    await limit(root, "MEDIUM", allow_unknown_severity=True)
     await publish(
         root,
         flaw(1001, "introduced=0 fixed=3"),

@@ -1,0 +1,149 @@
+"""Tests the severity limit with real SBOM and feed formats, and its treatment of unknown results."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from controller.fleet.supply.trust import effective_policy, load_supply_trust
+from souverix.v1 import artifact_pb2
+from tests.advisories import affected, case, record
+from tests.unit.cli.scripted import ctl
+from tests.unit.controller.features.advisories.fixes.flawed import (
+    exempt,
+    flaw,
+    limit,
+    publish,
+    release,
+    sbom_of,
+)
+from tests.unit.controller.features.supply.sboms.running import complete, declare, upload
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
+
+#: Buildroot 2026.08-rc1 (utils/generate-cyclonedx) identifies components only by CPE.
+BUSYBOX = {
+    "bom-ref": "busybox",
+    "type": "library",
+    "name": "busybox",
+    "version": "1.38.0",
+    "cpe": "cpe:2.3:a:busybox:busybox:1.38.0:-:*:*:*:*:*:*",
+    "properties": [{"name": "BR_TYPE", "value": "target"}],
+}
+BUILDROOT = json.dumps(
+    {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": [BUSYBOX]}
+).encode()
+
+
+async def expect_rejection(root: Controller, sbom: bytes | None, domain: str = "global") -> str:
+    """Tries to publish a release, and returns the message with which the severity limit rejects it."""
+    reference = await upload(root, sbom, domain) if sbom else None
+    _, info, message = await refusal(declare(root, domain, "9", sbom=reference))
+    assert info.reason == "SEVERITY_LIMIT_EXCEEDED"
+    return message
+
+
+@pytest.mark.parametrize("sbom", ["trivy-cyclonedx", "trivy-spdx"])
+async def test_source_package_advisory_rejects_both_trivy_formats(
+    root: Controller, sbom: str
+) -> None:
+    entry = affected("Debian:12", "zlib", "introduced=0")
+    await publish(root, record("CVE-2026-1001", entry, database_specific={"severity": "CRITICAL"}))
+    await limit(root, "HIGH")
+    assert "is affected by CVE-2026-1001 (critical)" in await expect_rejection(root, case(sbom))
+
+
+async def test_almalinux_severity_is_read_from_the_summary(root: Controller) -> None:
+    """ALSA-2023:6266 is abridged from github.com/AlmaLinux/osv-database at 42c381a. The other notice is invented."""
+    entry = affected("AlmaLinux:9", "squid", "introduced=0 fixed=7:5.5-5.el9_2.1")
+    await publish(
+        root,
+        record(
+            "ALSA-2023:6266",
+            entry,
+            summary="Critical: squid security update",
+            related=["CVE-2023-46847"],
+        ),
+        record("ALBA-2099:0001", entry, summary="squid bug fix update"),
+    )
+    await limit(root, "HIGH")
+    sbom = complete("pkg:rpm/alma/squid@5.5-5.el9?epoch=7&distro=alma-9.2")
+    assert "is affected by CVE-2023-46847 (critical)" in await expect_rejection(root, sbom)
+
+
+@pytest.mark.parametrize(
+    ("sbom", "reason"),
+    [
+        pytest.param(BUILDROOT, "CPEs are not matched", id="only CPEs"),
+        pytest.param(
+            complete("pkg:pypi/lib@2", "pkg:generic/blob@1"),
+            "unmatched components: blob",
+            id="partly matched",
+        ),
+        pytest.param(None, "no SBOM", id="no SBOM"),
+        pytest.param(complete("pkg:npm/left@1.0.0"), "no feed for npm", id="no feed"),
+        pytest.param(
+            sbom_of("nightly"), "may be affected by CVE-2026-1001 (critical)", id="undecided"
+        ),
+    ],
+)
+async def test_incomplete_scan_is_rejected_unless_allowed(
+    root: Controller, sbom: bytes | None, reason: str
+) -> None:
+    await publish(root, flaw(1001, "introduced=0 fixed=2", "CRITICAL"))
+    await limit(root, "HIGH", allow_unknown_severity=True)
+    assert reason in await expect_rejection(root, sbom)
+
+    await limit(root, "HIGH", allow_incomplete_scan=True)
+    await release(root, "2", sbom=await upload(root, sbom) if sbom else None)
+    assert "is affected by" in await expect_rejection(root, sbom_of("1"))
+
+
+async def test_undecided_finding_within_the_limit_passes(root: Controller) -> None:
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await limit(root, "HIGH")
+    await release(root, "nightly")
+
+
+async def test_unknown_severity_is_rejected_unless_allowed_or_exempted(root: Controller) -> None:
+    await publish(root, flaw(1001, "introduced=0", ""))
+    await limit(root, "HIGH", allow_incomplete_scan=True)
+    message = await expect_rejection(root, sbom_of("1"))
+    assert "CVE-2026-1001 (unknown)" in message
+
+    _, *command, flag = message.split("`")[1].split()
+    await ctl(*command, flag, "--server", root.address)
+    await release(root, "1")
+    await ctl(*command, "--unset", "allow-unknown-severity", "--server", root.address)
+    assert await expect_rejection(root, sbom_of("1")) == message
+    await exempt(root, 1001)
+    await release(root, "2")
+
+
+async def test_only_the_domain_that_sets_a_limit_can_allow_unknown_results(
+    root: Controller,
+) -> None:
+    await root.declare("zone")
+    digest = load_supply_trust(root.state, "zone").digest
+    await limit(root, "HIGH")
+    await limit(root, "HIGH", "zone", allow_incomplete_scan=True, allow_unknown_severity=True)
+    assert "no advisory feeds" in await expect_rejection(root, sbom_of("1"), "zone")
+    assert not effective_policy(root.state, "zone").allow_incomplete_scan
+
+    await limit(root, "CRITICAL")
+    await declare(root, "zone", "1")
+    assert effective_policy(root.state, "zone").allow_incomplete_scan
+    assert load_supply_trust(root.state, "zone").digest == digest
+
+
+async def test_sbom_that_cannot_be_matched_can_be_replaced(root: Controller) -> None:
+    await release(root, "2", sbom=await upload(root, BUILDROOT))
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await limit(root, "LOW")
+    sbom = await upload(root, sbom_of("2"))
+    request = artifact_pb2.UpdateArtifactRequest(
+        artifact={"name": "domains/global/artifacts/web-2", "spec": {"sbom": sbom}},
+        update_mask={"paths": ["spec.sbom"]},
+    )
+    assert (await root.stub.UpdateArtifact(request)).artifact.spec.sbom == sbom
