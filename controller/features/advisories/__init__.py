@@ -9,7 +9,9 @@ from controller.features.advisories.fixes.items import VulnerabilityItems
 from controller.features.advisories.fixes.releases import ReleaseReviewer
 from controller.features.advisories.matching.api import install as install_matching
 from controller.features.advisories.matching.live import LiveMatches
+from controller.features.advisories.matching.vex_matches import VexMatcher
 from controller.features.advisories.vex.api import install as install_vex
+from controller.features.advisories.vex.live import LiveSuppressions
 from controller.fleet.attention.signals import VulnerabilitySignal
 from controller.rpc.host import Host
 
@@ -17,7 +19,10 @@ from controller.rpc.host import Host
 def install(host: Host) -> None:
     """Installs advisory feeds, suppressions, SBOM matching and fix suggestions. Requires the `supply` feature."""
     feeds = install_feeds(host)
-    install_matching(host, feeds, install_vex(host, feeds))
+    suppressions = LiveSuppressions(host.replica.state)
+    matches = install_matching(host, feeds, suppressions)
+    vex_matcher = VexMatcher(host.replica.state, matches, suppressions)
+    install_vex(host, feeds, suppressions, vex_matcher.fill_matches)
     _install_fixes(host)
 
 

@@ -28,6 +28,7 @@ from controller.features.advisories.matching.uses import (
 )
 from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.advisories.vex.products import Product, release_product
+from controller.features.supply.artifacts import ArtifactMethods
 from controller.features.supply.sboms.exposure import NO_SBOM, NOT_READ
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.supply.installed import InstalledComponent
@@ -138,8 +139,27 @@ class LiveMatches:
             spec: The artifact's spec.
             declared_in: The domain that owns the SBOMs. Defaults to the domain in the artifact's name.
         """
+        contents = await self._index_release(
+            domain, artifact, spec, declared_in or artifact.split("/")[1]
+        )
+        return await self._create_scan(release_uses(contents), RELEASE_WAIT_S)
+
+    async def scan_artifacts(self, domains: Iterable[str]) -> VulnerabilityScan:
+        """Returns one scan of all releases that are published in the given domains. Raises `OSError`."""
+        state, kind, contents = self._replica.state, ArtifactMethods.kind, []
+        for name in kind.list_names(state, domains):
+            domain, subject = kind.parse_name(name)
+            if (artifact := kind.read(state, domain, subject)) is not None:
+                contents += await self._index_release(domain, name, artifact.spec, domain)
+            await asyncio.sleep(0)
+        return await self._create_scan(release_uses(contents), RELEASE_WAIT_S)
+
+    async def _index_release(
+        self, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec, owner: str
+    ) -> list[tuple[int, SbomLocation]]:
+        """Indexes a release's SBOMs, and returns the document number and location of each platform."""
         await self._feeds.loaded.wait()
-        owner, contents = declared_in or artifact.split("/")[1], []
+        contents = []
         for content in release_contents(spec):
             sbom = select_sbom(spec, content)
             document = NOT_READ if sbom.digest else NO_SBOM
@@ -152,7 +172,7 @@ class LiveMatches:
                 domain, product, spec.component, artifact, spec.version, sbom.digest
             )
             contents.append((document, location))
-        return await self._create_scan(release_uses(contents), RELEASE_WAIT_S)
+        return contents
 
     @property
     def _input_revision(self) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -45,7 +45,7 @@ from controller.features.supply.sboms.exposure import (
     Ranks,
 )
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import SbomComponent
+from controller.features.supply.sboms.sbom import Dependents, SbomComponent
 from controller.features.supply.sboms.store import BoolMask, SbomStore
 from souverix.v1 import advisory_feed_pb2, artifact_pb2, vex_pb2, vulnerability_pb2
 
@@ -129,6 +129,8 @@ class VulnerabilityScan:
     uses: SbomUses
     #: False if newer advisories or SBOMs are still being matched.
     is_current: bool = True
+    #: Keyed by SBOM digest.
+    _dependents_cache: dict[str, Dependents] = field(default_factory=dict, init=False)
 
     def vulnerabilities(self) -> list[MatchedVulnerability]:
         """Returns the vulnerabilities present, most severe first, rated only by their findings in this scan."""
@@ -165,13 +167,21 @@ class VulnerabilityScan:
             package, uses = self.matches.components[component_id], self._uses_with([component_id])
             codes = self.uses.location_codes[uses]
             groups, suppressions = defaultdict(list), {}
+            # Many domains run the same release, and a document can have hundreds of statements per vulnerability.
+            cache: dict[object, vex_pb2.Suppression | None] = {}
             for code in np.flatnonzero(np.bincount(codes)).tolist():
-                domain, product, component, artifact, version, _ = self.uses.locations[code]
+                domain, product, component, artifact, version, sbom_digest = self.uses.locations[
+                    code
+                ]
                 suppression = None
                 if may_be_suppressed:
-                    suppression = self.suppressions.find(
-                        domain, vulnerability.ids, package, product
-                    )
+                    sources = self.suppressions.list_sources(domain, vulnerability.ids)
+                    if (inputs := (sources, product, sbom_digest)) not in cache:
+                        dependents = self._load_dependents(sbom_digest)
+                        cache[inputs] = self.suppressions.find(
+                            domain, vulnerability.ids, package, product, dependents
+                        )
+                    suppression = cache[inputs]
                 key = (component, artifact, version, suppression.source if suppression else "")
                 groups[key].append(code)
                 suppressions[key] = suppression
@@ -181,6 +191,22 @@ class VulnerabilityScan:
                     VulnerabilityFinding(*key[:3], package, verdict, suppressions[key], group_uses)
                 )
         return findings
+
+    def matches_any_statement(self, statements: Suppressions, domain: str) -> bool:
+        """Returns whether any VEX statement in effect in `domain` applies to a finding in this scan."""
+        for vulnerability in self.matches.vulnerabilities.values():
+            if not statements.mentions(ids := vulnerability.ids):
+                continue
+            for component_id in vulnerability.verdicts:
+                package = self.matches.components[component_id]
+                codes = np.unique(self.uses.location_codes[self._uses_with([component_id])])
+                locations = (self.uses.locations[code] for code in codes.tolist())
+                for product, digest in {(entry.product, entry.sbom_digest) for entry in locations}:
+                    if statements.find_statement(
+                        domain, ids, package, product, self._load_dependents(digest)
+                    ):
+                        return True
+        return False
 
     def count_nodes(self, findings: Iterable[VulnerabilityFinding]) -> int:
         """Returns the number of nodes that have any of the findings."""
@@ -332,6 +358,19 @@ class VulnerabilityScan:
         )  # Both -1 and `count` index the appended False.
         for gap, document_mask in gaps:
             yield gap, np.append(document_mask, False)[clipped_documents]
+
+    def _load_dependents(self, sbom_digest: str) -> Dependents:
+        """Returns the dependency graph of a matched release SBOM. Hosts have an empty digest and no graph."""
+        if self.stores is None or not sbom_digest:
+            return {}
+        if sbom_digest not in self._dependents_cache:
+            sboms, components = self.stores.sboms, self.matches.components
+            dependents: dict[SbomComponent, set[SbomComponent]] = {}
+            for document in sboms.lookup([sbom_digest]).values():
+                for library, dependent in sboms.read_dependencies(document.number):
+                    dependents.setdefault(components[library], set()).add(components[dependent])
+            self._dependents_cache[sbom_digest] = dependents
+        return self._dependents_cache[sbom_digest]
 
     def _distinct_locations(self, uses: BoolMask) -> set[tuple[str, str]]:
         locations, codes = self.uses.locations, np.unique(self.uses.location_codes[uses]).tolist()

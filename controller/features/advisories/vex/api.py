@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sqlite3
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -15,7 +16,7 @@ from controller.features.advisories.vex.live import DOCUMENT, EXEMPTION, LiveSup
 from controller.features.supply.sboms.purls import find_missing_namespace, read_purl
 from controller.fleet.drift_waivers import MAX_WAIVER_DAYS
 from controller.fleet.state_view import StateView
-from controller.fleet.twin.fields import MAX_VALUE_BYTES, MAX_WORD_BYTES, check_text
+from controller.fleet.twin.fields import MAX_WORD_BYTES, check_text
 from controller.replica.replica import Replica
 from controller.rpc.host import Host
 from controller.rpc.resources import ResourceMethods
@@ -24,19 +25,26 @@ from federation.errors import InvalidField
 from souverix.trust.evidence.documents import BadDocument
 from souverix.v1 import vex_pb2
 
-#: Maximum number of VEX documents per domain (16 MiB of log space). Concurrent writes may slightly exceed it.
+#: Maximum size of a compressed document with its signature. It must fit into one event.
+MAX_SPEC_BYTES: Final = 192 * 1024
+
+#: Maximum number of VEX documents per domain (48 MiB of log space). Concurrent writes may slightly exceed it.
 MAX_DOCUMENTS: Final = 256
 
 _DAY_MS: Final = 86_400_000
 _VULNERABILITY_ID: Final = re.compile(r"\w{1,32}-[\w.:-]{1,95}", re.ASCII)
 
 
-def install(host: Host, feeds: LiveFeeds) -> LiveSuppressions:
-    """Registers the VEX document and exemption RPCs, and returns the resulting suppressions."""
-    replica = host.replica
-    suppressions = LiveSuppressions(replica.state)
-    host.serve(vex_pb2, VexDocumentMethods(replica, suppressions), ExemptionMethods(replica, feeds))
-    return suppressions
+#: Sets `matches_findings` in verified documents.
+MatchFiller = Callable[[Sequence[vex_pb2.VexDocument]], Awaitable[None]]
+
+
+def install(
+    host: Host, feeds: LiveFeeds, suppressions: LiveSuppressions, fill_matches: MatchFiller
+) -> None:
+    """Registers the VEX document and exemption RPCs."""
+    documents = VexDocumentMethods(host.replica, suppressions, fill_matches)
+    host.serve(vex_pb2, documents, ExemptionMethods(host.replica, feeds))
 
 
 class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
@@ -44,16 +52,19 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
 
     kind = DOCUMENT
 
-    def __init__(self, replica: Replica, suppressions: LiveSuppressions) -> None:
+    def __init__(
+        self, replica: Replica, suppressions: LiveSuppressions, fill_matches: MatchFiller
+    ) -> None:
         super().__init__(replica)
         self._suppressions = suppressions
+        self._fill_matches = fill_matches
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Creates a document. Raises `InvalidField` if it is too large, unsigned or malformed, or exceeds the quota."""
-        if (size_bytes := request.spec.ByteSize()) > MAX_VALUE_BYTES:
+        if (size_bytes := request.spec.ByteSize()) > MAX_SPEC_BYTES:
             raise InvalidField(
                 "spec",
-                f"is {size_bytes} bytes, but the limit is {MAX_VALUE_BYTES} after gzip compression; "
+                f"is {size_bytes} bytes, but the limit is {MAX_SPEC_BYTES} after gzip compression; "
                 "split the document and sign each part",
             )
         existing_subjects = set(self._state.iter_subjects(request.domain, DOCUMENT.collection))
@@ -77,23 +88,28 @@ class VexDocumentMethods(ResourceMethods[vex_pb2.VexDocument]):
             ) from error
         reply = await super().create(request, caller)
         if reply.HasField("document"):
-            await self._suppressions.fill_status(reply.document)
+            await self._fill_status([reply.document])
         return reply
 
     async def get(self, request: Any, caller: Caller) -> Any:
         """Returns a document with its verification status."""
         reply = await super().get(request, caller)
-        await self._suppressions.fill_status(reply.document)
+        await self._fill_status([reply.document])
         return reply
 
     async def list(self, request: Any, caller: Caller) -> Any:
         """Returns a page of documents with their verification status, omitting their content."""
         reply = await super().list(request, caller)
-        await self._suppressions.current()  # Caches the verdicts for later requests.
+        await self._fill_status(reply.documents)
         for document in reply.documents:
-            await self._suppressions.fill_status(document)
             document.ClearField("spec")
         return reply
+
+    async def _fill_status(self, documents: Sequence[vex_pb2.VexDocument]) -> None:
+        await self._suppressions.current()  # Caches the verdicts.
+        for document in documents:
+            await self._suppressions.fill_status(document)
+        await self._fill_matches(documents)
 
 
 class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):

@@ -30,11 +30,11 @@ from souverix.trust.evidence.envelopes import (
 )
 from souverix.v1 import artifact_pb2, vex_pb2
 
-#: Maximum decompressed size: 32 times the size limit of a value in the event log.
-MAX_CONTENT_BYTES: Final = 2 * 1024 * 1024
+#: Maximum decompressed size. Rancher's document for k3s has 2.5 MB.
+MAX_CONTENT_BYTES: Final = 8 * 1024 * 1024
 
 #: Maximum number of statements and JSON values per document. Every replica keeps the statements in memory.
-MAX_STATEMENTS: Final = 10_000
+MAX_STATEMENTS: Final = 20_000
 MAX_VALUES: Final = 20 * MAX_STATEMENTS
 
 _GZIP_MAGIC: Final = b"\x1f\x8b"

@@ -97,6 +97,16 @@ class LiveSuppressions:
         verification = await self._verify(document.name, document.domain, document.spec)
         document.MergeFrom(verification.verdict.status)
 
+    async def load_document(self, document: vex_pb2.VexDocument) -> Suppressions:
+        """Returns the statements of a single document in its own domain. The document does not have to be stored."""
+        verification = await self._verify(document.name, document.domain, document.spec)
+        source = SuppressionSource(
+            document.name, frozenset({document.domain}), document.update_principal
+        )
+        return await asyncio.to_thread(
+            Suppressions, [(source, verification.verdict)], (), wall_clock_ms()
+        )
+
     async def _verify(
         self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec
     ) -> _CachedVerdict:

@@ -115,6 +115,10 @@ class ProductIdentity(NamedTuple):
             return True
         if not self.versions and package.type not in SCHEMES:
             return False
+        # Go's version order ignores build metadata, but v1.30.14+k3s1 and v1.30.14+k3s2 are different releases.
+        build = self.purl.version.removesuffix("+incompatible").partition("+")[2]
+        if package.type == "golang" and build and version and not version.endswith(f"+{build}"):
+            return False
         try:
             version_range = (
                 read_range(self.versions, package)

@@ -46,6 +46,14 @@ class VexStatement(NamedTuple):
         result = any_of(
             (self.product.matches_product(product), self.product.matches_package(component))
         )
+        return self._applies_within(result, component)
+
+    def applies_to_dependency(self, component: SbomComponent, program: SbomComponent) -> bool:
+        """Returns whether the statement's product is `program`, and the statement covers its library `component`."""
+        return self._applies_within(self.product.matches_package(program), component)
+
+    def _applies_within(self, is_product: bool | None, component: SbomComponent) -> bool:
+        result = is_product
         if self.package is not None and result is not False:
             result = all_of((result, self.package.matches_package(component)))
         return not self.suppresses if result is None else result

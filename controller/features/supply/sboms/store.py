@@ -37,7 +37,7 @@ from controller.features.supply.sboms.version_ranges import InRange
 BoolMask = npt.NDArray[np.bool_]
 
 #: A file with a different schema version is discarded and rebuilt.
-SCHEMA_VERSION: Final = 3
+SCHEMA_VERSION: Final = 5
 
 #: The number of documents per segment. A segment's bitmap is 1 KiB.
 SEGMENT_SIZE: Final = 8192
@@ -71,6 +71,9 @@ CREATE TABLE document (
 CREATE TABLE posting (
     component INTEGER NOT NULL, segment INTEGER NOT NULL, members BLOB NOT NULL,
     PRIMARY KEY (component, segment)) WITHOUT ROWID;
+CREATE TABLE dependency (
+    document INTEGER NOT NULL, component INTEGER NOT NULL, dependent INTEGER NOT NULL,
+    PRIMARY KEY (document, component, dependent)) WITHOUT ROWID;
 """
 
 
@@ -203,6 +206,7 @@ class SbomStore:
                     self._add_to_bitmaps(
                         document_number, _iter_components_and_markers(sbom), open_bitmaps
                     )
+                    self._insert_dependencies(document_number, sbom)
                 document_number += 1
             self._write_bitmaps(document_number - 1, open_bitmaps)
             self.added_count += len(added_documents)
@@ -321,6 +325,12 @@ class SbomStore:
                 ).fetchall()
             yield rows
 
+    def read_dependencies(self, document: int) -> list[tuple[int, int]]:
+        """Returns a document's `Sbom.dependents` as (library, dependent) pairs of component IDs."""
+        with self._lock:
+            query = "SELECT component, dependent FROM dependency WHERE document = ?"
+            return self._db.execute(query, (document,)).fetchall()
+
     def packages_after(self, last_id: int) -> list[tuple[int, Package]]:
         """Returns (ID, package) for the packages with an ID greater than `last_id`, in order. IDs start at 1."""
         with self._lock:
@@ -388,6 +398,14 @@ class SbomStore:
             "INSERT INTO document VALUES (?, ?, ?, ?, ?)", (document_number, digest, *document[1:])
         )
         return document
+
+    def _insert_dependencies(self, document_number: int, sbom: Sbom) -> None:
+        rows = [
+            (document_number, self._get_component_id(library), self._get_component_id(dependent))
+            for library, dependents in sbom.dependents.items()
+            for dependent in dependents
+        ]
+        self._db.executemany("INSERT INTO dependency VALUES (?, ?, ?)", rows)
 
     def _add_to_bitmaps(
         self,

@@ -28,11 +28,20 @@ def _format_problems(document: vex_pb2.VexDocument) -> str:
         "whose product has no package URL, digest or known CPE": document.unidentified_count,
         "dated in the future": document.postdated_count,
     }
-    return "; ".join(
+    problems = [
         f"ignored {format_count(count, 'statement')} {cause}"
         for cause, count in counts.items()
         if count
-    )
+    ]
+    if not document.HasField("matches_findings"):
+        problems.append(
+            "no matching finding so far; feeds or SBOMs are missing or still being processed"
+        )
+    elif not document.matches_findings:
+        problems.append(
+            "no statement matches a finding; compare the document's products with the SBOMs"
+        )
+    return "; ".join(problems)
 
 
 def _format_scope(exemption: vex_pb2.Exemption) -> str:

@@ -207,7 +207,7 @@ UNUSABLE: dict[str, bytes | VexDocumentSpec] = {
     "draft": case("csaf-vex").replace(b"final", b"draft"),
     "corrupt": gzip.compress(openvex(DIGEST))[:-5],
     "bytes when decompressed; split": gzip.compress(b" " * (MAX_CONTENT_BYTES + 1)),
-    "statements; split": openvex(*["a"] * 101, subcomponents=["b"] * 100),
+    "statements; split": openvex(*["a"] * 201, subcomponents=["b"] * 100),
 }
 
 
@@ -251,3 +251,48 @@ def test_exemption_applies_regardless_of_vex_statements(fields: Any, covered: An
     found = Suppressions([(SOURCE, affected)], [(SOURCE, exemption(**fields))])
     findings = ((JAR, IMAGE), (DEB, HOST))
     assert [each[0] for each in findings if found.find("zone", [CVE], *each)] == covered
+
+
+@pytest.mark.parametrize(
+    ("statements", "is_suppressed"),
+    [
+        ("proxy", False),
+        ("proxy shell", True),
+        ("client shell", True),
+        ("proxy@2 shell", False),
+        ("proxy shell !shell", False),
+        ("!shell proxy shell", True),
+        ("!proxy client shell", False),
+        ("proxy !logger-core shell", False),
+        ("logger-core !shell", False),
+    ],
+)
+def test_every_program_that_uses_a_library_must_be_unaffected(
+    statements: str, is_suppressed: bool
+) -> None:
+    """`statements` lists products from the oldest statement to the latest, and "!" marks an affected product."""
+    proxy, shell, client = (
+        SbomComponent(JAR.package._replace(name=name), "1") for name in ("proxy", "shell", "client")
+    )
+    dependents = {JAR: {client, shell}, client: {proxy, JAR}}
+    documents = [
+        openvex(
+            LOGGER.replace("logger-core", name.lstrip("!")),
+            subcomponents=[LOGGER],
+            status="affected" if name.startswith("!") else "not_affected",
+            timestamp=f"{year}-01-01T00:00:00Z",
+        )
+        for year, name in enumerate(statements.split(), 2020)
+    ]
+    suppressions = Suppressions(
+        [(SOURCE, verdict_on(document)) for document in documents], (), NOW_MS
+    )
+    assert (suppressions.find("zone", [CVE], JAR, IMAGE, dependents) is not None) == is_suppressed
+
+
+def test_go_build_metadata_distinguishes_products() -> None:
+    """github.com/rancher/vexhub at 04b98e7 has separate statements for v1.30.14+k3s1 and v1.30.14+k3s2."""
+    document = openvex("pkg:golang/github.com/k3s-io/k3s@v1.30.14+k3s2")
+    k3s = Package("golang", "github.com/k3s-io", "k3s")
+    assert suppresses(document, package=SbomComponent(k3s, "v1.30.14+k3s2"))
+    assert not suppresses(document, package=SbomComponent(k3s, "v1.30.14+k3s1"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import gzip
 import json
 import shlex
 from collections.abc import AsyncIterator
@@ -27,7 +28,9 @@ from souverix.v1 import (
     vex_pb2,
     vulnerability_pb2,
 )
+from tests import advisories
 from tests.advisories import CASES, case
+from tests.feeds import archive_of, import_at
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.advisories.vex.signing import (
     CVE,
@@ -273,7 +276,10 @@ async def test_invalid_declarations_are_rejected(root: Controller) -> None:
         ("hosts_only", exemption(hosts_only=True, component="gateway")),
     ):
         assert f"spec.{field}" in (await refusal(exempt(root, spec)))[2]
-    for problem, content in (("not OpenVEX", b"{}"), ("split", openvex(DIGEST) + b" " * 70_000)):
+    for problem, content in (
+        ("not OpenVEX", b"{}"),
+        ("split", openvex(DIGEST) + b" " * api.MAX_SPEC_BYTES),
+    ):
         assert problem in (await refusal(declare(root, "d", signed(content))))[2]
 
 
@@ -294,7 +300,7 @@ async def test_cli_manages_vex_documents_and_exemptions(root: Controller, tmp_pa
         assert not ran.exit_code, ran.err
         return ran.out + ran.err
 
-    spec = signed(openvex(DIGEST, "a name") + b" " * 70_000)
+    spec = signed(openvex(DIGEST, "a name") + b" " * api.MAX_SPEC_BYTES)
     (tmp_path / "vex").write_bytes(spec.content)
     (tmp_path / "sig").write_bytes(b'{"base64Signature":"%b"}' % base64.b64encode(spec.signature))
     assert "has no effect" in await run(
@@ -315,3 +321,88 @@ async def test_cli_manages_vex_documents_and_exemptions(root: Controller, tmp_pa
 def test_the_console_has_no_form_that_needs_a_file() -> None:
     assert build_resource_action("create-vex-document") is None
     assert build_resource_action("create-exemption") is not None
+
+
+@pytest.mark.parametrize("sbom", ["trivy-cyclonedx", "trivy-spdx"])
+async def test_statement_about_a_program_suppresses_only_its_libraries(
+    root: Controller, sbom: str
+) -> None:
+    """The statement has the form of .vex/trivy.openvex.json in github.com/aquasecurity/trivy at 1f2798d.
+
+    The image contains terraform, built with Go 1.23.3, and gofmt, built with Go 1.26.8.
+    """
+    await verify_controller(root, vendor())
+    artifact = await create(root, gateway(sbom=await upload(root, case(sbom))), "image")
+    entries = [
+        advisories.affected("Go", name, "introduced=0")
+        for name in ("stdlib", "github.com/cloudflare/circl")
+    ]
+    await import_at(root.stub, archive_of([advisories.record(CVE, *entries)]))
+    product = {
+        "@id": "pkg:golang/github.com/hashicorp/terraform",
+        "subcomponents": [{"@id": "pkg:golang/stdlib"}],
+    }
+
+    document = await declare(root, "terraform", signed(openvex(product)))
+
+    request = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(
+        name=artifact.name, include_suppressed=True
+    )
+    (listed,) = (await root.stub.ListArtifactVulnerabilities(request)).vulnerabilities
+    assert {finding.purl: finding.HasField("suppression") for finding in listed.findings} == {
+        "pkg:golang/stdlib@v1.23.3": True,
+        "pkg:golang/stdlib@v1.26.8": False,
+        "pkg:golang/github.com/cloudflare/circl@v1.4.0": False,
+    }
+    assert document.matches_findings
+
+
+async def test_document_that_matches_no_finding_is_reported(root: Controller) -> None:
+    async def list_documents_with(problem: str) -> set[str]:
+        table = (await ctl("get", "vex-documents", "--server", root.address)).out
+        return {row.split()[0] for row in table.splitlines() if problem in row}
+
+    await root.declare("empty")
+    await verify_controller(root, vendor())
+    await add_host(root, "host")
+    await declare(root, "superseded", signed(openvex(LOGGER)))
+    await declare(root, "correction", signed(openvex(LOGGER, status="affected")))
+    await declare(root, "unrelated", signed(openvex("pkg:golang/example.org/proxy")))
+    await declare(root, "unused", signed(openvex(LOGGER)), "empty")
+    assert len(await list_documents_with("no matching finding so far")) == 4
+
+    await learn(root)
+    assert not await suppressed(root)
+    assert await list_documents_with("no statement matches") == {"global/unrelated", "empty/unused"}
+    assert not await list_documents_with("so far")
+
+
+async def test_large_vendor_document_is_accepted_and_replicated(tmp_path: Path) -> None:
+    """The k3s document in github.com/rancher/vexhub at 04b98e7 has 2.3 MB, with one statement per CVE and release."""
+    content = json.loads(openvex(LOGGER))
+    content["statements"] += [
+        {
+            "vulnerability": {"name": f"CVE-2098-{number // 80}"},
+            "products": [
+                {
+                    "@id": f"pkg:golang/github.com/k3s-io/k3s@v1.30.{number % 80}+k3s1",
+                    "subcomponents": [{"@id": "pkg:golang/golang.org/x/net@v0.17.0"}],
+                }
+            ],
+            "status": "not_affected",
+            "impact_statement": sha256_digest(b"%d" % number)[:50],  # Limits the compression ratio.
+        }
+        for number in range(4000)
+    ]
+    spec = signed(json.dumps(content, indent=6).encode())
+    assert len(spec.content) > 2_500_000
+    spec.content = gzip.compress(spec.content)
+    assert len(spec.content) > api.MAX_SPEC_BYTES // 2
+    async with tree_in(tmp_path) as tree:
+        top, zone = await start_apart(tree)
+        await add_host(zone, "host")
+        await learn(zone)
+        await verify_controller(top, vendor())
+        assert (await declare(top, "k3s", spec)).statement_count == 4001
+        await carry(top, zone)
+        assert await suppressed(zone)
