@@ -80,6 +80,9 @@ def _format_signers(artifact: artifact_pb2.Artifact) -> str:
 
 def _format_flags(artifact: artifact_pb2.Artifact) -> str:
     flags = ["reverification pending"] if artifact.verdict_stale else []
+    is_verified = artifact.verdict.state == artifact_pb2.VERIFICATION_STATE_VERIFIED
+    if is_verified and artifact_pb2.REQUIREMENT_VERSION not in artifact.verdict.fulfilled:
+        flags.append("version not signed")
     flags += ["held back"] if artifact.held_back else []
     flags += ["content missing"] if artifact.missing_content else []
     flags += ["irreversible"] if artifact.spec.irreversible_reason else []

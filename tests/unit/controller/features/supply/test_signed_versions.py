@@ -14,6 +14,7 @@ from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import ReleaseStatement, sign_envelope, sign_release
 from souverix.v1 import artifact_pb2, node_pb2
 from tests.components import app
+from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.supply.signers import DIGEST, PAYLOAD, pem_of, spec, statement
 from tests.unit.controller.features.supply.supplied import (
     UNVERIFIABLE,
@@ -70,7 +71,7 @@ async def test_a_policy_can_require_that_the_version_is_signed(root: Controller)
         assert (await create(root, declared, name)).verdict.state == state
 
 
-async def test_verdict_and_twin_show_when_only_the_content_is_signed(root: Controller) -> None:
+async def test_verdict_twin_and_list_show_when_only_the_content_is_signed(root: Controller) -> None:
     await verify_controller(root, SIGNER)
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain="global", node_id="n1"))
     for version, stated_as in (("9.0", ""), ("1.0", "1.0")):
@@ -87,6 +88,10 @@ async def test_verdict_and_twin_show_when_only_the_content_is_signed(root: Contr
         assert (artifact.verdict.state, row.verdict) == (VERIFIED, "VERIFIED")
         for text in (artifact.verdict.findings[-1].message, row.reason):
             assert ("REQUIREMENT_VERSION" in text) == (not stated_as)
+        table = await ctl(
+            "get", "artifacts", "--component-version", version, "--server", root.address
+        )
+        assert ("version not signed" in table.out) == (not stated_as)
 
 
 async def test_a_summary_proves_only_the_version_that_was_verified(root: Controller) -> None:
