@@ -79,6 +79,11 @@ class AgentFiles:
                 Path(f"/proc/self/fd/{directory}", _validate_name(name)), data, private=True
             )
 
+    def touch(self, name: str) -> None:
+        """Updates a file's modification time, and creates the file if necessary."""
+        with self.open(name, create=True) as file:
+            os.utime(file.fileno())
+
     def rename(self, name: str, new_name: str) -> None:
         """Renames a file within this directory."""
         with self._open_directory() as directory:

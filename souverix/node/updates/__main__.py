@@ -26,6 +26,7 @@ from souverix.node.updates.applications import Applications
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service_settings
 from souverix.node.updates.pin_files import pins_file_path
+from souverix.node.updates.reserve import DiskReserve
 from souverix.node.updates.work_directory import migrate_updater_files, migrate_verification_state
 from souverix.trust.durable_files import make_private_directory
 
@@ -68,13 +69,20 @@ def main(arguments: Sequence[str]) -> None:
                 secrets_directory=service_settings.secrets_directory,
             )
         applications = Applications(service_settings, state_dir, work_dir, pins_file)
-        run(components, applications, with_agent=with_agent)
+        run(components, applications, DiskReserve(work_dir), with_agent=with_agent)
 
 
-def run(components: dict[str, Component], applications: Applications, *, with_agent: bool) -> None:
+def run(
+    components: dict[str, Component],
+    applications: Applications,
+    reserve: DiskReserve,
+    *,
+    with_agent: bool,
+) -> None:
     """Reconciles components one at a time, because concurrent installations can block each other."""
     agent_exited = False
     while not agent_exited:
+        reserve.refill()
         applications.refresh(components)
         pause_s = min([POLL_S, *(component.step() for component in components.values())])
         if with_agent:

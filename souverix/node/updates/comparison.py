@@ -88,6 +88,7 @@ def new_update(target: Target, record: ComponentRecord, now_us: int) -> Update:
         previous_digest=measurement.digest,
         reinstalls=measurement.version == target.version and measurement.needs_content(target),
         was_unhealthy=measurement.health in ("degraded", "failed") and not previous_target.is_empty,
+        was_failed=measurement.health == "failed",
         start_us=now_us,
         change_us=now_us,
     )

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
@@ -38,6 +39,7 @@ from souverix.node.updates.comparison import (
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
 from souverix.node.updates.group import GroupMember, UpdateGroup
 from souverix.node.updates.records import (
+    HEARTBEAT_FILE,
     RECORD_FILE,
     RUNNING_FILE,
     TARGET_FILE,
@@ -50,6 +52,7 @@ from souverix.node.updates.records import (
     encode_record,
     parse_record,
 )
+from souverix.node.updates.reserve import DiskReserve
 from souverix.node.updates.runner import UpdaterRunner
 from souverix.node.updates.soak import (
     SoakMonitor,
@@ -71,6 +74,9 @@ TEMPFAIL_RETRY_S = 30.0
 
 DISK_RETRY_S = 5.0
 """Delay before retrying after a disk error."""
+
+HEALTH_GRACE_S = 60.0
+"""How long an inspection can be overdue before the health is unknown. Covers a retry delay and a slow inspection."""
 
 MAX_TEMPFAIL_S = 86_400.0
 """How long an updater, a hook or an incomplete group can postpone an update before the update fails."""
@@ -117,6 +123,8 @@ class Component:
         if not self._agent_files.exists():
             self._work.erase()
             self._agent_files.create()
+        self._reserve = DiskReserve(work_dir)
+        self._expire_health()  # The node may have rebooted since the last inspection.
         self._log = EventLog(component=name)
         self.record = self._read(ComponentRecord) or ComponentRecord()
         self._gate = ReleaseGate(name, pins_file, state_dir, work_dir, self.record.verification)
@@ -231,7 +239,8 @@ class Component:
             # `commit` would discard the rollback target of the soaking update.
             return self._advance_state(replace(update, reason=""), StateOutcome.DONE)
         if not self.is_verb_done and update.state in VERBS:
-            return self._call_verb(update, VERBS[update.state])
+            with self._reserve.borrow():
+                return self._call_verb(update, VERBS[update.state])
         return self._verify_change(update, group)
 
     # Starting an update.
@@ -566,7 +575,8 @@ class Component:
         now_s = self._monotonic_s()
         if update.state in FINAL_STATES:
             if record.soaking is None:
-                self._gate.finish()
+                with self._reserve.borrow():
+                    self._gate.finish()
             history = add_to_history(record.history, update)
             self._write(replace(record, update=None, history=history))
             self._work.remove_copies()
@@ -583,15 +593,33 @@ class Component:
         log("update", state=update.state, version=update.target.version, reason=update.reason)
 
     def _write(self, record: ComponentRecord) -> None:
-        verification = self._gate.report(record.measured)
-        record = replace(record, problem=self._runner.problem, verification=verification)
+        """Persists the record if it has changed, and sends a heartbeat if it contains a new inspection."""
+        is_inspected = record.measured is not self.record.measured
+        record = replace(
+            record,
+            problem=self._runner.problem,
+            verification=self._gate.report(record.measured),
+            health_ttl_s=self._settings.inspect_interval_s + HEALTH_GRACE_S,
+        )
         # Also rewrite the file if it was corrupted or deleted, because the agent depends on it.
         if (
             record != self.record
             or self._agent_files.file_version(RECORD_FILE) != self._record_version
         ):
-            self._agent_files.write(RECORD_FILE, encode_record(record))
+            try:
+                with self._reserve.borrow():
+                    self._agent_files.write(RECORD_FILE, encode_record(record))
+            except OSError:
+                self._expire_health()
+                raise
             self.record, self._record_version = record, self._agent_files.file_version(RECORD_FILE)
+        if is_inspected:
+            self._agent_files.touch(HEARTBEAT_FILE)
+
+    def _expire_health(self) -> None:
+        """Makes the agent report the health as unknown until the next inspection is recorded."""
+        with suppress(OSError):  # On a read-only disk, the heartbeat expires instead.
+            self._agent_files.remove(HEARTBEAT_FILE)
 
 
 def _without_staging(record: ComponentRecord) -> ComponentRecord:

@@ -158,7 +158,6 @@ class Installation:
                 environment,
                 work_dir,
                 settings.verb_timeout_s,
-                in_memory=True,
             )
             if result.exit_code:
                 return result

@@ -34,6 +34,11 @@ RESTART_PREFIX = "restart "
 RUNNING_FILE = "running"
 """Exists while an updater is changing the component, and contains the ID of that updater run."""
 
+HEARTBEAT_FILE = "heartbeat"
+"""An empty file that is touched whenever an inspection confirms the record, and deleted if the record is known to be
+stale. Neither operation needs free disk space.
+"""
+
 MAX_HISTORY = 20
 """Maximum number of finished updates in the history."""
 
@@ -275,6 +280,8 @@ class Update:
     rejection_digest: str = ""
     #: Whether the component was degraded or failed before the update. If so, degraded health is accepted afterwards.
     was_unhealthy: bool = False
+    #: Whether the component was failed before the update. If so, it is restarted even if its files do not change.
+    was_failed: bool = False
     #: Whether a new target ended the health wait. The update's own target may be sound, so it can be attempted again.
     is_superseded: bool = False
     #: When the soak started, or 0 if it has not.
@@ -397,6 +404,8 @@ class ComponentRecord:
     measured: Measurement | None = None
     #: Why the last inspection failed, or empty if it succeeded.
     problem: str = ""
+    #: How long the measured health stays valid without a heartbeat. If 0, it does not expire.
+    health_ttl_s: float = 0.0
     #: The key of the target that the component was last compared with.
     compared_with: str = ""
     #: The update in progress.

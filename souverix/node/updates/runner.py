@@ -299,7 +299,7 @@ class UpdaterRunner:
         def run(script: Path, directory: Path, variables: dict[str, str]) -> CallResult:
             settings, component_env = self._settings, {"SOUVERIX_COMPONENT": self._name}
             environment = {**settings.environment, **component_env, **extra_env, **variables}
-            script_result = self._run(
+            script_result = run_updater(
                 Path("sh"), str(script), environment, directory, settings.verb_timeout_s
             )
             return replace(script_result, output=self._secrets.mask(script_result.output))
@@ -347,7 +347,7 @@ class UpdaterRunner:
             "SOUVERIX_VERSION": version,
         }
         hook, directory = Path(self._settings.before_change), self._work.updater_directory()
-        result = self._run(hook, "before-change", environment, directory, INSPECT_TIMEOUT_S)
+        result = run_updater(hook, "before-change", environment, directory, INSPECT_TIMEOUT_S)
         result = replace(result, output=self._secrets.mask(result.output))
         if result.exit_code in (EXIT_TEMPFAIL, TIMED_OUT):
             last_line = replace(result, output=result.output.strip().rpartition("\n")[2])
@@ -355,17 +355,6 @@ class UpdaterRunner:
         if result.exit_code != 0:
             self._log.warning("hook_failed", reason=result.reason)
         return ""
-
-    def _run(
-        self,
-        program: Path,
-        verb: str,
-        environment: Mapping[str, str],
-        directory: Path,
-        timeout_s: float,
-    ) -> CallResult:
-        in_memory = self._secrets.is_in_tpm
-        return run_updater(program, verb, environment, directory, timeout_s, in_memory=in_memory)
 
     def _run_verb(
         self,
@@ -394,7 +383,7 @@ class UpdaterRunner:
         }
         if secret_directory := self._work.secret_directory:
             environment["SOUVERIX_SECRET_DIR"] = str(secret_directory.path)
-        result = self._run(self._settings.program, verb, environment, directory, timeout_s)
+        result = run_updater(self._settings.program, verb, environment, directory, timeout_s)
         if secret_directory:
             try:
                 secret_directory.save()

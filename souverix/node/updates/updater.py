@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import IO, Final
 
 from souverix.node.logs import EventLog
@@ -52,7 +51,7 @@ MAX_OUTPUT_BYTES = 64 * 1024
 """Size of the output tail that is read. Configurations are passed as files, so this is ample."""
 
 MAX_STORED_OUTPUT_BYTES = 16 * 1024 * 1024
-"""Output is truncated above this size, so that a runaway updater cannot fill the disk or memory."""
+"""Output is truncated above this size, so that a runaway updater cannot exhaust the memory."""
 
 OUTPUT_POLL_S = 1.0
 """Interval between checks of the output size."""
@@ -115,8 +114,6 @@ def run_updater(
     environment: Mapping[str, str],
     directory: Path,
     timeout_s: float,
-    *,
-    in_memory: bool = False,
 ) -> CallResult:
     """Runs an updater and waits for it to exit.
 
@@ -128,9 +125,8 @@ def run_updater(
         environment: Variables to add to this process's environment.
         directory: The working directory.
         timeout_s: Seconds after which the updater is killed and the result is `TIMED_OUT`.
-        in_memory: Whether to buffer the output in memory, so that secrets in it never reach the disk.
     """
-    with _output_file(in_memory=in_memory) as output:
+    with _output_file() as output:
         try:
             process = subprocess.Popen(
                 [program, verb],
@@ -159,12 +155,13 @@ def run_updater(
 
 
 @contextlib.contextmanager
-def _output_file(*, in_memory: bool) -> Iterator[IO[bytes]]:
+def _output_file() -> Iterator[IO[bytes]]:
     """Yields an anonymous output file. If a daemon keeps the file open afterwards, a thread keeps truncating it.
 
-    A pipe would kill such a daemon with SIGPIPE when this process exits.
+    A pipe would kill such a daemon with SIGPIPE when this process exits. The file is in memory, because the output can
+    contain secrets and must not be lost when the disk is full.
     """
-    with _memory_file() if in_memory else TemporaryFile() as output:
+    with _memory_file() as output:
         # The lock is held until every process that inherited the file has closed it.
         fcntl.flock(output, fcntl.LOCK_SH)
         yield output
@@ -183,7 +180,7 @@ def _memory_file() -> IO[bytes]:
     This calls libc directly, because Python builds for old glibc versions, such as conda-forge's, lack
     `os.memfd_create`.
     """
-    import ctypes  # Only the updater service needs it, and the agent imports this module too.
+    import ctypes  # Imported lazily, because most agents never run a hook.
 
     descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"output", _MFD_CLOEXEC)
     if descriptor < 0:

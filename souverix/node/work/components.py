@@ -26,6 +26,7 @@ from souverix.node.updates.declaration import (
     ComponentSettings,
 )
 from souverix.node.updates.records import (
+    HEARTBEAT_FILE,
     ComponentRecord,
     Target,
     Update,
@@ -96,6 +97,8 @@ class Components:
         self.pending_updates: dict[str, Update] = {}
         #: Each component's upcoming target, whose payloads are prefetched (`souverix.node.work.prefetch`).
         self.upcoming: dict[str, Target] = {}
+        #: The modification time of each component's heartbeat file, and the monotonic time when it was first seen.
+        self._heartbeats: dict[str, tuple[int, float]] = {}
         self._log = EventLog()
 
     @property
@@ -138,6 +141,7 @@ class Components:
             is_purged = record == ComponentRecord() or self.matches(name, Target(updater=PURGED))
             if is_purged and not (is_wanted or record.update or record.soaking):
                 self.applications.forget(name)
+                self._heartbeats.pop(name, None)
                 self.pending_updates.pop(name, None)
 
     def target(self, name: str) -> Target:
@@ -309,6 +313,11 @@ class Components:
                 component.digest = ""  # A change would go undetected.
                 component.health = _UNKNOWN
                 component.health_reason = "the updater service is not running"
+            elif self._is_health_stale(name, record):
+                component.health = _UNKNOWN
+                component.health_reason = (
+                    "no recent inspection: the updater service is busy or cannot write to its disk"
+                )
             last_update = record.soaking or next(iter(record.history), None)
             if last_update and last_update.change_us > state.last_applied_time.ToMicroseconds():
                 state.last_applied_time.CopyFrom(timestamp(last_update.change_us))
@@ -373,9 +382,24 @@ class Components:
                 record.soaking and replace(record.soaking, soaked_s=0.0),
                 record.history,
                 record.verification,
+                self._is_health_stale(name, record),
             )
-            for record in records.values()
+            for name, record in records.items()
         ]
+
+    def _is_health_stale(self, name: str, record: ComponentRecord) -> bool:
+        """Returns whether a component's heartbeat is missing or has stopped. Setting the wall clock has no effect."""
+        if record.measured is None or not record.health_ttl_s:
+            return False
+        try:
+            modified_ns = (self._directory / name / HEARTBEAT_FILE).stat().st_mtime_ns
+        except OSError:
+            return True
+        seen_ns, seen_s = self._heartbeats.get(name, (None, 0.0))
+        if modified_ns != seen_ns:
+            self._heartbeats[name] = modified_ns, time.monotonic()
+            return False
+        return time.monotonic() - seen_s > record.health_ttl_s
 
     def _read(self, name: str, kind: type[T]) -> T | None:
         try:

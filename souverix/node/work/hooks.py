@@ -43,7 +43,6 @@ class HookRunner:
                 environment,
                 self.directory,
                 timeout_s,
-                in_memory=node_secrets.is_in_tpm,
             )
         except asyncio.CancelledError:
             kill_orphans(run_id)

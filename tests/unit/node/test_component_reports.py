@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 
 import pytest
 
 from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update, write_record
+from souverix.node.updates.records import (
+    HEARTBEAT_FILE,
+    ComponentRecord,
+    Measurement,
+    Target,
+    Update,
+    write_record,
+)
 from souverix.node.work.components import MIN_STABLE_S, Components, StableValueWatcher
 from souverix.v1 import node_pb2
 
@@ -83,6 +91,24 @@ def test_health_is_unknown_without_the_updater_service(tmp_path: Path) -> None:
         UNKNOWN,
         "gateway: the updater service is not running",
     )
+
+
+@pytest.mark.usefixtures("_updated")
+async def test_health_is_reported_as_unknown_when_inspections_stop(tmp_path: Path) -> None:
+    healthy, directory = Measurement(health="ok"), tmp_path / "components/gateway"
+    known, changed = components(tmp_path, gateway=healthy), asyncio.Event()
+    write_record(directory, ComponentRecord(measured=healthy, health_ttl_s=90))
+    (directory / HEARTBEAT_FILE).touch()
+    assert described(known, OK).runtime.health == OK
+
+    async with asyncio.timeout(95):
+        await known.run(changed, changed.set, lambda name, update: None)
+    assert described(known, OK).runtime.health == UNKNOWN
+
+    os.utime(
+        directory / HEARTBEAT_FILE, (1, 1)
+    )  # A heartbeat counts even if the clock was set back.
+    assert described(known, OK).runtime.health == OK
 
 
 def test_persistent_target_is_stored_with_a_commands_target(tmp_path: Path) -> None:

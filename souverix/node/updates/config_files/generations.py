@@ -191,12 +191,8 @@ class ConfigFiles:
         if result.exit_code:
             code = result.exit_code if result.exit_code < 0 else EXIT_REJECTED
             return CallResult(code, f"configuration validation failed: {result.reason}")
-        if not desired_target.version and not update.was_unhealthy:
-            is_unchanged = generation.sources == self._journal.current.sources
-            is_unchanged = is_unchanged and not self._directory.find_changed(
-                self._get_expected_files(generation)
-            )
-            reload = {"SOUVERIX_RELOAD": ":" if is_unchanged else sources.manifest.reload}
+        if not desired_target.version:
+            reload = {"SOUVERIX_RELOAD": self._choose_reload(sources, generation, update)}
             generation = replace(
                 generation, variables=_script_variables(sources, self._directory.path) | reload
             )
@@ -226,6 +222,18 @@ class ConfigFiles:
     def is_private(self) -> bool:
         """Whether the active files were rendered from a configuration that contains secrets."""
         return self._journal.current.is_private
+
+    def _choose_reload(
+        self, sources: TemplateSources, generation: _Generation, update: Update
+    ) -> str:
+        """Returns the shell command that puts a generation into effect, or an empty string to restart the component."""
+        # Check both the journal and the disk, because the component may or may not have loaded a manual edit.
+        is_modified = self._directory.find_changed(self._get_expected_files(generation))
+        if generation.files == self._journal.current.files and not (
+            is_modified or update.was_failed
+        ):
+            return ":"
+        return "" if update.was_unhealthy else sources.manifest.reload
 
     def _get_expected_files(self, generation: _Generation) -> dict[str, File | None]:
         """Returns the expected file at each managed path: the rendered file, the original file, or None."""

@@ -42,6 +42,34 @@ def test_values_are_optional_and_changing_them_reloads_the_release(host: Host) -
     assert host.files() == {"app.conf": "port 2\n"}
 
 
+@pytest.mark.parametrize("is_degraded", [False, True])
+def test_value_for_another_site_causes_no_restart_or_reload(host: Host, is_degraded: bool) -> None:
+    """Kamailio 5.6.3 (Debian 12) keeps its registrations in memory, so a needless restart dropped them all."""
+    target = replace(host.packed("2", "{{ values.prefix[labels.site] }}"), labels={"site": "lyon"})
+    host.update(target, config=config(prefix={"lyon": "0472", "oslo": "21"}))
+    if is_degraded:
+        (host.path / "app/worn").touch()
+
+    host.update(target, config=config(prefix={"lyon": "0472", "oslo": "22"}))
+
+    assert host.restarts == ["app 2"]
+    assert not (host.path / "app/reloads").exists()
+
+
+def test_failed_component_is_restarted_even_if_its_files_are_unchanged(host: Host) -> None:
+    host.update(host.packed("2"))
+    (host.path / "app/restart-due").touch()
+    host.update(Target(config=config(unused=1)))
+    assert host.restarts == ["app 2", "app 2"]
+
+
+def test_manual_edit_that_anticipates_an_update_is_still_reloaded(host: Host) -> None:
+    host.update(host.packed("2"))
+    (host.etc / "app.conf").write_text("port 2\n")
+    host.update(Target(config=config(port=2)))
+    assert (host.path / "app/reloads").read_text() == "port 2\n"
+
+
 def test_secrets_are_not_world_readable_or_shown_in_validation_errors(host: Host) -> None:
     host.update(host.packed("2"), config=config(port=host.secret("sesame")))
     assert host.mode() == host.mode("../config.json") == 0o640

@@ -31,7 +31,7 @@ wait
         assert told.read() == b"\n", "this ends with the last writer"
 
 
-def test_endless_updater_output_does_not_fill_the_disk(
+def test_endless_updater_output_does_not_exhaust_the_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
@@ -50,9 +50,8 @@ echo done
     assert (called.exit_code, called.output.strip("\0")) == (0, "done\n")
 
 
-@pytest.mark.parametrize("in_memory", [False, True])
-def test_daemon_that_inherits_the_output_does_not_fill_the_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, in_memory: bool
+def test_daemon_that_inherits_the_output_does_not_exhaust_the_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
     monkeypatch.setattr(updater, "MAX_STORED_OUTPUT_BYTES", 100_000)
@@ -67,7 +66,7 @@ exec 3>&1
 """)
     os.mkfifo(tmp_path / "go")
     others = set(threading.enumerate())
-    assert run_updater(Path("sh"), "updater", {}, tmp_path, 600, in_memory=in_memory).exit_code == 0
+    assert run_updater(Path("sh"), "updater", {}, tmp_path, 600).exit_code == 0
     started = [each for each in set(threading.enumerate()) - others if each.name == "output"]
     (tmp_path / "go").write_text("\n")
     started[0].join()
@@ -79,5 +78,5 @@ def test_output_stays_in_memory_without_os_memfd_create(
 ) -> None:
     """conda-forge's Python 3.14.8 lacks the function."""
     monkeypatch.delattr("os.memfd_create", raising=False)
-    result = run_updater(Path("/bin/readlink"), "/proc/self/fd/1", {}, tmp_path, 60, in_memory=True)
+    result = run_updater(Path("/bin/readlink"), "/proc/self/fd/1", {}, tmp_path, 60)
     assert result.output.startswith("/memfd:")

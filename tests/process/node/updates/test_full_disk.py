@@ -1,0 +1,74 @@
+"""A release fills the disk and dies during its soak. The disk is a real tmpfs, which also holds the temporary files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from souverix.node.updates.declaration import ComponentSettings
+from souverix.node.updates.reserve import RESERVE_BYTES, DiskReserve
+from souverix.node.updates.states import UpdateState
+from souverix.node.work.components import Components
+from souverix.v1 import node_pb2
+from tests.small_disk import SmallDisk, may_mount
+from tests.unit.node.updates.soaking_node import SOAK_S
+from tests.unit.node.updates.templated_node import Host, config
+
+
+@pytest.fixture
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SmallDisk]:
+    if not may_mount(tmp_path):
+        pytest.skip("needs the permission to mount")
+    with SmallDisk(tmp_path / "disk", 3 * RESERVE_BYTES) as disk:
+        monkeypatch.setattr("tempfile.tempdir", str(disk.path))
+        yield disk
+
+
+@pytest.fixture
+def host(disk: SmallDisk) -> Host:
+    host = Host(disk.path)
+    host.update(host.packed("2"), config=config(port=2))
+    host.want(replace(host.packed("3"), config=config(port=3), attempt="a", soak_s=SOAK_S))
+    host.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED)
+    return host
+
+
+@pytest.mark.parametrize(
+    ("outcome", "port"), [(UpdateState.ROLLED_BACK, 2), (UpdateState.SUCCEEDED, 3)]
+)
+def test_soak_ends_although_a_log_takes_all_free_space(
+    host: Host, disk: SmallDisk, outcome: UpdateState, port: int
+) -> None:
+    DiskReserve(host.path).refill()
+    if outcome is UpdateState.ROLLED_BACK:
+        host.kill()
+
+    def fill_and_check() -> bool:
+        disk.fill()
+        return host.states()[0] is outcome
+
+    host.run_until(fill_and_check, within_s=SOAK_S + 5)
+    assert host.files() == {"app.conf": f"port {port}\n"}
+
+
+def test_health_that_cannot_be_recorded_is_unknown(
+    host: Host, disk: SmallDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Components, "_is_updater_running", lambda self: True)
+
+    def report_health() -> node_pb2.RuntimeHealth:
+        state = node_pb2.ActualState()
+        Components(host.path, {"app": ComponentSettings(updater="files")}).describe(state)
+        return state.components[0].health
+
+    host.kill()
+    disk.fill()
+    host.run_for(6)
+    assert report_health() == node_pb2.RUNTIME_HEALTH_UNKNOWN
+
+    disk.make_room()
+    host.reach(UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED)
+    assert report_health() == node_pb2.RUNTIME_HEALTH_OK
