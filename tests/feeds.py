@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import lzma
+import tarfile
 import zipfile
 from collections.abc import Iterable
 from typing import Any
@@ -17,6 +19,20 @@ def archive_of(records: Iterable[bytes]) -> bytes:
         for number, content in enumerate(records):
             archive.writestr(zipfile.ZipInfo(f"{number}.json"), content, zipfile.ZIP_DEFLATED)
     return file.getvalue()
+
+
+def tar_xz_of(records: Iterable[bytes]) -> bytes:
+    """Returns an archive in the format of Ubuntu's osv-all.tar.xz."""
+    file = io.BytesIO()
+    with tarfile.open(fileobj=file, mode="w") as archive:
+        directory = tarfile.TarInfo("osv/cve")
+        directory.type = tarfile.DIRTYPE
+        archive.addfile(directory)
+        for number, content in enumerate(records):
+            member = tarfile.TarInfo(f"osv/cve/{number}.json")
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+    return lzma.compress(file.getvalue(), preset=0)
 
 
 async def import_at(stub: Any, content: bytes, **call: Any) -> Any:

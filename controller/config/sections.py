@@ -320,7 +320,7 @@ class AdvisorySourceSection:
 
     #: Source name, shown in messages.
     name: Id
-    #: URL of a zip archive of OSV records.
+    #: URL of a zip or tar.xz archive of OSV records.
     url: Annotated[
         str,
         Rule(

@@ -66,6 +66,8 @@ def format_finding_location(finding: vulnerability_pb2.VulnerabilityFinding) -> 
 
 def format_fixed_version(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
     """Returns the package version that fixes a finding, or "no known fix"."""
+    if finding.reboot_required:
+        return f"{finding.fixed_version} (reboot required)"
     return finding.fixed_version or "no known fix"
 
 

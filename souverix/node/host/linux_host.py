@@ -84,7 +84,12 @@ class LinuxHost:
         conda_packages = interpreter_packages(
             Path(sys.prefix, "share/interpreter.toml"), os.uname().machine
         )
-        return Packages(tuple(debian_packages), tuple(python_packages()), tuple(conda_packages))
+        kernel = " ".join(
+            self._read_text(f"proc/sys/kernel/{name}") for name in ("osrelease", "version")
+        )
+        return Packages(
+            tuple(debian_packages), tuple(python_packages()), tuple(conda_packages), kernel.strip()
+        )
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:
         """Reads the hardware identity from DMI on PCs and servers, or from the device tree on embedded boards."""

@@ -6,6 +6,7 @@ Malformed stanzas are skipped, so that one bad entry never makes the whole list 
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 import tomllib
 from collections.abc import Iterable, Iterator
@@ -31,6 +32,8 @@ UNPACKED_STATES = frozenset(
     {"installed", "triggers-pending", "triggers-awaited", "half-configured", "unpacked"}
 )
 """States in which a Debian package's files are on disk (dpkg(1), "Package states")."""
+
+_SINGLE_BUILT_USING = re.compile(r"(\S+) \(= (\S+)\)")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -65,11 +68,13 @@ class CondaPackage:
 
 @dataclass(frozen=True, slots=True)
 class Packages:
-    """The packages installed on a host."""
+    """The packages installed on a host, and the kernel that it runs."""
 
     debian: tuple[DebianPackage, ...] = ()
     python: tuple[PythonPackage, ...] = ()
     conda: tuple[CondaPackage, ...] = ()
+    running_kernel: str = ""
+    """The output of `uname -rv`. Empty if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,11 +97,22 @@ def parse_dpkg_status(lines: Iterable[str]) -> list[DebianPackage]:
         name, version = stanza.get("package", ""), stanza.get("version", "")
         state = stanza.get("status", "").split()[2:]
         if name and version and state and state[0] in UNPACKED_STATES:
-            source, _, source_version = stanza.get("source", "").partition(" ")
-            built_from = (source, source_version.strip(" ()"))
             architecture = stanza.get("architecture", "")
-            packages.append(DebianPackage(name, architecture, version, *built_from))
+            packages.append(DebianPackage(name, architecture, version, *_parse_source(stanza)))
     return sorted(set(packages))
+
+
+def _parse_source(stanza: dict[str, str]) -> tuple[str, str]:
+    """Returns the name and version of the source package that contains a package's code.
+
+    The `Source` of a signed kernel or boot loader, such as linux-signed-amd64, contains only signatures. Advisories
+    refer to the package in `Built-Using`.
+    """
+    source, _, version = stanza.get("source", "").partition(" ")
+    is_signed = "signed" in (source or stanza["package"]).split("-")
+    if is_signed and (original := _SINGLE_BUILT_USING.fullmatch(stanza.get("built-using", ""))):
+        return original[1], "" if original[2] == stanza["version"] else original[2]
+    return source, version.strip(" ()")
 
 
 def python_packages() -> list[PythonPackage]:

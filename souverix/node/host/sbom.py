@@ -1,7 +1,7 @@
 """Builds the host's software bill of materials (SBOM) from its installed packages, as CycloneDX JSON (ECMA-424).
 
-The document contains no node name or timestamp, so hosts with the same packages produce the same document, which is
-sent and stored only once.
+The document contains no node name or timestamp, so hosts with the same packages and kernel produce the same document,
+which is sent and stored only once.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ SOURCE_PROPERTY = "souverix:debian:source"
 SOURCE_VERSION_PROPERTY = "souverix:debian:source-version"
 """Property for the source package's version, set if it differs from the binary package's version."""
 
+RUNNING_KERNEL_PROPERTY = "souverix:running-kernel"
+"""Property for the output of `uname -rv`, which identifies the running kernel among the installed kernels."""
+
 COVERS_PROPERTY = "souverix:covers"
 """Property for the package URL type that the document covers completely, or empty if there is none.
 
@@ -50,13 +53,16 @@ def build_sbom_blob(packages: Packages, os: observation_pb2.OperatingSystem) -> 
         *map(_conda_component, packages.conda),
     ):
         components.setdefault(str(component["bom-ref"]), component)
+    properties: list[Json] = [{"name": COVERS_PROPERTY, "value": "deb" if packages.debian else ""}]
+    if packages.running_kernel:
+        properties.append({"name": RUNNING_KERNEL_PROPERTY, "value": packages.running_kernel})
     document: Json = {
         "bomFormat": "CycloneDX",
         "specVersion": SPEC_VERSION,
         "version": 1,
         "metadata": {
             "component": _host_component(os),
-            "properties": [{"name": COVERS_PROPERTY, "value": "deb" if packages.debian else ""}],
+            "properties": properties,
         },
         "components": list(components.values()),
     }

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -172,8 +172,9 @@ class Attestations:
         return Register("configuration", tuple(sorted(parts, key=lambda part: part.name)))
 
     def _measure_packages(self) -> Register:
-        """Returns a register that contains the digest of the host's SBOM."""
-        sbom = build_sbom_blob(self.host.packages(), self.host.inventory().os)
+        """Returns a register with the digest of the host's SBOM, except for the separately measured running kernel."""
+        packages = replace(self.host.packages(), running_kernel="")
+        sbom = build_sbom_blob(packages, self.host.inventory().os)
         digest = UNREADABLE if sbom is None else _digest_bytes(sbom.reference.digest)
         return Register("packages", (RegisterPart("sbom", digest),))
 

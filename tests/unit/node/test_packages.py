@@ -137,3 +137,21 @@ def test_python_packages_match_standard_library_discovery() -> None:
     found = {PythonPackage(each.metadata["Name"], each.version) for each in distributions()}
     assert python_packages() == sorted(found)
     assert "protobuf" in {package.name for package in found}
+
+
+def test_built_using_is_the_source_of_signed_packages_only() -> None:
+    def parse_source(fields: str) -> tuple[str, str]:
+        (package,) = parse_dpkg_status(["Status: install ok installed", *fields.split("; ")])
+        return package.source, package.source_version
+
+    # The first two packages are from Debian 12's package index.
+    assert parse_source(
+        "Package: linux-image-amd64; Source: linux-signed-amd64 (6.1.176+1); Version: 6.1.176-1; "
+        "Built-Using: linux (= 6.1.176-1)"
+    ) == ("linux", "")
+    assert parse_source(
+        "Package: grub-efi-amd64-signed; Version: 1+2.06+13+deb12u1; Built-Using: grub2 (= 2.06-13+deb12u1)"
+    ) == ("grub2", "2.06-13+deb12u1")
+    assert parse_source(
+        "Package: oak-static; Source: oak; Version: 1; Built-Using: glibc (= 2.36-9)"
+    ) == ("oak", "")

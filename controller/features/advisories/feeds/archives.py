@@ -1,8 +1,10 @@
-"""Reads an advisory import file, which is either a zip archive of OSV records or a single record."""
+"""Reads an advisory import file, which is a zip or tar.xz archive of OSV records, or a single record."""
 
 from __future__ import annotations
 
 import io
+import lzma
+import tarfile
 import zipfile
 import zlib
 from collections.abc import Iterator
@@ -23,7 +25,21 @@ MAX_DIRECTORY_BYTES: Final = 96 * 2**20
 #: Maximum size of a zip file's end records, including the comment (APPNOTE.TXT 6.3, 4.3.14 to 4.3.16).
 _TAIL_BYTES: Final = 56 + 20 + 22 + 65_535
 
+#: The equivalent of `MAX_RATIO` for xz, which compresses across Ubuntu's repetitive records and can reach 6800:1.
+MAX_XZ_RATIO: Final = 2000
+
+#: Limits on the headers of a tar archive, which stay in memory while the archive is read.
+MAX_TAR_MEMBERS: Final = 500_000
+MAX_TAR_HEADER_BYTES: Final = 2048
+
+_XZ_SIGNATURE: Final = b"\xfd7zXZ\0"
+_TOO_MANY_RECORDS: Final = (
+    "the archive has too many records; import a separate archive for each ecosystem"
+)
+
 _CORRUPTION_ERRORS: Final = (
+    lzma.LZMAError,
+    tarfile.TarError,
     zipfile.BadZipFile,
     zlib.error,
     EOFError,
@@ -42,16 +58,23 @@ class _BoundedFile(io.BufferedReader):
 
     def read(self, size: int | None = -1) -> bytes:
         if size is not None and size > MAX_DIRECTORY_BYTES:
-            raise InvalidFeedFile(
-                "the archive has too many records; import a separate archive for each ecosystem"
-            )
+            raise InvalidFeedFile(_TOO_MANY_RECORDS)
+        return super().read(size)
+
+
+class _BoundedXzFile(lzma.LZMAFile):
+    """Limits the size of a read, because `tarfile` loads an extended header regardless of its declared size."""
+
+    def read(self, size: int | None = -1) -> bytes:
+        if size is None or not 0 <= size <= MAX_ADVISORY_BYTES + 1:
+            raise tarfile.ReadError("invalid member header")
         return super().read(size)
 
 
 def is_archive(path: Path) -> bool:
-    """Returns whether a file starts with the zip signature. Raises `OSError`."""
+    """Returns whether a file starts with the zip or xz signature. Raises `OSError`."""
     with path.open("rb") as file:
-        return file.read(2) == b"PK"
+        return file.read(len(_XZ_SIGNATURE)).startswith((b"PK", _XZ_SIGNATURE))
 
 
 def read_records(path: Path) -> Iterator[tuple[str, bytes]]:
@@ -67,21 +90,46 @@ def read_records(path: Path) -> Iterator[tuple[str, bytes]]:
         if not is_archive(path):
             yield "", file.read(MAX_ADVISORY_BYTES + 1)
             return
+        read_archive = _read_tar_xz if file.peek().startswith(_XZ_SIGNATURE) else _read_zip
         try:
-            with zipfile.ZipFile(file) as archive:
-                _validate_archive(archive.infolist(), file, path.stat().st_size)
-                for entry in archive.infolist():
-                    # Open non-JSON entries too, in order to detect a record whose file name is corrupt.
-                    with archive.open(entry) as member:
-                        if entry.filename.lower().endswith(".json"):
-                            yield entry.filename, member.read(MAX_ADVISORY_BYTES + 1)
+            yield from read_archive(file, path.stat().st_size)
         except _CORRUPTION_ERRORS as error:
             raise InvalidFeedFile(
                 f"the archive is corrupt ({error!s:.200}); download it again"
             ) from error
 
 
-def _validate_archive(entries: list[zipfile.ZipInfo], file: _BoundedFile, size_bytes: int) -> None:
+def _read_tar_xz(file: _BoundedFile, size_bytes: int) -> Iterator[tuple[str, bytes]]:
+    """Reads the format of Ubuntu's osv-all.tar.xz in a single pass, without extracting files."""
+    with _BoundedXzFile(file) as stream, tarfile.open(fileobj=stream, mode="r:") as archive:
+        for count, member in enumerate(archive):
+            if count >= MAX_TAR_MEMBERS:
+                raise InvalidFeedFile(_TOO_MANY_RECORDS)
+            if member.size < 0 or member.offset_data - member.offset > MAX_TAR_HEADER_BYTES:
+                raise tarfile.ReadError("invalid member header")
+            if member.offset_data + member.size > MAX_XZ_RATIO * size_bytes + MAX_ADVISORY_BYTES:
+                raise InvalidFeedFile(
+                    f"the archive's compression ratio exceeds the limit of {MAX_XZ_RATIO}:1"
+                )
+            if member.isfile() and member.name.lower().endswith(".json"):
+                stream.seek(member.offset_data)
+                yield member.name, stream.read(min(member.size, MAX_ADVISORY_BYTES + 1))
+        # `tarfile` treats a missing or corrupt header as the end. Reading the rest also verifies the xz checksum.
+        if set(stream.read(MAX_ADVISORY_BYTES)) != {0} or stream.read(1):
+            raise tarfile.ReadError("invalid end-of-archive marker")
+
+
+def _read_zip(file: _BoundedFile, size_bytes: int) -> Iterator[tuple[str, bytes]]:
+    with zipfile.ZipFile(file) as archive:
+        _validate_zip(archive.infolist(), file, size_bytes)
+        for entry in archive.infolist():
+            # Open non-JSON entries too, in order to detect a record whose file name is corrupt.
+            with archive.open(entry) as member:
+                if entry.filename.lower().endswith(".json"):
+                    yield entry.filename, member.read(MAX_ADVISORY_BYTES + 1)
+
+
+def _validate_zip(entries: list[zipfile.ZipInfo], file: _BoundedFile, size_bytes: int) -> None:
     """Rejects zip bombs and archives whose central directory is incomplete."""
     if sum(entry.file_size for entry in entries) > MAX_RATIO * size_bytes + MAX_ADVISORY_BYTES:
         raise InvalidFeedFile(f"the archive's compression ratio exceeds the limit of {MAX_RATIO}:1")

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from controller.features.advisories.feeds.archives import InvalidFeedFile, is_archive, read_records
+from controller.features.advisories.feeds.releases import TrackedReleases
 from controller.features.advisories.feeds.states import feed_message, merge_archive
 from controller.features.advisories.feeds.store import FeedStore, FeedTransaction
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
@@ -74,7 +75,7 @@ class _Tally:
 
     count: int = 0
     content_ms: int = 0
-    releases: set[str] = field(default_factory=set)
+    releases: TrackedReleases = field(default_factory=TrackedReleases)
     #: Whether at least one record refers to no other ecosystem.
     has_exclusive_record: bool = False
 
@@ -114,9 +115,8 @@ class _Importer:
             tally.has_exclusive_record |= len(ecosystems) == 1
         for key, entries in advisory.entries.items():
             if key.ecosystem in supported_ecosystems and not advisory.is_withdrawn:
-                self.tallies[key.ecosystem].releases.update(
-                    entry.stream.release for entry in entries
-                )
+                for stream in (entry.stream for entry in entries if not entry.stream.is_uncertain):
+                    self.tallies[key.ecosystem].releases.add(advisory, stream.release)
         if not self._put(advisory, content, supported_ecosystems):
             self.reply.skipped_count += 1
             if advisory.is_withdrawn and not ecosystems:
@@ -137,7 +137,7 @@ class _Importer:
                 f"the archive has no readable records; {first_unreadable.file}: {first_unreadable.reason}"
             )
         raise InvalidFeedFile(
-            f"the file is neither a zip archive nor an OSV record: {first_unreadable.reason}"
+            f"the file is not a zip archive, a tar.xz archive or an OSV record: {first_unreadable.reason}"
         )
 
     def record_archive(self, is_complete: bool) -> None:
@@ -150,7 +150,7 @@ class _Importer:
                 advisory_count=tally.count,
                 unreadable_count=self.reply.unreadable_count,
                 peak_count=max(tally.count, state.archive.peak_count if is_complete else 0),
-                releases=sorted(tally.releases)[:MAX_RELEASES],
+                releases=tally.releases.list_current()[:MAX_RELEASES],
             )
             merge_archive(state, archive)
             if state.archive.content_ms < tally.content_ms:
@@ -168,7 +168,7 @@ class _Importer:
         for name, content in read_records(path) if self._withdrawals and ecosystems else ():
             if name in self._withdrawals:
                 self._withdrawals.remove(name)
-                with suppress(InvalidAdvisory):  # Zip entries can have duplicate names.
+                with suppress(InvalidAdvisory):  # Archive entries can have duplicate names.
                     self.reply.skipped_count -= self._put(
                         self._parse_advisory(content), content, ecosystems
                     )

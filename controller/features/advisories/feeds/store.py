@@ -182,13 +182,20 @@ class FeedStore:
         return list(self._query_advisories(_SELECT_JSON_VALUES, json.dumps(list(ids))))
 
     def find_by_packages(self, ecosystem: str, names: Iterable[str]) -> list[Advisory]:
-        """Returns the distinct advisories for the given packages. Names must be normalized as in `PackageKey`."""
+        """Returns the distinct advisories for the given packages. Names must be normalized as in `PackageKey`.
+
+        Entries for other packages are omitted to save memory, because Ubuntu lists every kernel flavour in a record.
+        """
         keys = {(ecosystem, name) for name in names}
         id_query = f"SELECT id FROM package WHERE ecosystem = ? AND name IN ({_SELECT_JSON_VALUES})"  # noqa: S608 constants
         candidates = self._query_advisories(
             id_query, ecosystem, json.dumps([name for _, name in keys])
         )
-        return [advisory for advisory in candidates if not keys.isdisjoint(advisory.entries)]
+        return [
+            advisory._replace(entries=entries)
+            for advisory in candidates
+            if (entries := {key: advisory.entries[key] for key in advisory.entries if key in keys})
+        ]
 
     def find_by_any_id(self, ids: Iterable[str]) -> list[Advisory]:
         """Returns the advisories whose ID, aliases or upstream IDs match any of `ids`, ignoring case."""

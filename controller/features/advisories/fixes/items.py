@@ -156,6 +156,9 @@ def _build_item(affected_nodes: AffectedNodes, suggestion: FixSuggestion) -> Vul
     parts = (
         f"severity {level.name.lower()}{f' ({score:g})' if score else ''}",
         f"{format_list(packages, MAX_NAMES_PER_ITEM)} on {format_count(node_count, 'node')}",
+        f"the fix is installed on {format_count(affected_nodes.reboot_count, 'node')} and requires only a reboot"
+        if affected_nodes.reboot_count
+        else "",
         suggestion.text
         if affected_nodes.is_known
         else "cannot determine whether the currently installed version is affected",

@@ -21,6 +21,7 @@ import numpy.typing as npt
 from controller.features.advisories.matching.matches import WORST_FIRST, MatchedVulnerability
 from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
+from controller.features.advisories.osv.builds import identify_build
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.sbom import SbomComponent
@@ -52,6 +53,8 @@ class AffectedNodes(NamedTuple):
     packages: frozenset[tuple[SbomComponent, str]]
     #: False if the nodes were affected earlier and their current status is unknown.
     is_known: bool = True
+    #: The number of nodes that have installed a fixed kernel, but are not running it yet.
+    reboot_count: int = 0
 
     @property
     def subject(self) -> str:
@@ -196,6 +199,11 @@ class VulnerabilitySelection:
                 np.unique(np.concatenate(list(rows_by_finding.values()))),
                 frozenset(match.version for match in rows_by_finding),
                 frozenset((match.package, match.fixed_version) for match in rows_by_finding),
+                reboot_count=sum(
+                    len(part)
+                    for match, part in rows_by_finding.items()
+                    if match.verdict.is_fix_installed
+                ),
             )
 
     def _carry_over_unknown(
@@ -237,7 +245,7 @@ class VulnerabilitySelection:
                 self._unknown_rows[key] = remaining_rows
                 if not self._is_present(*key):
                     retained_items[item.domain].append(
-                        item._replace(rows=remaining_rows, is_known=False)
+                        item._replace(rows=remaining_rows, is_known=False, reboot_count=0)
                     )
         return [
             retained_item
@@ -254,9 +262,10 @@ class VulnerabilitySelection:
             if verdict.status is MatchStatus.UNKNOWN
         }
         findings = self._scan.findings(matched._replace(verdicts=verdicts))
-        return self._group_by_location(
-            finding.uses for finding in findings if finding.suppression is None
-        )
+        undecided = [finding.uses for finding in findings if finding.suppression is None]
+        builds = (identify_build(self._scan.matches.components[id_]) for id_ in matched.verdicts)
+        uncovered = self._scan.uncovered_uses(build.key for build in builds if build)
+        return self._group_by_location([*undecided, uncovered])
 
     def _group_by_location(
         self, selections: Iterable[IntArray]

@@ -1,7 +1,12 @@
-"""Finds coverage gaps: reasons why an SBOM without findings may still contain vulnerable packages."""
+"""Finds coverage gaps: reasons why an SBOM without findings may still contain vulnerable packages.
+
+Invariant: "not affected" requires that the SBOM identifies the package, and that a complete feed covers the package's
+ecosystem, its distribution release and its build. Otherwise, a gap makes the result unknown and states the reason.
+"""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set
 from typing import Final, NamedTuple
 
@@ -17,6 +22,9 @@ from controller.features.supply.sboms.sbom import ALL_TYPES
 from souverix.formatting import format_count
 from souverix.v1 import advisory_feed_pb2, artifact_pb2
 from souverix.v1.artifact_pb2 import EXPOSURE_UNKNOWN_NO_FEED, EXPOSURE_UNKNOWN_NOT_COVERED
+
+#: Maximum number of packages named in the reason for a gap.
+MAX_NAMED_PACKAGES: Final = 5
 
 _DocumentMask = npt.NDArray[np.bool_]
 
@@ -73,6 +81,23 @@ def iter_vulnerability_gaps(
         yield gap, np.ones(matches.documents, np.bool_)
 
 
+def iter_build_gaps(
+    matches: Matches, component_ids: Iterable[int]
+) -> Iterator[tuple[Gap, list[int]]]:
+    """Groups components from `matches.uncovered` into coverage gaps, and yields each gap with its component IDs."""
+    groups = defaultdict(list)
+    for id_ in component_ids:
+        build = matches.uncovered[id_]
+        groups[build.key.ecosystem, build.reason].append(id_)
+    for (ecosystem, reason), ids in groups.items():
+        labels = sorted({matches.uncovered[id_].label for id_ in ids})
+        names = ", ".join(labels[:MAX_NAMED_PACKAGES]) + (
+            ", …" if labels[MAX_NAMED_PACKAGES:] else ""
+        )
+        text = f"the {ecosystem} feed does not cover {reason}: {names}"
+        yield Gap(EXPOSURE_UNKNOWN_NO_FEED, text, ecosystem), ids
+
+
 def incomplete_sboms(matches: Matches, type_: str) -> _DocumentMask:
     """Returns a mask of the SBOMs that may omit packages of the given type."""
     # A system runs one distribution, so a complete package list for any distribution rules out the others.
@@ -96,7 +121,7 @@ def _feed_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed]) ->
 def _release_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed]) -> Gap | None:
     """Returns a gap if the feed does not cover the distribution release.
 
-    Feeds drop end-of-life releases, and hosts that still run them must not appear free of vulnerabilities.
+    Feeds stop tracking end-of-life releases, and hosts that still run them must not appear free of vulnerabilities.
     """
     name, release, _ = origin
     covered_releases = [
@@ -108,7 +133,7 @@ def _release_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed])
     if covered_releases and all(
         matches_release(release, covered_release) is False for covered_release in covered_releases
     ):
-        return Gap(EXPOSURE_UNKNOWN_NO_FEED, f"no advisories for {name} {release}", name)
+        return Gap(EXPOSURE_UNKNOWN_NO_FEED, f"no current advisories for {name} {release}", name)
     return None
 
 

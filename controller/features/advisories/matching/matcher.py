@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
@@ -27,7 +27,8 @@ from controller.features.advisories.matching.matches import (
     rate_vulnerability,
 )
 from controller.features.advisories.matching.postings import documents_with
-from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey, package_key
+from controller.features.advisories.osv.builds import Build, find_uncovered_build, identify_build
+from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey
 from controller.features.advisories.osv.evaluation import (
     MatchStatus,
     MatchVerdict,
@@ -179,21 +180,24 @@ class Matcher:
         """Indexes newly seen package versions and evaluates the relevant advisories against them."""
         added_by_package = defaultdict[PackageKey, dict[int, SbomComponent]](dict)
         unidentified, known_releases = defaultdict(list), functools.cache(self._get_known_releases)
+        uncovered = dict(self._matches.uncovered)
         for id_, component in components.items():
             package = component.package
             if not package.name:
                 if component.version == COVERED and package.type in _TYPES | DISTRIBUTION_TYPES:
                     self._coverage_markers[package.type] = [id_]
-            elif package.type not in _IMAGE_TYPES:
-                key = package_key(component)
-                origin = _package_origin(component, key)
+            elif package.type not in _IMAGE_TYPES and not component.is_inactive:
+                build = identify_build(component)
+                origin = _package_origin(component, build)
                 is_within_limit = origin in self._by_origin or len(self._by_origin) < MAX_ORIGINS
                 is_tracked = (
                     is_within_limit or (origin.ecosystem, origin.release) in known_releases()
                 )
                 self._by_origin[origin if is_tracked else OTHER_ORIGINS].append(id_)
-                if key is not None:
-                    added_by_package[key][id_] = component
+                if build is not None:
+                    added_by_package[build.key][id_] = component
+                if uncovered_build := find_uncovered_build(component):
+                    uncovered[id_] = uncovered_build
                 if not origin.ecosystem or origin.unknown_reason is UnknownReason.NO_NAMESPACE:
                     unidentified[package.name.lower()].append(id_)
         self._evaluate_added(added_by_package)
@@ -207,6 +211,7 @@ class Matcher:
             components={**self._matches.components, **components},
             packages=frozenset(self._packages),
             unidentified={**old_unidentified, **merged_unidentified},
+            uncovered=uncovered,
         )
 
     def _get_known_releases(self) -> set[tuple[str, str]]:
@@ -274,19 +279,8 @@ class Matcher:
         for id_, key in sources:
             package = self._packages[key]
             advisory, new_verdicts, stream_components = package.evaluated[id_]
-            # Red Hat publishes one advisory per stream. The main stream's advisory omits fixes backported to other
-            # streams, so its verdict is unreliable for their builds.
-            if uncertain_verdicts := {
-                component: MatchVerdict(
-                    MatchStatus.UNKNOWN,
-                    "",
-                    new_verdicts[component].severity,
-                    UnknownReason.OTHER_STREAM,
-                )
-                for component in all_stream_components.difference(stream_components)
-                if component in new_verdicts
-            }:
-                new_verdicts = {**new_verdicts, **uncertain_verdicts}
+            if covered_elsewhere := all_stream_components.difference(stream_components):
+                new_verdicts = _defer_to_own_stream(new_verdicts, covered_elsewhere)
             # If an advisory covers several CVEs, they are not aliases, and its summary is not specific to this CVE.
             is_shared = len(package.names[id_]) > 1
             ids.update((id_,) if is_shared else advisory.ids)
@@ -321,9 +315,27 @@ class Matcher:
         }
 
 
-def _package_origin(component: SbomComponent, key: PackageKey | None) -> PackageOrigin:
-    if key is not None:
-        return PackageOrigin(key.ecosystem, component.distro_release, find_metadata_gap(component))
+def _defer_to_own_stream(
+    verdicts: Mapping[int, MatchVerdict], components: Set[int]
+) -> dict[int, MatchVerdict]:
+    """Weakens an advisory's verdicts on `components`, whose update stream is covered by a different advisory.
+
+    Red Hat and Ubuntu publish separate advisories per stream. The main stream's advisory omits fixes backported to
+    other streams, so its verdict is unreliable for their builds.
+    """
+    result = dict(verdicts)
+    for component in verdicts.keys() & components:
+        verdict = result.pop(component)
+        if verdict.unknown_reason is not UnknownReason.NO_FIPS_ENTRY:
+            result[component] = MatchVerdict(
+                MatchStatus.UNKNOWN, "", verdict.severity, UnknownReason.OTHER_STREAM
+            )
+    return result
+
+
+def _package_origin(component: SbomComponent, build: Build | None) -> PackageOrigin:
+    if build is not None:
+        return PackageOrigin(build.key.ecosystem, build.release, find_metadata_gap(component))
     package = component.package
     if package.type in DISTRIBUTION_TYPES:
         return PackageOrigin(f"pkg:{package.type}/{package.namespace}".rstrip("/"), "", None)

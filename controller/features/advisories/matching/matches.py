@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from controller.features.advisories.osv.builds import UncoveredBuild
 from controller.features.advisories.osv.ecosystems import PackageKey
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, UnknownReason
 from controller.features.advisories.osv.ranges import get_version_key
@@ -87,6 +88,7 @@ def merge_verdicts(first: MatchVerdict, second: MatchVerdict, scheme: str) -> Ma
         fixed_version,
         max(first.severity, second.severity),
         worse_verdict.unknown_reason,
+        first.is_fix_installed and second.is_fix_installed,
     )
 
 
@@ -117,3 +119,5 @@ class Matches:
     covering: Mapping[str, npt.NDArray[np.bool_]] = field(default_factory=dict)
     #: The IDs of components that cannot be matched (such as those without a package URL), keyed by lowercase name.
     unidentified: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    #: The builds that their distribution's feed does not cover, keyed by component ID.
+    uncovered: Mapping[int, UncoveredBuild] = field(default_factory=dict)

@@ -106,6 +106,7 @@ def build_vulnerability_message(
             severity=SEVERITIES[finding.severity.level],
             nodes=scan.count_nodes([finding]),
             suppression=finding.suppression,
+            reboot_required=finding.verdict.is_fix_installed,
         )
     return message
 

@@ -21,6 +21,7 @@ from controller.features.advisories.matching.gaps import (
     Gap,
     general_gaps,
     incomplete_sboms,
+    iter_build_gaps,
     iter_vulnerability_gaps,
 )
 from controller.features.advisories.matching.lookup import AdvisoryLookup, look_up
@@ -31,7 +32,7 @@ from controller.features.advisories.matching.matches import (
 )
 from controller.features.advisories.matching.postings import IntArray, components_in, documents_with
 from controller.features.advisories.matching.uses import SbomUses, concatenate_ranges
-from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
+from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict
 from controller.features.advisories.osv.severity import SeverityRating
 from controller.features.advisories.vex.suppressions import Suppressions
@@ -266,6 +267,12 @@ class VulnerabilityScan:
             return uses
         return uses[~np.isin(uses, self._uses_with(self._by_package[package]))]
 
+    def uncovered_uses(self, packages: Iterable[PackageKey]) -> IntArray:
+        """Returns the (node, SBOM) pairs with a build of any of `packages` that no feed covers, as indices."""
+        names = {package.name for package in packages}
+        ids = [id_ for id_, build in self.matches.uncovered.items() if build.key.name in names]
+        return self._uses_with(ids) if ids else np.empty(0, np.int64)
+
     def look_up(self, id_: str) -> AdvisoryLookup:
         """Resolves a vulnerability or advisory ID."""
         return look_up(self.stores.feeds, self.matches, id_) if self.stores else AdvisoryLookup()
@@ -296,6 +303,7 @@ class VulnerabilityScan:
             iter_vulnerability_gaps(self.matches, self.feeds, ecosystems)
         ):
             raise_to(gap.exposure, uses)
+        raise_to(artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED, self.uncovered_uses(lookup.packages))
         # An unidentified component with the same name may be the vulnerable package.
         names = {
             variant for _, name in lookup.packages for variant in (name, re.split("[/:]", name)[-1])
@@ -341,6 +349,10 @@ class VulnerabilityScan:
         for gap, uses in self._map_gaps_to_uses(general_gaps(self.matches, self.feeds)):
             if uses.any():
                 gaps[gap] = gaps.get(gap, uses) | uses
+        uncovered_ids = self._present_components(set(self.matches.uncovered))
+        for gap, ids in iter_build_gaps(self.matches, uncovered_ids):
+            gaps[gap] = np.zeros(len(self.uses.rows), np.bool_)
+            gaps[gap][self._uses_with(ids)] = True
         return gaps
 
     def _map_gaps_to_uses(

@@ -49,6 +49,9 @@ _NAMES: Final = {
 #: The number of parsed ecosystem strings to cache. A feed's records repeat the same few strings.
 STREAM_CACHE_SIZE: Final = 1024
 
+#: Identifies builds from any of Ubuntu's FIPS streams: FIPS, FIPS-preview and FIPS-updates.
+FIPS_MARKER: Final = "fips"
+
 _RED_HAT: Final = re.compile(r"(enterprise_linux|rhel)(_[a-z0-9_]+)?:(\d+)(?:\.(\d+))?(?::.*)?")
 _BUILT_FOR: Final = re.compile(r"::el(\d+)")
 
@@ -72,8 +75,13 @@ class ReleaseStream(NamedTuple):
     #: Whether SBOMs cannot show that a package belongs to this stream, as with layered products like OpenShift.
     is_uncertain: bool = False
 
-    def owns_version(self, version: str) -> bool:
-        """Returns whether `version` has this update stream's marker. Always False for the main stream."""
+    def owns_build(self, name: str, version: str) -> bool:
+        """Returns whether a build has this update stream's marker. Always False for the main stream.
+
+        A package that exists only in a separate stream, such as linux-fips, can have the marker in its name instead.
+        """
+        if self.is_separate and self.marker in name.split("-"):
+            return True
         return bool(self.marker) and self.marker in version.lower()
 
 
@@ -113,7 +121,7 @@ def parse_ecosystem(text: str) -> tuple[str, ReleaseStream]:
         return name, _parse_red_hat_stream(suffix)
     release = parse_distro_release(suffix, distribution)
     if "FIPS" in suffix:
-        return name, ReleaseStream(release, "fips", is_separate=True)
+        return name, ReleaseStream(release, FIPS_MARKER, is_separate=True)
     return name, ReleaseStream(release, "esm" if "Pro:" in suffix else "", is_uncertain=not release)
 
 

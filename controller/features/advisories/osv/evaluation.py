@@ -11,19 +11,17 @@ Debian 11, and unknown if the SBOM does not specify the Debian release.
 from __future__ import annotations
 
 import enum
-import functools
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from controller.features.advisories.osv.builds import Build, find_uncovered_build, identify_build
 from controller.features.advisories.osv.ecosystems import (
     ECOSYSTEMS,
-    PackageKey,
+    FIPS_MARKER,
     package_ecosystem,
-    package_key,
 )
 from controller.features.advisories.osv.ranges import (
-    PARSED_CACHE_SIZE,
     Interval,
     find_affected_intervals,
     get_version_key,
@@ -55,6 +53,7 @@ class UnknownReason(enum.StrEnum):
     BAD_RANGE = "the advisory's versions cannot be compared"
     CUSTOM_RANGE = "the advisory and the module use different version numbering"
     OTHER_STREAM = "the advisory may apply to a different module stream or product"
+    NO_FIPS_ENTRY = "the advisory does not cover FIPS builds"
 
 
 class MatchVerdict(NamedTuple):
@@ -68,6 +67,8 @@ class MatchVerdict(NamedTuple):
     severity: SeverityRating = SeverityRating()
     #: Set if the status is unknown.
     unknown_reason: UnknownReason | None = None
+    #: Whether the component is a running kernel, and a kernel with the fix is already installed.
+    is_fix_installed: bool = False
 
 
 NOT_AFFECTED: Final = MatchVerdict(MatchStatus.NOT_AFFECTED)
@@ -77,35 +78,28 @@ _SERIES_PATTERN: Final = re.compile(r"(?:\d+:)?(\d+(?:\.\d+)?)")
 
 
 def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
-    """Evaluates an advisory against a component. See `find_metadata_gap` for causes of false negatives."""
-    key, version = _get_key_and_version(component)
-    if key is None or advisory.is_withdrawn or not (package_entries := advisory.entries.get(key)):
+    """Evaluates an advisory against a component.
+
+    `NOT_AFFECTED` is conclusive only if the feed covers the component's build, which `matching/gaps.py` determines.
+    """
+    build = identify_build(component)
+    if build is None or advisory.is_withdrawn or component.is_inactive:
         return NOT_AFFECTED
-    scheme, release = component.package.type, component.distro_release
-    entries = [
-        entry
-        for entry in package_entries
-        if matches_release(release, entry.stream.release) is not False
-    ]
-    verdicts = _evaluate_entries(entries, scheme, release, version)
-    if not verdicts:
-        return NOT_AFFECTED
-    if len(entries) == len(entries[0].ranges) == 1 and not entries[0].versions:
-        return verdicts[0]  # With a single range, the fixed version cannot be affected.
-    worst_verdict = max(verdicts, key=lambda verdict: (verdict.status, verdict.severity))
-    fixed_version = _lowest_fix(entries, scheme, release, verdicts)
-    return MatchVerdict(
-        worst_verdict.status, fixed_version, worst_verdict.severity, worst_verdict.unknown_reason
-    )
+    verdict = _evaluate_build(advisory, build)
+    if verdict.fixed_version and component.pending_version:
+        pending = component._replace(source_version=component.pending_version, pending_version="")
+        if evaluate(advisory, pending) == NOT_AFFECTED and not find_uncovered_build(pending):
+            return verdict._replace(is_fix_installed=True)
+    return verdict
 
 
 def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
     """Returns whether an advisory has an entry for the component's update stream, such as Red Hat EUS."""
-    key, version = _get_key_and_version(component)
-    return key is not None and any(
-        entry.stream.owns_version(version)
-        and matches_release(component.distro_release, entry.stream.release)
-        for entry in advisory.entries.get(key, ())
+    build = identify_build(component)
+    return build is not None and any(
+        entry.stream.owns_build(build.key.name, build.version)
+        and matches_release(build.release, entry.stream.release)
+        for entry in advisory.entries.get(build.key, ())
     )
 
 
@@ -120,36 +114,65 @@ def find_metadata_gap(component: SbomComponent) -> UnknownReason | None:
     return UnknownReason.NO_NAMESPACE if find_missing_namespace(component.package) else None
 
 
-@functools.lru_cache(PARSED_CACHE_SIZE)
-def _get_key_and_version(component: SbomComponent) -> tuple[PackageKey | None, str]:
-    """Returns the package key and version to compare with advisories, using the source package where required."""
-    key = package_key(component)
-    use_source_version = key and component.source and ECOSYSTEMS[key.ecosystem].uses_source_packages
-    return key, component.source_version if use_source_version else component.version
+def _evaluate_build(advisory: Advisory, build: Build) -> MatchVerdict:
+    """Returns the worst verdict of the advisory's entries for the build's package and release."""
+    entries = [
+        entry
+        for entry in advisory.entries.get(build.key, ())
+        if matches_release(build.release, entry.stream.release) is not False
+    ]
+    scheme = ECOSYSTEMS[build.key.ecosystem].type
+    verdicts = _evaluate_entries(entries, scheme, build)
+    if not verdicts:
+        return NOT_AFFECTED
+    if len(entries) == len(entries[0].ranges) == 1 and not entries[0].versions:
+        return verdicts[0]  # With a single range, the fixed version cannot be affected.
+    worst_verdict = max(verdicts, key=lambda verdict: (verdict.status, verdict.severity))
+    return worst_verdict._replace(fixed_version=_lowest_fix(entries, scheme, build, verdicts))
 
 
 def _evaluate_entries(
-    entries: Sequence[AffectedEntry], scheme: str, release: str, version: str
+    entries: Sequence[AffectedEntry], scheme: str, build: Build
 ) -> list[MatchVerdict]:
-    """Returns a verdict for each entry that affects or may affect `version`."""
-    general_entries, stream_entries = [], []
-    for entry in entries:
-        stream = entry.stream
-        if stream.owns_version(version):
-            stream_entries.append(entry)
-        elif not stream.is_separate:
-            general_entries.append(entry)
+    """Returns a verdict for each entry that affects or may affect the build."""
+    (ecosystem, name), version, release = build
+    is_fips = ecosystem == "Ubuntu" and FIPS_MARKER in version.lower()
     verdicts = []
-    # An update stream's entries take precedence, because its backported fixes have lower version numbers.
-    for entry in stream_entries or general_entries:
+    for entry in _select_stream_entries(entries, name, version):
         result = _find_interval(entry, scheme, version)
         if isinstance(result, Interval):
             result = _find_uncertainty(entry, result, release, version) or result
+        elif result is None and is_fips and not entry.stream.is_separate:
+            # A FIPS revision such as 4ubuntu0.fips.0.2 sorts after every fix in the main stream.
+            result = UnknownReason.NO_FIPS_ENTRY
         if isinstance(result, Interval):
             verdicts.append(MatchVerdict(MatchStatus.AFFECTED, result.fixed, entry.severity))
         elif result is not None:
             verdicts.append(MatchVerdict(MatchStatus.UNKNOWN, "", entry.severity, result))
     return verdicts
+
+
+def _select_stream_entries(
+    entries: Sequence[AffectedEntry], name: str, version: str
+) -> list[AffectedEntry]:
+    """Returns the entries for a build's own update stream, or else the entries for the main stream.
+
+    An update stream takes precedence, because its backported fixes have lower version numbers.
+    """
+    if owners := [entry for entry in entries if entry.stream.owns_build(name, version)]:
+        return [entry for entry in owners if not _is_for_other_builds(entry, version)] or owners
+    return [entry for entry in entries if not entry.stream.is_separate]
+
+
+def _is_for_other_builds(entry: AffectedEntry, version: str) -> bool:
+    """Returns whether an entry is for an unfixed FIPS stream that has not published `version`.
+
+    Ubuntu's certified FIPS streams stay unfixed while FIPS-updates receives the fix. The streams share a version
+    marker, and on 16.04 even an ecosystem name, so only their version lists distinguish them.
+    """
+    if not entry.stream.is_separate or not entry.versions or version in entry.versions:
+        return False
+    return all(kind != "fixed" for range_ in entry.ranges for kind, _ in range_.events)
 
 
 def _find_interval(
@@ -186,8 +209,13 @@ def _find_uncertainty(
         return UnknownReason.NO_RELEASE
     if entry.has_custom_ranges and interval.is_unbounded:
         return UnknownReason.CUSTOM_RANGE
-    if entry.stream.is_uncertain or (
-        interval.fixed and _module_series(interval.fixed, entry) != _module_series(version, entry)
+    if (
+        entry.stream.is_uncertain
+        or _is_for_other_builds(entry, version)
+        or (
+            interval.fixed
+            and _module_series(interval.fixed, entry) != _module_series(version, entry)
+        )
     ):
         return UnknownReason.OTHER_STREAM
     return None
@@ -205,14 +233,14 @@ def _module_series(version: str, entry: AffectedEntry) -> str:
 
 
 def _lowest_fix(
-    entries: Sequence[AffectedEntry], scheme: str, release: str, verdicts: list[MatchVerdict]
+    entries: Sequence[AffectedEntry], scheme: str, build: Build, verdicts: list[MatchVerdict]
 ) -> str:
     """Returns the lowest fixed version that no overlapping entry affects, or an empty string if there is none."""
     tried_versions = {""}
     while fixes := {verdict.fixed_version for verdict in verdicts} - tried_versions:
         fixed_version = min(sorted(fixes), key=lambda version: get_version_key(scheme, version))
         tried_versions.add(fixed_version)
-        verdicts = _evaluate_entries(entries, scheme, release, fixed_version)
+        verdicts = _evaluate_entries(entries, scheme, build._replace(version=fixed_version))
         if all(verdict.status is not MatchStatus.AFFECTED for verdict in verdicts):
             return fixed_version
     return ""

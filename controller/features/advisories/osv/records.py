@@ -10,6 +10,7 @@ import json
 import re
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -83,6 +84,8 @@ class Advisory(NamedTuple):
     #: The IDs of the vulnerabilities that a distribution advisory covers. They are not aliases of each other.
     upstream: tuple[str, ...]
     entries: Mapping[PackageKey, tuple[AffectedEntry, ...]]
+    #: When the record was first published, as Unix time in milliseconds. Never later than `modified_ms`.
+    published_ms: int
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -112,7 +115,7 @@ def read_advisory(content: bytes) -> Advisory:
         entries = _apply_almalinux_summary(
             entries, _parse_summary(record), is_security_fix=is_security_fix
         )
-    upstream_ids = _parse_ids(record, "upstream")
+    upstream_ids = _parse_upstream_ids(record)
     if not upstream_ids and any(key.ecosystem == "AlmaLinux" for key in entries):
         # AlmaLinux lists fixed CVEs under `related_id`. Other databases use that field for distinct vulnerabilities.
         upstream_ids = tuple(
@@ -120,14 +123,18 @@ def read_advisory(content: bytes) -> Advisory:
             for related_id in _parse_ids(record, "related")
             if related_id.startswith("CVE-")
         )
+    published_ms = modified_ms = _parse_time_ms(record, "modified")
+    with suppress(InvalidAdvisory):  # The field is optional.
+        published_ms = min(modified_ms, _parse_time_ms(record, "published"))
     return Advisory(
         id_,
-        _parse_time_ms(record, "modified"),
+        modified_ms,
         bool(record.get("withdrawn")) and _parse_time_ms(record, "withdrawn") > 0,
         _parse_summary(record),
         _parse_ids(record, "aliases"),
         upstream_ids,
         entries,
+        published_ms,
     )
 
 
@@ -247,6 +254,12 @@ def _parse_summary(record: dict[str, Any]) -> str:
 
 def _parse_ids(record: dict[str, Any], name: str) -> tuple[str, ...]:
     return tuple(filter(_ID_PATTERN.fullmatch, map(str.strip, _get_list(record, name, str))))
+
+
+def _parse_upstream_ids(record: dict[str, Any]) -> tuple[str, ...]:
+    """Returns the upstream IDs. Ubuntu's own archive refers to CVE-2025-0927 as UBUNTU-CVE-2025-0927."""
+    ids = _parse_ids(record, "upstream")
+    return tuple(dict.fromkeys(id_.replace("UBUNTU-CVE-", "CVE-") for id_ in ids))
 
 
 def _parse_time_ms(record: dict[str, Any], name: str) -> int:

@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 from controller.features.supply.sboms import spdx
 from controller.features.supply.sboms.dependencies import find_dependents
 from controller.features.supply.sboms.distributions import matches_os_name, parse_distro_release
+from controller.features.supply.sboms.kernels import RUNNING_KERNEL, resolve_kernels
 from controller.features.supply.sboms.purls import (
     DISTRIBUTION_TYPES,
     Package,
@@ -85,6 +86,10 @@ class SbomComponent(NamedTuple):
     source_version: str = ""
     #: The distribution release, such as "12". Empty if unknown, or if this is not an OS package.
     distro_release: str = ""
+    #: True for kernel headers and tools, and for kernels that the host is not running. Advisories do not apply to them.
+    is_inactive: bool = False
+    #: For a running kernel, the source version of a newer installed kernel. Otherwise empty.
+    pending_version: str = ""
 
 
 #: Maps a library to the packages that directly depend on it. Libraries that may have other users are omitted.
@@ -153,7 +158,8 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
         if component is not None and component.source:
             with_sources.add(component.package.type)
     types = frozenset(entry.package.type for entry in (*components, *incomplete_components)) - {""}
-    declared_coverage = _properties(document.get("metadata", {})).get(COVERS)
+    properties = _properties(document.get("metadata", {}))
+    declared_coverage = properties.get(COVERS)
     if declared_coverage is not None:
         with_sources.update(declared_coverage)
     without_sources = (types & DISTRIBUTION_TYPES) - with_sources
@@ -162,7 +168,10 @@ def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]
     separate_sources = {purl.package.type for purl in purls if purl.is_source}
     return Sbom(
         document.get("specVersion", ""),
-        _with_default_sources(components, with_sources - separate_sources),
+        resolve_kernels(
+            _with_default_sources(components, with_sources - separate_sources),
+            properties.get(RUNNING_KERNEL, [""])[0],
+        ),
         component_count,
         unidentified_count,
         tuple(sorted(incomplete_components)),

@@ -67,7 +67,7 @@ def list_feeds(session: Session, **option_values: Any) -> None:
 )
 @options.metadata_reason_option
 def import_advisories(session: Session, path: str, complete: bool) -> None:
-    """Import a zip archive of OSV records, or a single record. Advisories are replicated to downstream controllers.
+    """Import a zip or tar.xz archive of OSV records, or a single record. Advisories are replicated downstream.
 
     An archive is assumed to be complete for its ecosystems, so packages that it does not mention are considered
     unaffected. A single JSON record adds only that advisory. A corrupt archive is rejected, and an older archive never

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import io
+import lzma
 import random
+import tarfile
 import time
 import zipfile
 from collections.abc import Iterator
@@ -20,7 +22,7 @@ from controller.features.advisories.feeds.importing import import_into
 from controller.features.advisories.feeds.packs import PackMergeResult, merge_pack, write_pack
 from controller.features.advisories.feeds.states import compute_stamp
 from tests.advisories import record
-from tests.feeds import archive_of
+from tests.feeds import archive_of, tar_xz_of
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
 
 NOW_MS = 1_800_000_000_000
@@ -66,10 +68,13 @@ def test_unreadable_record_is_reported_and_does_not_affect_others(one: Store) ->
     assert one.has == {"PyPI": (2, 3)}
 
 
-def test_corrupt_byte_never_silently_loses_or_changes_a_record(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("pack", "signature_bytes"), [(archive_of, 2), (tar_xz_of, 6)])
+def test_corrupt_byte_never_silently_loses_or_changes_a_record(
+    tmp_path: Path, pack: Any, signature_bytes: int
+) -> None:
     records, path = [flaw("A", 1), flaw("B", 2)], tmp_path / "all.zip"
-    good = archive_of(records)
-    for at in range(2, len(good)):
+    good = pack(records)
+    for at in range(signature_bytes, len(good)):
         for bit in (1, 128):
             path.write_bytes(good[:at] + bytes([good[at] ^ bit]) + good[at + 1 :])
             with suppress(InvalidFeedFile):
@@ -102,6 +107,28 @@ def test_import_limits_are_enforced(
     with pytest.raises((InvalidFeedFile, OSError), match=said):
         one.add(archive(1, 9))
     assert not one.has
+
+
+def test_damaged_tar_in_an_intact_xz_stream_is_rejected(one: Store) -> None:
+    tar = lzma.decompress(tar_xz_of([flaw("A", 1), flaw("B", 2)]))
+    second = tar.index(b"osv/cve/1.json")
+    for damaged in (tar[:second], tar[: second + 600], tar.replace(b"1.json", b"2.json")):
+        with pytest.raises(InvalidFeedFile, match="corrupt"):
+            one.add(lzma.compress(damaged, preset=0))
+    assert not one.has
+
+
+@pytest.mark.parametrize(
+    ("type_", "message"),
+    [(tarfile.REGTYPE, "compression ratio"), (tarfile.XHDTYPE, "invalid member header")],
+)
+def test_huge_tar_member_is_rejected_before_it_is_read(
+    one: Store, type_: bytes, message: str
+) -> None:
+    member = tarfile.TarInfo("huge")
+    member.type, member.size = type_, 2**32
+    with pytest.raises(InvalidFeedFile, match=message):
+        one.add(lzma.compress(member.tobuf(), preset=0))
 
 
 def test_zip64_archive_is_read(one: Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,6 +41,7 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
     signed,
     to,
 )
+from tests.unit.controller.features.advisories.queries import items
 from tests.unit.controller.features.rollouts.rollout_steps import (
     add_nodes,
 )
@@ -48,19 +49,6 @@ from tests.unit.controller.features.supply.sboms.running import complete, measur
 from tests.unit.controller.features.supply.supplied import report, verify_controller
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
-
-
-async def items(root: Controller, count: int, saying: str = "") -> list[Any]:
-    """Waits for so many items. One of them has a text in its title, cause or next step."""
-    request = attention_pb2.ListAttentionItemsRequest(kinds=["ATTENTION_KIND_VULNERABILITY"])
-
-    async def matching() -> Any:
-        reply = await root.stub.ListAttentionItems(request)
-        texts = " ".join(f"{e.title} {e.cause} {e.next_step}" for e in reply.items)
-        return reply if reply.complete and len(reply.items) == count and saying in texts else None
-
-    reply = await until(matching, f"{count} items that say {saying!r}")
-    return sorted(reply.items, key=lambda each: each.title)
 
 
 async def create_policy(root: Controller, name: str, version: str, **fields: Any) -> None:

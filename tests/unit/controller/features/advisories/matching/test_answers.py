@@ -20,7 +20,15 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, domain_pb2, observation_pb2, vex_pb2
 from souverix.v1 import vulnerability_pb2 as pb
 from tests.advisories import CASES, affected, case, record
-from tests.feeds import archive_of, import_at
+from tests.feeds import import_at
+from tests.unit.controller.features.advisories.queries import (
+    CVE,
+    exposures,
+    gaps_in,
+    learn,
+    listing,
+    settled,
+)
 from tests.unit.controller.features.supply.sboms.running import (
     FIXED,
     LOG4J,
@@ -40,7 +48,6 @@ from tests.unit.controller.rpc.neighbours import record as write
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
-CVE = "CVE-2099-44228"
 LOG4SHELL = record(
     "GHSA-aaaa",
     affected("Maven", "org.apache.logging.log4j:log4j-core", "introduced=2.0 fixed=2.15.0"),
@@ -48,37 +55,6 @@ LOG4SHELL = record(
     database_specific={"severity": "CRITICAL"},
 )
 OLD_JAVA = complete(f"{LOG4J}@2.14.1")
-
-
-async def learn(place: Controller, *records: bytes, **call: Any) -> None:
-    await import_at(place.stub, archive_of(records), **call)
-
-
-async def settled(method: Any, request: Any, **call: Any) -> Any:
-    """Returns the first reply for which everything is read and matched."""
-
-    async def reply() -> Any:
-        coverage = (found := await method(request, **call)).coverage
-        is_unread = any(e.exposure == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ for e in coverage.gaps)
-        return None if is_unread or coverage.matching else found
-
-    return await until(reply, "a settled reply")
-
-
-async def listing(place: Controller, **fields: Any) -> Any:
-    await place.idle()
-    return await settled(place.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(**fields))
-
-
-async def exposures(place: Controller, id_: str = CVE, **fields: Any) -> dict[str, str]:
-    await place.idle()
-    request = pb.FindVulnerableNodesRequest(vulnerability=id_, **fields)
-    nodes = (await settled(place.stub.FindVulnerableNodes, request)).nodes
-    return {n.node: artifact_pb2.Exposure.Name(n.exposure).removeprefix("EXPOSURE_") for n in nodes}
-
-
-def gaps_in(reply: Any) -> dict[str, int]:
-    return {each.reason: each.nodes for each in reply.coverage.gaps}
 
 
 async def test_each_case_has_the_expected_outcome(root: Controller) -> None:
@@ -161,7 +137,9 @@ async def test_inconclusive_match_is_reported_as_unknown(root: Controller) -> No
     }
     reply = await listing(root)
     assert (reply.coverage.nodes, reply.coverage.unknown_nodes, len(gaps_in(reply))) == (9, 7, 7)
-    assert {"no advisories for Debian 9", "no complete feed for PyPI"} < gaps_in(reply).keys()
+    assert {"no current advisories for Debian 9", "no complete feed for PyPI"} < gaps_in(
+        reply
+    ).keys()
     assert [each.HasField("content_time") for each in reply.coverage.feeds] == [True, True, False]
 
 

@@ -1,0 +1,313 @@
+"""Tests kernels, old releases and third-party builds, from a host's dpkg database to the API.
+
+Unless marked as invented, the IDs, ranges and dates are excerpts of real records. Each record cites its commit in
+github.com/vulsio/vuls-data-raw-debian-osv or github.com/canonical/ubuntu-security-notices.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from souverix.client.vulnerabilities import format_fixed_version
+from souverix.node.host.linux_host import LinuxHost
+from souverix.node.host.sbom import build_sbom_blob
+from tests.advisories import affected, record
+from tests.feeds import import_at, tar_xz_of
+from tests.unit.controller.features.advisories.queries import (
+    exposures,
+    gaps_in,
+    items,
+    learn,
+    listing,
+)
+from tests.unit.controller.features.supply.sboms.running import complete
+from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.harness import Controller
+
+AFFECTED, UNAFFECTED, UNCOVERED = "AFFECTED", "NOT_AFFECTED", "UNKNOWN_NO_FEED"
+KERNEL_CVE, GLIBC_CVE = "CVE-2024-1086", "CVE-2025-0395"
+
+DEBIAN_RECORDS = (
+    # Commit 3ec2a8f.
+    record(
+        KERNEL_CVE,
+        affected("Debian:11", "linux", "introduced=0 fixed=5.10.209-2"),
+        affected(
+            "Debian:12", "linux", "introduced=0 fixed=6.1.76-1", versions=["6.1.76-1~bpo11+1"]
+        ),
+        affected("Debian:13", "linux", "introduced=0 fixed=6.6.15-1"),
+        published="2024-01-31T13:15:10Z",
+    ),
+    # Commit 033d154.
+    record(
+        GLIBC_CVE,
+        affected("Debian:11", "glibc", "introduced=0"),
+        affected("Debian:12", "glibc", "introduced=0"),
+        affected("Debian:13", "glibc", "introduced=0 fixed=2.40-6"),
+        published="2025-01-22T13:15:20Z",
+    ),
+)
+
+
+def package(name: str, version: str, source: str, built_using: str = "") -> str:
+    """Returns a stanza of dpkg's status file."""
+    return (
+        f"Package: {name}\nStatus: install ok installed\nVersion: {version}\n"
+        f"Source: {source}\nBuilt-Using: {built_using}\n"
+    )
+
+
+def signed_kernel(release: str, version: str, series: str = "") -> str:
+    """Returns the stanza of a standard Debian kernel."""
+    source = f"linux-signed{series}-amd64 ({version.replace('-', '+')})"
+    return package(f"linux-image-{release}", version, source, f"linux{series} (= {version})")
+
+
+def host(uname: str, *packages: str, system: str = "debian 12") -> bytes:
+    """Returns the SBOM that an agent generates, without Python packages. `uname` is the output of `uname -rv`."""
+    distribution, number = system.split()
+    release, _, version = uname.partition(" ")
+    files = {
+        "etc/os-release": f"ID={distribution}\nNAME={distribution}\nVERSION={number}\nVERSION_ID={number}\n",
+        "var/lib/dpkg/status": "\n".join(packages),
+        "proc/sys/kernel/osrelease": release,
+        "proc/sys/kernel/version": version,
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        for name, text in files.items():
+            (path := Path(directory, name)).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+        linux = LinuxHost(Path(directory))
+        installed = dataclasses.replace(linux.packages(), python=(), conda=())
+        blob = build_sbom_blob(installed, linux.inventory().os)
+    assert blob is not None
+    return b"".join(blob.chunks.values())
+
+
+async def get_exposure(root: Controller, id_: str = KERNEL_CVE) -> str:
+    """Returns the exposure of the node "edge"."""
+    return (await exposures(root, id_, include_unknown=True)).get("edge", UNAFFECTED)
+
+
+async def list_fixes(root: Controller) -> list[str]:
+    """Returns the FIXED IN column of all findings."""
+    vulnerabilities = (await listing(root)).vulnerabilities
+    return [
+        format_fixed_version(finding) for entry in vulnerabilities for finding in entry.findings
+    ]
+
+
+OLD_UNAME = "6.1.0-17-amd64 #1 SMP PREEMPT_DYNAMIC Debian 6.1.69-1 (2023-12-30)"
+OLD_KERNEL = signed_kernel("6.1.0-17-amd64", "6.1.69-1")
+FIXED_KERNEL = signed_kernel("6.1.0-18-amd64", "6.1.76-1")
+HEADERS = package("linux-libc-dev", "6.1.69-1", "linux")
+
+
+async def test_host_is_affected_until_it_runs_the_fixed_kernel(root: Controller) -> None:
+    await learn(root, *DEBIAN_RECORDS)
+    await report(root, "edge", host(OLD_UNAME, OLD_KERNEL))
+    assert await list_fixes(root) == ["6.1.76-1"]
+
+    await report(root, "edge", host(OLD_UNAME, OLD_KERNEL, FIXED_KERNEL, HEADERS), 2)
+    assert await get_exposure(root) == AFFECTED
+    assert await list_fixes(root) == ["6.1.76-1 (reboot required)"]
+    await items(root, 1, "the fix is installed on 1 node and requires only a reboot")
+
+    await report(root, "edge", host(OLD_UNAME, FIXED_KERNEL), 3)
+    assert await get_exposure(root) == UNCOVERED
+    await items(root, 1, "cannot determine")
+
+    await report(root, "edge", host("6.1.0-18-amd64", OLD_KERNEL, FIXED_KERNEL, HEADERS), 4)
+    assert await get_exposure(root) == UNAFFECTED
+    assert not gaps_in(await listing(root))
+    await items(root, 0)
+
+
+@pytest.mark.parametrize(
+    ("packages", "fix"),
+    [
+        pytest.param(
+            [signed_kernel("6.1.0-17-amd64", "6.1.76-1")],
+            "6.1.76-1 (reboot required)",
+            id="upgraded-in-place",
+        ),
+        pytest.param(
+            [OLD_KERNEL, signed_kernel("6.5.0-0.deb12.4-amd64", "6.5.10-1~bpo12+1")],
+            "6.1.76-1",
+            id="newer-but-vulnerable",
+        ),
+        pytest.param(
+            [OLD_KERNEL, package("linux-image-6.1.0-18-amd64-dbg", "6.1.76-1", "linux")],
+            "6.1.76-1",
+            id="debug-symbols",
+        ),
+    ],
+)
+async def test_reboot_is_suggested_only_if_a_fixed_kernel_is_installed(
+    root: Controller, packages: list[str], fix: str
+) -> None:
+    await learn(root, *DEBIAN_RECORDS)
+    await report(root, "edge", host(OLD_UNAME, *packages))
+    assert await list_fixes(root) == [fix]
+
+
+@pytest.mark.parametrize(
+    ("name", "source", "expected"),
+    [
+        ("linux-libc-dev", "linux", UNAFFECTED),
+        ("usbip", "linux", UNAFFECTED),
+        ("linux-headers-amd64", "linux-signed-amd64%406.1.69%2B1", UNAFFECTED),
+        ("linux-image-6.1.0-17-amd64", "linux-signed-amd64%406.1.69%2B1", AFFECTED),
+        ("linux-image-6.1.0-17-amd64-unsigned", "linux", AFFECTED),
+    ],
+)
+async def test_only_kernels_in_a_scanner_sbom_match_kernel_advisories(
+    root: Controller, name: str, source: str, expected: str
+) -> None:
+    await learn(root, *DEBIAN_RECORDS)
+    await report(
+        root, "edge", complete(f"pkg:deb/debian/{name}@6.1.69-1?distro=debian-12&upstream={source}")
+    )
+    assert await get_exposure(root) == expected
+
+
+@pytest.mark.parametrize(
+    ("system", "version", "series", "fixes"),
+    [
+        ("debian 12", "6.5.10-1~bpo12+1", "", ["6.6.15-1"]),
+        ("debian 11", "6.1.69-1~bpo11+1", "", ["6.1.76-1"]),
+        ("debian 11", "6.1.76-1~bpo11+1", "", []),
+        ("debian 12", "6.12.122-1~deb12u1", "-6.12", []),
+        # The remaining versions are invented.
+        ("debian 11", "6.1.69-1~deb11u1", "-6.1", ["6.1.76-1"]),
+        ("debian 12", "5.10.205-2+deb11u1", "", ["5.10.209-2"]),
+    ],
+)
+async def test_package_is_matched_against_the_release_that_it_came_from(
+    root: Controller, system: str, version: str, series: str, fixes: list[str]
+) -> None:
+    await learn(root, *DEBIAN_RECORDS)
+    await report(
+        root,
+        "edge",
+        host("6.0.0-amd64", signed_kernel("6.0.0-amd64", version, series), system=system),
+    )
+    assert await list_fixes(root) == fixes
+    assert not gaps_in(await listing(root))
+
+
+@pytest.mark.parametrize(
+    ("uname", "installed", "reason"),
+    [
+        pytest.param(
+            "6.1.0-rpi7-rpi-v8 #1 SMP PREEMPT Debian 1:6.1.63-1+rpt1 (2023-11-24)",
+            package("linux-image-6.1.0-rpi7-rpi-v8", "1:6.1.63-1+rpt1", "linux"),
+            "third-party builds: linux",
+            id="raspberry-pi-os",
+        ),
+        pytest.param(
+            "6.6.1",
+            package("linux-image-6.6.1", "6.6.1-1", "linux-upstream"),
+            "third-party builds: linux-upstream",
+            id="self-built",
+        ),
+        pytest.param(
+            "6.5.11-7-pve",
+            FIXED_KERNEL,
+            "running kernels that no installed package provides: 6.5.11-7-pve",
+            id="container",
+        ),
+    ],
+)
+async def test_foreign_kernel_is_unknown_only_for_kernel_vulnerabilities(
+    root: Controller, uname: str, installed: str, reason: str
+) -> None:
+    await learn(root, *DEBIAN_RECORDS)
+    await report(root, "edge", host(uname, installed))
+    await report(root, "standard", host("6.1.0-18-amd64", FIXED_KERNEL))
+    assert await exposures(root, KERNEL_CVE, include_unknown=True) == {"edge": UNCOVERED}
+    assert await get_exposure(root, GLIBC_CVE) == UNAFFECTED
+    assert gaps_in(await listing(root)) == {f"the Debian feed does not cover {reason}": 1}
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [("2.41-12", UNAFFECTED), ("2.41-12+rpt1", UNCOVERED), ("2.40-5+rpt1", AFFECTED)],
+)
+async def test_third_party_rebuild_is_never_ruled_out(
+    root: Controller, version: str, expected: str
+) -> None:
+    await learn(root, *DEBIAN_RECORDS)
+    await report(root, "edge", host("", package("libc6", version, "glibc"), system="debian 13"))
+    assert await get_exposure(root, GLIBC_CVE) == expected
+
+
+@pytest.mark.parametrize(
+    ("id_", "published"), [("DLA-9001-1", "2025-01-20"), ("CVE-2099-0001", "2024-06-30")]
+)
+async def test_end_of_life_release_is_unknown_despite_remaining_records(
+    root: Controller, id_: str, published: str
+) -> None:
+    invented = affected("Debian:10", "glibc", "introduced=0 fixed=2.28-10+deb10u4")
+    await learn(root, *DEBIAN_RECORDS, record(id_, invented, published=published))
+    await report(root, "edge", host("", package("libc6", "2.28-10", "glibc"), system="debian 10"))
+    assert await get_exposure(root, GLIBC_CVE) == UNCOVERED
+    assert await get_exposure(root, id_) == AFFECTED
+    assert gaps_in(await listing(root)) == {"no current advisories for Debian 10": 1}
+
+
+@pytest.mark.parametrize(
+    ("running", "expected"), [("5.4.0-1112-fips", AFFECTED), ("5.4.0-1116-fips", UNAFFECTED)]
+)
+async def test_fips_kernel_is_matched_against_ubuntus_own_archive(
+    root: Controller, running: str, expected: str
+) -> None:
+    # Commit 03f64e4. The versions do not contain "fips", and `upstream` does not contain the plain CVE ID.
+    entry = affected(
+        "Ubuntu:Pro:FIPS-updates:20.04:LTS",
+        "linux-fips",
+        "introduced=0 fixed=5.4.0-1116.126",
+        versions=["5.4.0-1112.122"],
+    )
+    await import_at(
+        root.stub, tar_xz_of([record("USN-7393-1", entry, upstream=["UBUNTU-CVE-2024-23848"])])
+    )
+    packages = (
+        package("linux-image-5.4.0-1112-fips", "5.4.0-1112.122", "linux-signed-fips"),
+        package("linux-modules-5.4.0-1112-fips", "5.4.0-1112.122", "linux-fips"),
+        package("linux-fips-headers-5.4.0-1112", "5.4.0-1112.122", "linux-fips"),
+        package("linux-image-unsigned-5.4.0-1116-fips", "5.4.0-1116.126", "linux-fips"),
+    )
+    await report(root, "edge", host(running, *packages, system="ubuntu 20.04"))
+    assert await get_exposure(root, "CVE-2024-23848") == expected
+
+
+@pytest.mark.parametrize(
+    ("build", "expected"), [("2.2", AFFECTED), ("2.10.6", AFFECTED), ("2.10.7", UNAFFECTED)]
+)
+async def test_fips_build_is_judged_by_its_own_stream(
+    root: Controller, build: str, expected: str
+) -> None:
+    # UBUNTU-CVE-2025-26465 at commit 120d1c6. The notice is invented, and repeats the main stream's entry.
+    cve, prefix, fips = "CVE-2025-26465", "1:7.2p2-4ubuntu2.fips.", "Ubuntu:Pro:FIPS:16.04:LTS"
+    main = affected(
+        "Ubuntu:Pro:16.04:LTS", "openssh", "introduced=0 fixed=1:7.2p2-4ubuntu2.10+esm7"
+    )
+    updates = affected(
+        fips, "openssh", f"introduced=0 fixed={prefix}2.10.7", versions=[f"{prefix}2.10.6"]
+    )
+    certified = affected(fips, "openssh", "introduced=0", versions=[f"{prefix}2.2"])
+    await report(
+        root, "edge", host("", package("ssh", prefix + build, "openssh"), system="ubuntu 16.04")
+    )
+
+    await learn(root, notice := record("USN-9001-1", main, upstream=[cve]))
+    assert await get_exposure(root, cve) == "UNKNOWN_VERSION"
+
+    await learn(root, notice, record(f"UBUNTU-{cve}", main, updates, certified, upstream=[cve]))
+    assert await get_exposure(root, cve) == expected
+    assert await list_fixes(root) == ([f"{prefix}2.10.7"] if expected == AFFECTED else [])

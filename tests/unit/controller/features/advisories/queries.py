@@ -1,0 +1,57 @@
+"""Imports advisories into a controller, and queries its vulnerabilities and attention items."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from souverix.v1 import artifact_pb2, attention_pb2
+from souverix.v1 import vulnerability_pb2 as pb
+from tests.feeds import archive_of, import_at
+from tests.unit.controller.harness import Controller
+from tools.lab.waiting import until
+
+CVE = "CVE-2099-44228"
+
+
+async def learn(place: Controller, *records: bytes, **call: Any) -> None:
+    await import_at(place.stub, archive_of(records), **call)
+
+
+async def settled(method: Any, request: Any, **call: Any) -> Any:
+    """Returns the first reply for which everything is read and matched."""
+
+    async def reply() -> Any:
+        coverage = (found := await method(request, **call)).coverage
+        is_unread = any(e.exposure == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ for e in coverage.gaps)
+        return None if is_unread or coverage.matching else found
+
+    return await until(reply, "a settled reply")
+
+
+async def listing(place: Controller, **fields: Any) -> Any:
+    await place.idle()
+    return await settled(place.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(**fields))
+
+
+async def exposures(place: Controller, id_: str = CVE, **fields: Any) -> dict[str, str]:
+    await place.idle()
+    request = pb.FindVulnerableNodesRequest(vulnerability=id_, **fields)
+    nodes = (await settled(place.stub.FindVulnerableNodes, request)).nodes
+    return {n.node: artifact_pb2.Exposure.Name(n.exposure).removeprefix("EXPOSURE_") for n in nodes}
+
+
+def gaps_in(reply: Any) -> dict[str, int]:
+    return {each.reason: each.nodes for each in reply.coverage.gaps}
+
+
+async def items(root: Controller, count: int, saying: str = "") -> list[Any]:
+    """Waits for so many items. One of them has a text in its title, cause or next step."""
+    request = attention_pb2.ListAttentionItemsRequest(kinds=["ATTENTION_KIND_VULNERABILITY"])
+
+    async def matching() -> Any:
+        reply = await root.stub.ListAttentionItems(request)
+        texts = " ".join(f"{e.title} {e.cause} {e.next_step}" for e in reply.items)
+        return reply if reply.complete and len(reply.items) == count and saying in texts else None
+
+    reply = await until(matching, f"{count} items that say {saying!r}")
+    return sorted(reply.items, key=lambda each: each.title)
