@@ -61,6 +61,10 @@ _NO_TICKET = pack_uint16(0x8024) + _NO_HANDLE.to_bytes(4) + pack_tpm2b(b"")
 _POLICY_SESSION = b"\1"
 _NV_BUFFER_MAX = 0x12C
 _NV_WRITTEN = 1 << 29
+# The NV indices for intermediate CA certificates (TCG EK Credential Profile, section 2.2.1.5.2).
+_CHAIN_INDICES = range(0x01C00100, 0x01C00200)
+# An index typically holds up to 2 KiB. The limits keep an enrollment request within the message size limit.
+_MAX_CHAIN_INDICES, _MAX_CHAIN_BYTES = 16, 16 * 1024
 _INTEGRITY_ERROR_CODE = 0x09F
 # TPM_RC_ASYMMETRIC, HASH, VALUE, KEY_SIZE, TYPE, SIZE, SYMMETRIC and CURVE, which indicate an unsupported algorithm.
 _UNSUPPORTED_ERROR_CODES = (0x081, 0x083, 0x084, 0x087, 0x08A, 0x095, 0x096, 0x0A6)
@@ -147,6 +151,19 @@ class Tpm:
                 f"the TPM at {self.path} has no RSA 2048, P-256 or P-384 endorsement key"
             )
         return keys
+
+    def read_intermediate_certificates(self) -> bytes:
+        """Returns the concatenated DER certificates of the CAs that the manufacturer stored in the TPM, if any.
+
+        A certificate can span NV indices. Unreadable indices are skipped, because enrollment may not need them.
+        """
+        data = b""
+        with self._connect() as connection:
+            for index in connection.list_handles(_CHAIN_INDICES.start, _MAX_CHAIN_INDICES):
+                if index in _CHAIN_INDICES:
+                    with suppress(TpmCommandError):
+                        data += _read_nv_index(connection, index)
+        return data[:_MAX_CHAIN_BYTES]
 
     def create(self, kind: KeyKind) -> WrappedKey:
         """Creates a P-256 key for attestation, signing or decryption."""
@@ -369,6 +386,13 @@ def _read_certificate(connection: Connection, index: int) -> bytes:
     """Reads the certificate at an NV index and strips any manufacturer padding. Returns b"" if there is none."""
     if connection.list_handles(index, 1) != [index]:
         return b""
+    data = _read_nv_index(connection, index)
+    # A certificate is always a DER sequence with a two-byte length.
+    return data[: 4 + int.from_bytes(data[2:4])] if data.startswith(b"\x30\x82") else b""
+
+
+def _read_nv_index(connection: Connection, index: int) -> bytes:
+    """Returns the contents of an existing NV index, or b"" if it was never written."""
     public = Reader(connection.call(Command.NV_READ_PUBLIC, [index]).read_tpm2b())
     _, attributes, _, size_bytes = (
         public.read_bytes(6),
@@ -388,5 +412,4 @@ def _read_certificate(connection: Connection, index: int) -> bytes:
         data += connection.call(
             Command.NV_READ, [index, index], read_parameters, [PASSWORD]
         ).read_tpm2b()
-    # A certificate is always a DER sequence with a two-byte length.
-    return data[: 4 + int.from_bytes(data[2:4])] if data.startswith(b"\x30\x82") else b""
+    return data

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,6 +26,7 @@ from souverix.v1 import lifecycle_pb2, node_pb2
 from tests import forked_programs
 from tests.forked_programs import CONSTANTS
 from tests.process.ctl import Ctl
+from tests.unit.tpm.certificate_shapes import EK, Certified
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -384,3 +386,36 @@ def test_the_tpm_signs_the_confirmation_of_a_wipe(
         node = clients.stub.GetNode(node_pb2.GetNodeRequest(name=name), timeout=DEADLINE_S).node
     assert not node.lifecycle.wipe_not_confirmed
     assert not machine.tls.exists()
+
+
+@pytest.mark.parametrize(
+    ("stored_count", "origin"),
+    [
+        (3, "certified by the manufacturer on-die-3"),
+        (2, "the issuer 'CN=ROM' is not among the trusted CA"),
+    ],
+)
+def test_intermediates_are_read_from_the_tpm(
+    ctl: Ctl, machine: Machine, new_tpm: NewTpm, tmp_path: Path, stored_count: int, origin: str
+) -> None:
+    """Intel stores three concatenated CA certificates from NV index 0x01c00100 on (tpm2-tss issue 2934)."""
+    cas = [Certified("root")]
+    for name in ("ROM", "Kernel", "PTT"):
+        cas.insert(0, Certified(name, cas[0]))
+    tpm = new_tpm(
+        SimpleNamespace(certify=lambda key: Certified("tpm", cas[0], EK, public_key=key).der)
+    )
+    chain = b"".join(ca.der for ca in cas[:stored_count])
+    tpm.store(0x01C00100, chain[:500])
+    tpm.store(0x01C00101, chain[500:])
+    (tmp_path / "root.pem").write_text(cas[-1].pem)
+    ctl(
+        "create",
+        "tpm-manufacturer",
+        f"{ZONE}/on-die-{stored_count}",
+        f"--certificates={tmp_path}/root.pem",
+    )
+
+    machine.join_listed(tpm)
+
+    assert origin in " ".join(ctl("describe", "node", machine.name).out.split())

@@ -33,8 +33,8 @@ from souverix.v1 import endorsement_pb2
 #: Maximum number of entries per request. Preparing their writes blocks other requests.
 MAX_ENTRIES = 200
 
-#: Maximum size of a manufacturer's CA bundle: enough for 64 RSA certificates, and half the event size limit.
-MAX_CERTIFICATES_BYTES = 128 * 1024
+#: Maximum size of a manufacturer's CA bundle: enough for 110 RSA certificates, and within the event size limit.
+MAX_CERTIFICATES_BYTES = 224 * 1024
 
 
 class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):

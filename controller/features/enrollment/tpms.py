@@ -33,7 +33,7 @@ from controller.fleet.enrollment.enrollments import (
     tpm_enrollment_subject,
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
-from controller.fleet.enrollment.hardware import find_listing, find_manufacturer
+from controller.fleet.enrollment.hardware import find_listing, verify_manufacturer
 from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
 from controller.fleet.enrollment.tpm_admission import (
     TpmAdmission,
@@ -54,6 +54,7 @@ from federation.events.aspects import ENROLLMENT, JOIN_TOKEN, LINK_STATE, TPM_BI
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.formatting import enum_field_name
+from souverix.tpm.endorsement import parse_intermediates
 from souverix.trust.certificates import certificate_identity, parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import Ed25519Verifier, is_signed_by_tls_key, public_key_hash
@@ -142,12 +143,18 @@ class TpmEnrollments(ServicePart):
         message = claim.message
         if message.token:
             check_token_not_invalidated(self._replica, message.token)
+        intermediates = parse_intermediates(message.intermediate_certificates)
         manufacturers = {}
         for key, claimed_key in zip(claim.endorsement_keys, message.endorsement_keys, strict=True):
             entry = find_listing(self._state, self._own_domain, key.fingerprint)
             domain = entry.domain if entry is not None else self._own_domain
-            manufacturers[key.fingerprint] = find_manufacturer(
-                self._state, domain, claimed_key.certificate, key.key, wall_clock_ms()
+            manufacturers[key.fingerprint] = verify_manufacturer(
+                self._state,
+                domain,
+                claimed_key.certificate,
+                intermediates,
+                key.key,
+                wall_clock_ms(),
             )
         return TpmApplicant(
             manufacturers,

@@ -7,7 +7,7 @@ hardware key requirement.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Final, NamedTuple
@@ -33,7 +33,12 @@ from federation.events.aspects import (
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.event_pb2 import Event
-from souverix.tpm.endorsement import ManufacturerCas
+from souverix.tpm.certificates import Certificate, CertificateError
+from souverix.tpm.endorsement import (
+    ManufacturerCas,
+    UnknownIssuerError,
+    parse_endorsement_certificate,
+)
 from souverix.v1 import tpm_pb2
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 from souverix.v1.node_pb2 import NodeSpec
@@ -59,12 +64,13 @@ class TpmListing(NamedTuple):
     node_spec: NodeSpec
 
 
-class Manufacturer(NamedTuple):
-    """The manufacturer that certified a TPM."""
+class ManufacturerVerdict(NamedTuple):
+    """The manufacturer that certified a TPM, or the reason that the TPM's certificate was rejected."""
 
-    id: str
+    id: str = ""
     #: Hex-encoded SHA-256 of the manufacturer's root certificate.
-    root: str
+    root: str = ""
+    error: str = ""
 
 
 def get_entry_subject(fingerprint: str) -> str:
@@ -111,17 +117,42 @@ def find_listing(state_view: StateView, own_domain: str, fingerprint: str) -> Tp
     return matches[0] if len(matches) == 1 else None
 
 
-def find_manufacturer(
-    state_view: StateView, domain: str, certificate: bytes, key: PublicKeyTypes, now_ms: int
-) -> Manufacturer | None:
-    """Returns the manufacturer that certified an endorsement key, if `domain` trusts it. `certificate` is
-    DER-encoded.
+def verify_manufacturer(
+    state_view: StateView,
+    domain: str,
+    certificate: bytes,
+    intermediates: Sequence[Certificate],
+    key: PublicKeyTypes,
+    now_ms: int,
+) -> ManufacturerVerdict:
+    """Verifies an endorsement key's certificate. The verdict is empty if the domain trusts no manufacturer.
+
+    Args:
+        state_view: The replicated state.
+        domain: The domain whose trusted manufacturers apply.
+        certificate: The DER certificate, or b"" if the TPM has none.
+        intermediates: The untrusted CA certificates from the TPM.
+        key: The endorsement key that the TPM has proved to possess.
+        now_ms: The time at which the chain must be valid.
     """
-    now = datetime.fromtimestamp(now_ms / 1000, UTC)
-    for manufacturer_id, cas in _iter_trusted_manufacturers(state_view, domain):
-        if root := cas.find_root(certificate, key, now):
-            return Manufacturer(manufacturer_id, root)
-    return None
+    manufacturers = list(_iter_trusted_manufacturers(state_view, domain))
+    if not manufacturers:
+        return ManufacturerVerdict()
+    try:
+        leaf = parse_endorsement_certificate(certificate, key)
+    except CertificateError as error:
+        return ManufacturerVerdict(error=str(error))
+    now, reason = datetime.fromtimestamp(now_ms / 1000, UTC), ""
+    for manufacturer_id, cas in manufacturers:
+        try:
+            return ManufacturerVerdict(manufacturer_id, cas.verify(leaf, intermediates, now))
+        except UnknownIssuerError as error:
+            reason = reason or str(
+                error
+            )  # A manufacturer that knows the issuer has the more useful reason.
+        except CertificateError as error:
+            reason = str(error)
+    return ManufacturerVerdict(error=reason)
 
 
 def trusts_root(state_view: StateView, domain: str, root: str) -> bool:

@@ -30,7 +30,7 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.hardware import (
-    Manufacturer,
+    ManufacturerVerdict,
     admits_tpms,
     find_listing,
     trusts_root,
@@ -86,8 +86,8 @@ _CLONE_REASON = "the machine has a clone of the node's disk: the original node w
 class TpmApplicant(NamedTuple):
     """A TPM that has proved possession of its keys. Keys are encoded as in `TpmBinding`."""
 
-    #: Maps each endorsement key fingerprint to its trusted manufacturer, if any.
-    manufacturers: Mapping[str, Manufacturer | None]
+    #: Maps each endorsement key fingerprint to the result of verifying its certificate.
+    manufacturers: Mapping[str, ManufacturerVerdict]
     attestation_key: bytes
     tls_key: bytes
     secrets_key: bytes
@@ -180,11 +180,11 @@ class TpmAdmission:
         self._endorsement_key = max(applicant.manufacturers, key=self._rank_key)
         manufacturer = applicant.manufacturers[self._endorsement_key]
         # The manufacturer was looked up in the allowlist entry's domain, which can differ from the node's domain.
-        self._manufacturer = (
-            manufacturer
-            if manufacturer and trusts_root(state_view, self._domain, manufacturer.root)
-            else Manufacturer("", "")
-        )
+        if manufacturer.id and not trusts_root(state_view, self._domain, manufacturer.root):
+            manufacturer = ManufacturerVerdict(
+                error=f"the certificate's root CA is not trusted in {self._domain}"
+            )
+        self._manufacturer = manufacturer
         self._existing_record = self._records.get(self._endorsement_key)
         self._case = self._find_case()
         self._unfinished_request = self._find_unfinished_request()
@@ -287,7 +287,7 @@ class TpmAdmission:
         Only the highest-ranked key is bound, because an attacker could present a forged key alongside a genuine key.
         """
         is_bound = self._active_binding is not None and self._active_binding.endorsement_key == key
-        has_manufacturer = bool(self._applicant.manufacturers[key])
+        has_manufacturer = bool(self._applicant.manufacturers[key].id)
         return key in self._allowlist_entries, is_bound, key in self._records, has_manufacturer
 
     def _find_case(self) -> tpm_pb2.TpmCase:
@@ -563,10 +563,15 @@ class TpmAdmission:
         return ""
 
     def _build_pending_record(self, reason: str) -> Record:
-        """Returns the record for a TPM that awaits approval. A retry changes the record only if it reveals a clone."""
+        """Returns the record for a TPM that awaits approval.
+
+        A retry changes the record only if it reveals a clone, or if the TPM's manufacturer has become trusted.
+        """
         if self._unfinished_request is None:
             return self._build_record(reason)
         record = deepcopy(self._unfinished_request)
+        if self._manufacturer.id and not record.tpm.manufacturer:
+            record.tpm.manufacturer, record.tpm.manufacturer_error = self._manufacturer.id, ""
         if self._is_clone(record):
             record.tpm.case, record.tpm.wait_reason = tpm_pb2.TPM_CASE_CLONE, _CLONE_REASON
         return record
@@ -608,6 +613,7 @@ class TpmAdmission:
                 node=self._node,
                 endorsement_key=self._endorsement_key,
                 manufacturer=self._manufacturer.id,
+                manufacturer_error=self._manufacturer.error,
                 case=self._case,
                 wait_reason=wait_reason,
                 run=applicant.run,
@@ -647,6 +653,7 @@ class TpmAdmission:
             evidence=self._evidence(approver),
             manufacturer=self._manufacturer.id,
             manufacturer_root=self._manufacturer.root,
+            manufacturer_error=self._manufacturer.error,
             approve_principal=self._get_effective_approver(approver),
             attestation_key=applicant.attestation_key,
             tls_key=applicant.tls_key,

@@ -138,6 +138,8 @@ def _describe_origin(node: node_pb2.Node, state_view: StateView) -> Iterator[str
         yield f"certified by the manufacturer {binding.manufacturer}"
     elif binding.manufacturer:
         yield f"the root CA of manufacturer {binding.manufacturer} is no longer trusted"
+    elif binding.manufacturer_error:
+        yield f"manufacturer not verified at enrollment: {binding.manufacturer_error}"
     if binding.approve_principal:
         yield f"approved by {binding.approve_principal}"
 

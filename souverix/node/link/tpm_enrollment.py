@@ -117,11 +117,13 @@ class TpmEnrollment:
         )
         node = old_credentials.identity.name if old_credentials else self.settings.node
         endorsement_keys = await self._run_on_tpm(self.tpm.endorsement_keys)
+        intermediates = await self._run_on_tpm(self.tpm.read_intermediate_certificates)
         claim = join_pb2.TpmClaim(
             endorsement_keys=[
                 {"public": endorsement_key.public.data, "certificate": endorsement_key.certificate}
                 for endorsement_key in endorsement_keys
             ],
+            intermediate_certificates=intermediates,
             attestation_key=keys.attestation.public.data,
             tls_key=keys.tls.public.data,
             secrets_key=keys.secrets.public.data,

@@ -1,73 +1,235 @@
-"""The chain from an endorsement key certificate to a manufacturer's root CA."""
+"""The chain from an endorsement key certificate to a manufacturer's root CA.
+
+The certificates are generated, in the shapes of real ones. Unless a test names another source, the originals are in
+github.com/loicsikidi/tpm-ca-certificates at commit 366e970. OpenSSL 3.0 accepts them.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from souverix.tpm.endorsement import ENDORSEMENT_USAGE, ManufacturerCas
-from souverix.trust.keys import TlsKey, new_tls_key
+from souverix.tpm.certificates import CertificateError, parse_certificate
+from souverix.tpm.endorsement import (
+    ENDORSEMENT_USAGE,
+    MAX_INTERMEDIATES,
+    MAX_MANUFACTURER_CAS,
+    ManufacturerCas,
+    parse_endorsement_certificate,
+    parse_intermediates,
+)
+from tests.unit.tpm.certificate_shapes import (
+    CA,
+    EK,
+    ENDORSEMENT,
+    FALSE,
+    KEY_AGREEMENT,
+    NULL,
+    SIGNING,
+    TRUE,
+    UTF8_STRING,
+    Certified,
+    basic_constraints,
+    common_name,
+    encode,
+    extended_usage,
+    extension,
+    filler,
+    unsorted_name,
+)
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
+ROOT = Certified("root")
+# Infineon's CAs have the extended key usage of an endorsement key, and a path length limit of 0.
+FACTORY = Certified("factory", ROOT, [basic_constraints(TRUE, encode(2, b"\0")), ENDORSEMENT])
+TPM = Certified("tpm", FACTORY, EK)
+UNKNOWN_EXTENSION = extension("2.999.2", NULL)
 
 
-class Certified:
-    """A key with its certificate. Authorities have the usage of endorsement keys too, which the web's rules refuse."""
-
-    def __init__(
-        self,
-        name: str,
-        by: Certified | None,
-        until: int = 2050,
-        usage: x509.ObjectIdentifier = ENDORSEMENT_USAGE,
-    ) -> None:
-        self.key: TlsKey = new_tls_key()
-        self.name: x509.Name = x509.Name.from_rfc4514_string(f"CN={name}")
-        issuer, self.public = by or self, self.key.public_key()
-        certificate = (
-            x509.CertificateBuilder(issuer.name, self.name, self.public, 1)
-            .not_valid_before(NOW.replace(year=2020))
-            .not_valid_after(NOW.replace(year=until))
-            .add_extension(x509.BasicConstraints(name != "tpm", None), critical=True)
-            .add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
-            .sign(issuer.key, hashes.SHA256())
-        )
-        self.der = certificate.public_bytes(Encoding.DER)
-        self.pem = certificate.public_bytes(Encoding.PEM).decode()
-
-
-ROOT = Certified("root", None)
-FACTORY = Certified("factory", ROOT, until=2040)
-TPM = Certified("tpm", FACTORY)
+def verify(
+    leaf: Certified,
+    trusted: Sequence[Certified] = (FACTORY, ROOT),
+    in_tpm: Sequence[Certified] = (),
+) -> str:
+    """Returns the name of the root CA. Every certificate from the TPM is followed by padding."""
+    cas = ManufacturerCas("".join(ca.pem for ca in trusted))
+    certificate = parse_endorsement_certificate(leaf.der + b"\xff\xff", leaf.public_key)
+    intermediates = parse_intermediates(b"".join(ca.der + b"\xff\0" for ca in in_tpm))
+    return cas.roots[cas.verify(certificate, intermediates, NOW)]
 
 
 def test_certificate_must_match_the_key_and_chain_to_the_manufacturer_root() -> None:
-    manufacturer = ManufacturerCas(FACTORY.pem + Certified("second", None).pem + ROOT.pem)
+    assert verify(TPM, [FACTORY, Certified("second"), ROOT]) == "CN=root"
+    with pytest.raises(CertificateError, match="issuer 'CN=factory' is not among the trusted"):
+        verify(TPM, [ROOT])
+    with pytest.raises(CertificateError, match="for a different key"):
+        parse_endorsement_certificate(TPM.der, ROOT.public_key)
+    with pytest.raises(CertificateError, match="has no certificate"):
+        parse_endorsement_certificate(b"", TPM.public_key)
+
+
+def test_intel_root_has_a_null_parameter_in_its_ecdsa_algorithm() -> None:
+    root = Certified("OnDie", algorithm_parameters=NULL)
+    assert verify(Certified("tpm", root, EK), [root]) == "CN=OnDie"
+
+
+def test_intel_certificate_encodes_default_values() -> None:
+    """Source: tpm2-tss pull request 2943. asn1crypto 1.5.1 would re-encode the one whose length ends in 0x80."""
+    extensions = [basic_constraints(FALSE), extended_usage(ENDORSEMENT_USAGE, critical=FALSE)]
+    leaf = Certified("tpm", FACTORY, [*extensions, filler(256)])
+    longer_leaf = Certified(
+        "tpm", FACTORY, [*extensions, filler(256 + 0x384 - len(leaf.signed_data))]
+    )
+    assert longer_leaf.signed_data.startswith(b"\x30\x82\x03\x80")
+    assert verify(leaf) == verify(longer_leaf) == "CN=root"
+
+
+def test_intel_stores_three_intermediates_in_the_tpm() -> None:
+    """Applies from the 11th Core generation. Sources: tpm2-tss issue 2934 and keylime pull request 1668."""
+    rom = Certified("ROM", ROOT)
+    kernel = Certified("Kernel", rom)
+    ptt = Certified("PTT", kernel)
+    leaf = Certified("tpm", ptt, EK)
     assert (
-        manufacturer.roots[manufacturer.find_root(TPM.der + b"\xff\xff", TPM.public, NOW) or ""]
+        verify(leaf, in_tpm=[ptt, kernel, rom])
+        == verify(leaf, in_tpm=[rom, ptt, ROOT, kernel])
         == "CN=root"
     )
-    assert manufacturer.find_root(TPM.der, ROOT.public, NOW) is None
-    assert manufacturer.find_root(TPM.der, TPM.public, NOW.replace(year=2041)) is None
-    assert manufacturer.find_root(b"", TPM.public, NOW) is None
-    assert ManufacturerCas(ROOT.pem).find_root(TPM.der, TPM.public, NOW) is None
-    forged = Certified("tpm", Certified("factory", None))
-    for other in (
-        forged,
-        Certified("tpm", FACTORY, usage=x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH),
-    ):
-        assert manufacturer.find_root(other.der, other.public, NOW) is None
+    with pytest.raises(CertificateError, match="issuer 'CN=ROM' is not among the trusted"):
+        verify(leaf, in_tpm=[ptt, kernel])
+
+
+def test_nuvoton_name_is_an_unsorted_set() -> None:
+    """Applies to the roots 1110, 1111, 2110, 2111 and 2112, and to their chips (keylime issue 944)."""
+    root = Certified(unsorted_name("Root 2111"))
+    assert verify(Certified("tpm", root, EK), [root]) == "CN=Root 2111+C=ZZ"
+
+
+def test_stmicroelectronics_names_an_issuer_with_a_different_string_type() -> None:
+    ca = Certified("ECC Intermediate 02", ROOT, issuer_name=common_name("root", UTF8_STRING))
+    assert verify(Certified("tpm", ca, EK), [ROOT, ca]) == "CN=root"
+
+
+def test_google_cloud_certificate_has_no_extended_key_usage() -> None:
+    """Source: certificates from "EK/AK CA Intermediate" in github.com/google/go-tpm-tools v0.4.11."""
+    leaf = Certified("tpm", FACTORY, [basic_constraints(), KEY_AGREEMENT])
+    assert verify(leaf) == "CN=root"
+    with pytest.raises(CertificateError, match="'CN=factory' must be among the manufacturer's"):
+        verify(leaf, [ROOT], in_tpm=[FACTORY])
+
+
+def test_renewed_root_is_preferred_to_its_expired_certificate() -> None:
+    expired_root = Certified("root", key=ROOT.key, years=(2010, 2020))
+    assert (
+        verify(TPM, [expired_root, ROOT, FACTORY])
+        == verify(TPM, [ROOT, expired_root, FACTORY])
+        == "CN=root"
+    )
+
+
+@pytest.mark.parametrize(
+    "scheme", [padding.PKCS1v15(), padding.PSS(padding.MGF1(hashes.SHA384()), 48)]
+)
+def test_rsa_signatures_are_verified(scheme: padding.PKCS1v15 | padding.PSS) -> None:
+    key, name = rsa.generate_private_key(65537, 2048), x509.Name.from_rfc4514_string("CN=root")
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, NOW, NOW)
+    der = builder.sign(key, hashes.SHA384(), rsa_padding=scheme).public_bytes(Encoding.DER)
+    root = parse_certificate(der)
+    assert root.is_signed_by(root)
+    assert not parse_certificate(der.replace(b"root", b"ROOT")).is_signed_by(root)
+    assert not root.is_signed_by(parse_certificate(ROOT.der))
+    assert not parse_certificate(ROOT.der).is_signed_by(root)
+
+
+@pytest.mark.parametrize(
+    ("leaf", "reason"),
+    [
+        (Certified("tpm", Certified("factory"), EK), "no valid signature from 'CN=factory'"),
+        (Certified("tpm", FACTORY, EK, years=(2018, 2028)), "expired on 2028-01-01"),
+        (Certified("tpm", FACTORY, EK, years=(2031, 2040)), "not valid until 2031-01-01"),
+        (Certified("tpm", FACTORY, EK, years=(0, 2040)), "malformed validity period"),
+        (Certified("tpm", FACTORY, EK, uses_sha1=True), "signed with SHA-1"),
+        (Certified("tpm", FACTORY, [*EK, UNKNOWN_EXTENSION]), "critical extension 2.999.2"),
+        (Certified("tpm", FACTORY, [SIGNING, *EK]), "duplicate extension"),
+        (Certified("tpm", FACTORY, [*EK, filler(4096)]), "larger than 4096 bytes"),
+        (Certified("tpm", FACTORY, EK * 11), "more than 32 extensions"),
+        (Certified("tpm" * 200, FACTORY, EK), "name longer than 512 bytes"),
+        (Certified("attestation key", FACTORY, [SIGNING]), "key usage"),
+        (Certified("attestation key", FACTORY, [SIGNING, ENDORSEMENT]), "key usage"),
+        (Certified("no usage", FACTORY, [basic_constraints()]), "key usage"),
+        (
+            Certified("client", FACTORY, [KEY_AGREEMENT, extended_usage("1.3.6.1.5.5.7.3.2")]),
+            "key usage",
+        ),
+        (FACTORY, "key usage"),
+    ],
+)
+def test_invalid_certificate_is_rejected_with_the_reason(leaf: Certified, reason: str) -> None:
+    with pytest.raises(CertificateError, match=reason):
+        verify(leaf)
+
+
+@pytest.mark.parametrize(
+    ("ca", "reason"),
+    [
+        (Certified("self-signed"), "'CN=self-signed' is not among the trusted"),
+        (Certified("root"), "no valid signature from 'CN=root'"),
+        (Certified("ca", Certified("root")), "CA 'CN=ca' has no valid signature from 'CN=root'"),
+        (TPM, "'CN=tpm' is not allowed to sign"),
+        (Certified("ca", ROOT, [filler(1)]), "'CN=ca' is not allowed to sign"),
+        (Certified("ca", ROOT, [basic_constraints(FALSE)]), "'CN=ca' is not allowed to sign"),
+        (
+            Certified("ca", ROOT, [basic_constraints(TRUE), SIGNING]),
+            "'CN=ca' is not allowed to sign",
+        ),
+        (Certified("ca", FACTORY), "path length limit of CA 'CN=factory'"),
+        (Certified("ca", ROOT, years=(2020, 2029)), "CA 'CN=ca' expired"),
+        (Certified("ca", ROOT, uses_sha1=True), "CA 'CN=ca' is signed with SHA-1"),
+        (Certified("ca", ROOT, [*CA, UNKNOWN_EXTENSION]), "critical extension"),
+    ],
+)
+def test_forged_chain_from_the_tpm_is_rejected_with_the_reason(ca: Certified, reason: str) -> None:
+    lower_ca = Certified("lower", ca)
+    for issuer in (ca, lower_ca):
+        with pytest.raises(CertificateError, match=reason):
+            verify(Certified("forged", issuer, EK), in_tpm=[lower_ca, ca])
+
+
+def test_configured_ca_expires() -> None:
+    with pytest.raises(CertificateError, match="CA 'CN=root' expired"):
+        verify(TPM, [FACTORY, Certified("root", key=ROOT.key, years=(2010, 2020))])
+
+
+def test_intermediates_are_limited_and_garbage_is_ignored() -> None:
+    assert len(parse_intermediates(ROOT.der * 20)) == MAX_INTERMEDIATES
+    assert [ca.der for ca in parse_intermediates(ROOT.der + FACTORY.der[:-1])] == [ROOT.der]
+
+
+def test_every_change_to_the_signed_bytes_is_rejected_with_a_printable_reason() -> None:
+    cas, start = ManufacturerCas(ROOT.pem + FACTORY.pem), TPM.der.index(TPM.signed_data)
+    for index in range(start, start + len(TPM.signed_data)):
+        for mask in (0x01, 0x60, 0x80):
+            der = bytearray(TPM.der)
+            der[index] ^= mask
+            with pytest.raises(CertificateError) as rejection:
+                cas.verify(parse_endorsement_certificate(bytes(der), TPM.public_key), (), NOW)
+            assert str(rejection.value).isprintable()
 
 
 def test_manufacturer_bundle_must_contain_only_cas_with_their_roots() -> None:
     for pem, problem in (
         ("", "valid PEM certificates"),
-        (FACTORY.pem, "not a chain to its root"),
+        (ROOT.pem + FACTORY.pem.replace("MII", "AII", 1), r"malformed \(number 2 of 2\)"),
+        (FACTORY.pem, "not a chain to its root CA: the issuer 'CN=root' is not among"),
+        (FACTORY.pem + Certified("root").pem, "no valid signature from 'CN=root'"),
         (ROOT.pem + FACTORY.pem + TPM.pem, "not a CA certificate"),
+        (ROOT.pem * (MAX_MANUFACTURER_CAS + 1), "split them"),
     ):
         with pytest.raises(ValueError, match=problem):
             ManufacturerCas(pem)

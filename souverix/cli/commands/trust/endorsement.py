@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.trust.endorsement_csv import EndorsementKeyFile, EndorsementKeyRow
@@ -21,7 +19,7 @@ from souverix.cli.session import Session
 from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formatting import format_count
 from souverix.settings.options import option
-from souverix.tpm.endorsement import CERTIFICATE_ERRORS, read_certificate
+from souverix.tpm.certificates import CertificateError, parse_certificate, parse_pem_certificates
 from souverix.trust.bounded_files import read_bounded
 from souverix.v1 import endorsement_pb2, enrollment_pb2
 
@@ -206,16 +204,13 @@ def _read_certificate_files(
         data = read_bounded(path, MAX_FILE_BYTES)
         try:
             certificates += (
-                x509.load_pem_x509_certificates(data)
-                if b"-----BEGIN" in data
-                else [read_certificate(data)]
+                parse_pem_certificates(data) if b"-----BEGIN" in data else [parse_certificate(data)]
             )
-        except CERTIFICATE_ERRORS as error:
-            raise BadInput(f"{path} contains no valid PEM or DER certificate") from error
-    return (
-        "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
-        or None
-    )
+        except CertificateError as error:
+            raise BadInput(
+                f"failed to read PEM or DER certificates from {path}: {error}"
+            ) from error
+    return "".join(certificate.to_pem() for certificate in certificates) or None
 
 
 MANUFACTURERS = Resource(

@@ -11,10 +11,12 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from souverix.client.errors import BadInput
-from souverix.tpm.endorsement import CERTIFICATE_ERRORS, fingerprint, read_certificate
+from souverix.tpm.certificates import CertificateError, parse_certificate
+from souverix.tpm.endorsement import fingerprint
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 
 #: The default key columns. Each accepts a fingerprint, a public key or a certificate, regardless of its name.
@@ -147,10 +149,10 @@ def _parse_fingerprint(cell: str, column: str) -> str:
     digits = re.sub(r"[\s:]", "", cell.lower().removeprefix("sha256:"))
     if re.fullmatch("[0-9a-f]{64}", digits):
         return digits
-    with contextlib.suppress(*CERTIFICATE_ERRORS):
+    with contextlib.suppress(ValueError, UnsupportedAlgorithm):
         der = base64.b64decode(re.sub(r"-----[A-Z ]+-----|\\[nr]|\s", "", cell), validate=True)
-        with contextlib.suppress(*CERTIFICATE_ERRORS):
-            return fingerprint(read_certificate(der).public_key())
+        with contextlib.suppress(CertificateError):
+            return fingerprint(parse_certificate(der).public_key)
         return fingerprint(load_der_public_key(der))
     raise ValueError(
         f"column {column} must contain a 64-digit hexadecimal fingerprint, or a public key or "

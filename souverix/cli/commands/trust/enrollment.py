@@ -67,9 +67,10 @@ def _format_reason(enrollment: enrollment_pb2.Enrollment) -> str:
         return enrollment.reason
     is_pending = enrollment.stage == enrollment_pb2.ENROLLMENT_STAGE_PENDING
     reason = tpm.wait_reason if is_pending else enrollment.reason
-    return f"TPM for {tpm.node}, manufacturer {tpm.manufacturer or 'unverified'}" + (
-        f": {reason}" if reason else ""
-    )
+    manufacturer = tpm.manufacturer or "unverified"
+    if tpm.manufacturer_error:
+        manufacturer += f" ({tpm.manufacturer_error})"
+    return f"TPM for {tpm.node}, manufacturer {manufacturer}" + (f": {reason}" if reason else "")
 
 
 ENROLLMENTS = Resource(

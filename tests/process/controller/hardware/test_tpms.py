@@ -19,7 +19,7 @@ from controller.fleet.enrollment import enrollments
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import NODE_SPEC, TPM_BINDING
+from federation.events.aspects import ENROLLMENT, NODE_SPEC, TPM_BINDING
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
@@ -177,6 +177,21 @@ async def test_binding_survives_a_controller_restart_but_the_challenge_does_not(
         assert await refused(call, "restart the enrollment") == grpc.StatusCode.UNAVAILABLE
         assert not await machine.enroll()
         assert machine.own == first
+
+
+async def test_pending_request_shows_the_rejection_until_the_manufacturer_is_trusted(
+    site: Site,
+) -> None:
+    machine = await site.machine("n1")
+    await site.trust(await site.machine())
+    assert await machine.enroll()
+    request = ENROLLMENT.require(site.state, DOMAIN, machine.subject).tpm
+    assert "has no valid signature" in request.manufacturer_error
+
+    await site.trust(machine)
+    assert await machine.enroll()
+    request = ENROLLMENT.require(site.state, DOMAIN, machine.subject).tpm
+    assert (request.manufacturer, request.manufacturer_error) == ("acme", "")
 
 
 async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(

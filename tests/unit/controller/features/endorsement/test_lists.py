@@ -31,6 +31,7 @@ from tests.unit.controller.features.rotation import rotating
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.single_controllers import root_served
+from tests.unit.tpm.certificate_shapes import CA, EK, Certified, filler, unsorted_name
 from tools.lab.swtpm import Manufacturer
 from tools.lab.waiting import until
 
@@ -172,11 +173,11 @@ async def test_manufacturer_is_trusted_in_its_domain_and_subdomains(
     (tmp_path / "root.der").write_bytes(to_der(manufacturer.root))
 
     def trusting() -> list[str]:
-        proof = (manufacturer.certify(public), public, wall_clock_ms())
+        proof = (manufacturer.certify(public), (), public, wall_clock_ms())
         return [
             each
             for each in ("north", "south")
-            if hardware.find_manufacturer(root.state, each, *proof)
+            if hardware.verify_manufacturer(root.state, each, *proof).id
         ]
 
     await run(
@@ -186,6 +187,42 @@ async def test_manufacturer_is_trusted_in_its_domain_and_subdomains(
     await run(root, f"create tpm-manufacturer global/acme --certificates {tmp_path}/root.der")
     await run(root, "delete tpm-manufacturer global/acme", "alice", fails=True)
     assert trusting() == ["north", "south"]
+
+
+async def test_bundle_as_large_as_infineons_is_accepted(root: Controller, tmp_path: Path) -> None:
+    """Infineon has 92 CAs, and its RSA certificates take 2 kB as PEM (loicsikidi/tpm-ca-certificates, 366e970)."""
+    root_ca = Certified("root")
+    cas = [Certified(f"CA {number}", root_ca, [*CA, filler(1400)]) for number in range(91)]
+    assert len(cas[0].pem) > 2000
+    for verb, bundle in (("create", cas[:-1]), ("set", cas)):
+        (tmp_path / "cas.pem").write_text("# A comment\n".join(ca.pem for ca in (root_ca, *bundle)))
+        await run(root, f"{verb} tpm-manufacturer global/large --certificates {tmp_path}/cas.pem")
+    leaf = Certified("tpm", cas[-1], EK)
+    verdict = hardware.verify_manufacturer(
+        root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms()
+    )
+    assert verdict.id == "large"
+
+
+async def test_rejection_reason_comes_from_the_issuing_manufacturer(
+    root: Controller, tmp_path: Path
+) -> None:
+    cas = {name: Certified(unsorted_name(name)) for name in ("first", "second", "third")}
+    for name, ca in cas.items():
+        (tmp_path / "ca.pem").write_text(ca.pem)
+        await run(root, f"create tpm-manufacturer global/{name} --certificates {tmp_path}/ca.pem")
+    leaf = Certified("tpm", cas["second"], EK, years=(2000, 2010))
+    verdict = hardware.verify_manufacturer(
+        root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms()
+    )
+    assert verdict == hardware.ManufacturerVerdict(error="the certificate expired on 2010-01-01")
+
+
+async def test_certificate_that_is_not_strict_der_can_be_registered(root: Controller) -> None:
+    """Nuvoton's chips name their issuer with an unsorted set (keylime issue 944)."""
+    leaf = Certified("tpm", Certified(unsorted_name("Root 2111")), EK)
+    await run(root, importing(root, "north", f"n1,{base64.b64encode(leaf.der).decode()}"))
+    assert hardware.find_listing(root.state, "global", fingerprint(leaf.public_key))
 
 
 async def test_list_written_upstream_moves_with_its_site(tmp_path: Path) -> None:
