@@ -109,6 +109,7 @@ _HARDWARE_CONCERNS: Final = {
 }
 _BOOT_LOG_CONCERNS: Final = {
     attestation_pb2.BOOT_LOG_STATE_MATCHES: 0,
+    attestation_pb2.BOOT_LOG_STATE_PARTIAL: 0,
     attestation_pb2.BOOT_LOG_STATE_CHANGED: TrustConcern.BOOT_LOG_CHANGED.bit,
     attestation_pb2.BOOT_LOG_STATE_SHORTENED: TrustConcern.BOOT_LOG_CHANGED.bit,
 }

@@ -8,19 +8,24 @@ For example, the firmware extends PCR 7 with the digest of `SecureBoot=0` and th
 appends the digest of `SecureBoot=1`. The log still matches the quote, but only the first value before the separator is
 used, so Secure Boot is reported as off.
 
+Each PCR is verified separately, and a conclusion needs only the PCR that it is read from. For example, a log that
+omits a firmware measurement from PCR 0 still proves the Secure Boot state in PCR 7.
+
 The format is the crypto-agile log in section 10 of the TCG PC Client Platform Firmware Profile.
 """
 
 from __future__ import annotations
 
 import hashlib
+import re
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from souverix.v1.attestation_pb2 import (
     BOOT_LOG_STATE_CHANGED,
     BOOT_LOG_STATE_MATCHES,
+    BOOT_LOG_STATE_PARTIAL,
     BOOT_LOG_STATE_SHORTENED,
     BOOT_LOG_STATE_UNREADABLE,
     SECURE_BOOT_STATE_OFF,
@@ -40,7 +45,10 @@ MAX_BANKS: Final = 8
 #: Maximum distinct EFI programs per boot (typically three). Their digests are stored for every node.
 MAX_PROGRAMS: Final = 32
 
-#: The contents of the firmware PCRs, which the log must reproduce. The operating system may extend the others freely.
+#: Maximum stored length of an EFI program's path.
+MAX_PATH_CHARACTERS: Final = 128
+
+#: The contents of the firmware PCRs. The operating system may extend the others freely.
 FIRMWARE_PCRS: Final = (
     "firmware", "firmware settings", "drivers", "driver settings", "boot loaders and kernel", "partitions",
     "platform events", "secure boot",
@@ -55,7 +63,15 @@ GLOBAL_VARIABLE: Final = "8be4df61-93ca-11d2-aa0d-00e098032b8c"
 SHIM_VARIABLE: Final = "605dab50-e046-4300-abb6-3dd810dd8b23"
 
 _SHA256, _SHA256_BYTES = 0x000B, 32
-_SPEC_ID, _STARTUP_LOCALITY = b"Spec ID Event03\0", b"StartupLocality\0"
+_SPEC_ID = b"Spec ID Event03\0"
+
+#: PCR 0 starts at the locality that started the TPM, or at 4 if hardware measured the firmware (H-CRTM). Not all
+#: firmware logs which one applies.
+_PCR_0_START_VALUES: Final = (0, 3, 4)
+
+#: The device path in a UEFI_IMAGE_LOAD_EVENT of 64-bit firmware, limited to 1 KiB.
+_DEVICE_PATH = slice(32, 32 + 1024)
+_DEVICE_PATH_NODE, _FILE_PATH_NODE_TYPE = struct.Struct("<2sH"), b"\4\4"
 
 #: The first event uses the TPM 1.2 format. This extracts its size, signature and bank count.
 _HEADER, _HEADER_DATA_OFFSET = struct.Struct("<28xI16s8xI"), 32
@@ -129,68 +145,114 @@ def replay(log: bytes, pcr_values: Sequence[bytes]) -> MeasuredBoot:
 
 def _replay(events: Sequence[_Event], quoted_values: Sequence[bytes]) -> MeasuredBoot:
     digests: list[list[bytes]] = [[] for _ in quoted_values]
-    initial_values = [bytes(_SHA256_BYTES)] * len(quoted_values)
+    modified_events: dict[int, int] = {}  # The number of the first such event, by PCR.
+    program_data: dict[bytes, bytes] = {}
     for event_number, (pcr, event_type, digest, data) in enumerate(events, 1):
-        if event_type == EV_NO_ACTION:
-            if data[:-1] == _STARTUP_LOCALITY:
-                initial_values[0] = data[-1:].rjust(_SHA256_BYTES, b"\0")
-        elif pcr < len(quoted_values):
-            digests[pcr].append(digest)
-            if event_type in _DATA_IS_MEASURED and digest != _sha256(data):
-                text = f"event {event_number} in {_format_pcrs([pcr])} was modified: its digest does not match its data"
-                raise _UnusableLog(BOOT_LOG_STATE_CHANGED, text)
-    values = [_extend_pcr(*pair) for pair in zip(initial_values, digests, strict=True)]
-    mismatched_pcrs = [
-        pcr for pcr, value in enumerate(values) if not _matches_quote(value, quoted_values[pcr])
+        if event_type == EV_NO_ACTION or pcr >= len(quoted_values):
+            continue
+        digests[pcr].append(digest)
+        if event_type in _DATA_IS_MEASURED and digest != _sha256(data):
+            modified_events.setdefault(pcr, event_number)
+        if pcr == PROGRAMS_PCR and digest not in _NON_PROGRAM_DIGESTS:
+            program_data.setdefault(digest, data)
+    lacks_exit_events = _matches_quote(
+        PARTITIONS_PCR,
+        [*digests[PARTITIONS_PCR], *_EXIT_BOOT_SERVICES],
+        quoted_values[PARTITIONS_PCR],
+    )
+    if lacks_exit_events:
+        digests[PARTITIONS_PCR] += _EXIT_BOOT_SERVICES
+    matching_pcrs = [
+        pcr
+        for pcr, value in enumerate(quoted_values)
+        if pcr not in modified_events and _matches_quote(pcr, digests[pcr], value)
     ]
-    message = f"the log's {len(events)} events match PCRs 0 to 7"
-    if _matches_quote(
-        _extend_pcr(values[PARTITIONS_PCR], _EXIT_BOOT_SERVICES), quoted_values[PARTITIONS_PCR]
-    ):
-        mismatched_pcrs.remove(PARTITIONS_PCR)
+    mismatched_pcrs = [pcr for pcr in range(len(quoted_values)) if pcr not in matching_pcrs]
+    state, message = _classify_log(events, mismatched_pcrs, modified_events)
+    if lacks_exit_events:
         message += (
             "; the two ExitBootServices events are missing, which is normal for some firmware"
         )
-    if mismatched_firmware_pcrs := [pcr for pcr in mismatched_pcrs if pcr < len(FIRMWARE_PCRS)]:
-        raise _classify_mismatch(events, mismatched_firmware_pcrs)
+    boot = MeasuredBoot(log_state=state, message=message, matching_pcrs=matching_pcrs)
+    if SECURE_BOOT_PCR in matching_pcrs:
+        boot.secure_boot = _find_secure_boot_state(digests[SECURE_BOOT_PCR])
+    if PROGRAMS_PCR in matching_pcrs:
+        _fill_programs(boot, program_data)
+    return boot
+
+
+def _classify_log(
+    events: Sequence[_Event], mismatched_pcrs: Sequence[int], modified_events: Mapping[int, int]
+) -> tuple[BootLogState, str]:
+    """Returns the state of a replayed log, and a message that lists its mismatches."""
+    firmware_pcrs = [pcr for pcr in mismatched_pcrs if pcr < len(FIRMWARE_PCRS)]
+    if PROGRAMS_PCR in mismatched_pcrs or SECURE_BOOT_PCR in mismatched_pcrs:
+        return _classify_mismatch(events, firmware_pcrs, modified_events)
+    if firmware_pcrs:
+        return BOOT_LOG_STATE_PARTIAL, (
+            f"the log's {len(events)} events match PCRs 4 and 7, but not {_format_pcrs(mismatched_pcrs)}, "
+            "which attestation rules ignore"
+        )
+    message = f"the log's {len(events)} events match PCRs 0 to 7"
     if mismatched_pcrs:
         message += (
             f"; the log does not match {_format_pcrs(mismatched_pcrs)}, which Linux may extend after boot "
             "and attestation rules ignore"
         )
-    programs = dict.fromkeys(
-        digest for digest in digests[PROGRAMS_PCR] if digest not in _NON_PROGRAM_DIGESTS
-    )
-    if len(programs) > MAX_PROGRAMS:
-        raise _UnusableLog(
-            BOOT_LOG_STATE_UNREADABLE, f"the log has more than {MAX_PROGRAMS} EFI programs"
-        )
-    return MeasuredBoot(
-        log_state=BOOT_LOG_STATE_MATCHES,
-        message=message,
-        secure_boot=_find_secure_boot_state(digests[SECURE_BOOT_PCR]),
-        programs=[f"sha256:{digest.hex()}" for digest in programs],
-    )
+    return BOOT_LOG_STATE_MATCHES, message
 
 
-def _classify_mismatch(events: Sequence[_Event], mismatched_pcrs: Sequence[int]) -> _UnusableLog:
+def _classify_mismatch(
+    events: Sequence[_Event], mismatched_pcrs: Sequence[int], modified_events: Mapping[int, int]
+) -> tuple[BootLogState, str]:
     """Classifies a PCR mismatch as a truncated or a modified log.
 
     Firmware logs a separator for each of its PCRs, so missing separators indicate truncation. A log that is truncated
     at an event boundary after the separators is indistinguishable from a modified one.
     """
+    for pcr in (SECURE_BOOT_PCR, PROGRAMS_PCR):
+        if pcr in modified_events:
+            return BOOT_LOG_STATE_CHANGED, (
+                f"event {modified_events[pcr]} in {_format_pcrs([pcr])} was modified: "
+                "its digest does not match its data"
+            )
     pcrs_with_separator = {pcr for pcr, event_type, _, _ in events if event_type == EV_SEPARATOR}
     if PROGRAMS_PCR in mismatched_pcrs and len(set(mismatched_pcrs) - pcrs_with_separator) > 1:
-        text = (
+        return BOOT_LOG_STATE_SHORTENED, (
             f"the log ends after event {len(events)}, but the TPM has further measurements in "
             f"{_format_pcrs(mismatched_pcrs)}"
         )
-        return _UnusableLog(BOOT_LOG_STATE_SHORTENED, text)
-    return _UnusableLog(
-        BOOT_LOG_STATE_CHANGED,
+    return BOOT_LOG_STATE_CHANGED, (
         f"the log's {len(events)} events do not match {_format_pcrs(mismatched_pcrs)}: "
-        "events were modified, added or removed",
+        "events were modified, added or removed"
     )
+
+
+def _fill_programs(boot: MeasuredBoot, program_data: Mapping[bytes, bytes]) -> None:
+    """Adds the EFI programs, given their event data by digest. Raises `_UnusableLog` if there are too many."""
+    if len(program_data) > MAX_PROGRAMS:
+        raise _UnusableLog(
+            BOOT_LOG_STATE_UNREADABLE, f"the log has more than {MAX_PROGRAMS} EFI programs"
+        )
+    for digest, data in program_data.items():
+        program = f"sha256:{digest.hex()}"
+        boot.programs.append(program)
+        if path := _parse_file_path(data[_DEVICE_PATH]):
+            boot.unverified_paths[program] = path
+
+
+def _parse_file_path(device_path: bytes) -> str:
+    """Returns the file in an untrusted UEFI device path, in a form that is safe to print, or an empty string."""
+    parts = []
+    while len(device_path) >= _DEVICE_PATH_NODE.size:
+        node_type, size = _DEVICE_PATH_NODE.unpack_from(device_path)
+        if not _DEVICE_PATH_NODE.size <= size <= len(device_path):
+            break
+        if node_type == _FILE_PATH_NODE_TYPE:
+            text = device_path[_DEVICE_PATH_NODE.size : size].decode("utf-16-le", "replace")
+            parts.append(text.rstrip("\0\\"))
+        device_path = device_path[size:]
+    return re.sub(r"[^A-Za-z0-9 \\/._+~-]", "?", "\\".join(parts)[-MAX_PATH_CHARACTERS:])
 
 
 def _find_secure_boot_state(digests: Sequence[bytes]) -> SecureBootState:
@@ -203,8 +265,10 @@ def _find_secure_boot_state(digests: Sequence[bytes]) -> SecureBootState:
     return _SECURE_BOOT.get(first_digest, SECURE_BOOT_STATE_UNSPECIFIED)
 
 
-def _matches_quote(replayed_value: bytes, quoted_value: bytes) -> bool:
-    return replayed_value == quoted_value or _sha256(replayed_value + _OS_SEPARATOR) == quoted_value
+def _matches_quote(pcr: int, digests: Sequence[bytes], quoted_value: bytes) -> bool:
+    start_values = _PCR_0_START_VALUES if pcr == 0 else (0,)
+    values = (_extend_pcr(start.to_bytes(_SHA256_BYTES), digests) for start in start_values)
+    return any(quoted_value in (value, _sha256(value + _OS_SEPARATOR)) for value in values)
 
 
 def _extend_pcr(value: bytes, digests: Iterable[bytes]) -> bytes:

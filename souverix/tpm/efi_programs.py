@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from itertools import takewhile
 from typing import Final
 
 #: The offset of the data directories in the optional header, by magic number (PE32, PE32+).
@@ -28,6 +29,24 @@ def authenticode_digest(image: bytes) -> bytes | None:
     for start, end in ranges:
         digest.update(memoryview(image)[start:end])
     return digest.digest()
+
+
+def list_unified_sections(image: bytes) -> set[bytes]:
+    """Returns the names of a unified kernel image's non-empty sections, or an empty set for any other EFI program.
+
+    `image` must have an Authenticode digest. Sections of individual profiles are omitted, because a node can boot a
+    different profile.
+    """
+    (coff_offset,) = struct.unpack_from("<60xI", image)
+    section_count, optional_size = struct.unpack_from("<6xH12xH", image, coff_offset)
+    table_offset = coff_offset + 24 + optional_size
+    sections = (
+        struct.unpack_from("<8sI", image, table_offset + 40 * index)
+        for index in range(section_count)
+    )
+    common_sections = takewhile(lambda section: section[0] != b".profile", sections)
+    names = {name.rstrip(b"\0") for name, size in common_sections if size}
+    return names if b".linux" in names else set()
 
 
 def _hashed_ranges(image: bytes) -> list[tuple[int, int]]:

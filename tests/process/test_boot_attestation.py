@@ -71,6 +71,10 @@ def test_a_signed_kernel_is_verified_through_a_relay_and_a_changed_log_is_report
         assert "Attested by the node's TPM:" in proved
         assert f"declared by domains/{ROOT}/artifacts/linux-1" in proved
         assert "agent.program" in said
+        assert r"unverified path: \EFI\linux\shimx64.efi" in proved
+        uncovered = "firmware, initrd, kernel command line, root file system"
+        assert f"not covered by boot attestation: {uncovered}" in proved
+        assert f"not covered: {uncovered}" in " ".join(ctl("describe", "node", NODE).out.split())
 
         good = log.read_bytes()
         boot.main([str(tpm.path), str(files), "--kernel", "vmlinuz-2"])

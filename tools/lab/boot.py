@@ -61,13 +61,17 @@ def event(pcr: int, type: int, data: bytes, measured: bytes | None = None) -> Ev
     return Event(pcr, type, hashlib.sha256(data if measured is None else measured).digest(), data)
 
 
-def efi_image(name: str) -> bytes:
-    """Returns a PE32+ file with one section, which holds the name. It cannot run."""
-    coff = struct.pack("<4sHH12xHH", b"PE", 0x8664, 1, 240, 0x22)
-    optional = struct.pack("<H30xII16xII4xH38xI128x", 0x20B, 512, 512, 1024, 512, 10, 16)
-    section = struct.pack("<8sIIII12xI", b".text", 512, 512, 512, 512, 0x60000020)
-    headers = struct.pack("<2s58xI", b"MZ", 64) + coff + optional + section
-    return headers.ljust(512, b"\0") + name.encode().ljust(512, b"\0")
+def efi_image(name: str, sections: Sequence[str] = (".text",)) -> bytes:
+    """Returns a PE32+ file with up to four sections, each of which holds the name. It cannot run."""
+    size = 512 * (len(sections) + 1)
+    coff = struct.pack("<4sHH12xHH", b"PE", 0x8664, len(sections), 240, 0x22)
+    optional = struct.pack("<H30xII16xII4xH38xI128x", 0x20B, 512, 512, size, 512, 10, 16)
+    table = b"".join(
+        struct.pack("<8sIIII12xI", section.encode(), 512, offset, 512, offset, 0x60000020)
+        for section, offset in zip(sections, range(512, size, 512), strict=True)
+    )
+    headers = struct.pack("<2s58xI", b"MZ", 64) + coff + optional + table
+    return headers.ljust(512, b"\0") + name.encode().ljust(512, b"\0") * len(sections)
 
 
 def started(name: str, image: bytes = b"") -> Event:

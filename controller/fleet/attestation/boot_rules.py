@@ -6,16 +6,20 @@ closed.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy, Coverage
+from souverix.tpm.boot_log import PROGRAMS_PCR, SECURE_BOOT_PCR
 from souverix.v1 import attestation_pb2
 from souverix.v1.attestation_pb2 import MeasuredBoot, RegisterFinding
 
 SECURE_BOOT: Final = "tpm.secure-boot"
 KERNEL: Final = "tpm.kernel"
 BOOT_RULES: Final = (SECURE_BOOT, KERNEL)
+
+#: The PCRs that the boot log must reproduce for each rule.
+_REQUIRED_PCRS: Final = {SECURE_BOOT: {SECURE_BOOT_PCR}, KERNEL: {SECURE_BOOT_PCR, PROGRAMS_PCR}}
 
 #: The pseudo-register name used in findings about the boot log.
 BOOT_LOG: Final = "tpm.boot-log"
@@ -36,6 +40,13 @@ class EfiProgram(NamedTuple):
 
     coverage: Coverage
     is_kernel: bool
+    embeds_initrd: bool = False
+    embeds_command_line: bool = False
+
+    @classmethod
+    def from_kernel(cls, coverage: Coverage, kernel: attestation_pb2.DeclaredKernel) -> EfiProgram:
+        """Returns the program for a declared kernel."""
+        return cls(coverage, True, kernel.embeds_initrd, kernel.embeds_command_line)
 
 
 class ReleasedPrograms:
@@ -67,7 +78,7 @@ class ReleasedPrograms:
                 if has_programs and not index.claim_conflict_reason(artifact.claim):
                     coverage = self._supply_policy.evaluate(domain, artifact)
                     programs += [
-                        (entry.digest, EfiProgram(coverage, is_kernel=True))
+                        (entry.digest, EfiProgram.from_kernel(coverage, entry))
                         for entry in measurements.kernels
                     ]
                     programs += [
@@ -88,6 +99,8 @@ class BootVerdict(NamedTuple):
     kernel_artifact: str = ""
     #: Whether the result depends on an artifact whose verification is still pending.
     is_pending: bool = False
+    #: The parts of the boot that can change without violating a rule. Empty unless the rules are satisfied.
+    uncovered_parts: tuple[str, ...] = ()
 
 
 def appraise_boot(
@@ -105,14 +118,14 @@ def appraise_boot(
         released_programs: The EFI programs that artifacts declare.
     """
     if not rules:
-        return BootVerdict()
+        return _build_passing_verdict()
     if boot is None:
         return _build_failure_verdict(
             min(rules),
             _MISSING,
             "measured boot cannot be verified because the node's keys are not in a TPM",
         )
-    if boot.log_state != attestation_pb2.BOOT_LOG_STATE_MATCHES:
+    if not all(_REQUIRED_PCRS[rule].issubset(boot.matching_pcrs) for rule in rules):
         return _build_invalid_log_verdict(boot)
     # The kernel rule also requires secure boot. Without it, GRUB can start kernels that are not measured into PCR 4.
     if boot.secure_boot == attestation_pb2.SECURE_BOOT_STATE_OFF:
@@ -122,7 +135,7 @@ def appraise_boot(
             SECURE_BOOT, _MISSING, "the firmware did not measure the secure boot state"
         )
     if KERNEL not in rules:
-        return BootVerdict()
+        return _build_passing_verdict()
     return _appraise_programs(
         boot, released_programs.get_programs(domain, rules[KERNEL]), rules[KERNEL]
     )
@@ -131,7 +144,7 @@ def appraise_boot(
 def check_boot_log(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[RegisterFinding, ...]:
     """Returns a finding if the boot log contradicts the TPM and an operator has not accepted that log.
 
-    This check applies even if the policy has no boot rules.
+    This check is for policies without boot rules. A boot rule checks the PCRs that it depends on instead.
     """
     if boot.digest == accepted_digest:
         return ()
@@ -144,7 +157,10 @@ def check_boot_log(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[Register
 
 def _build_invalid_log_verdict(boot: MeasuredBoot) -> BootVerdict:
     reason, problem = _LOG_PROBLEMS.get(boot.log_state, (_MISSING, "cannot be checked"))
-    return _build_failure_verdict(BOOT_LOG, reason, f"the boot log {problem}: {boot.message}")
+    message = f"the boot log {problem}: {boot.message}"
+    if boot.log_state == attestation_pb2.BOOT_LOG_STATE_MISSING:
+        message += "; check that Secure Boot is enabled, because some boot loaders provide no log without it"
+    return _build_failure_verdict(BOOT_LOG, reason, message)
 
 
 def _appraise_programs(
@@ -162,21 +178,51 @@ def _appraise_programs(
         else:
             continue
         message = f"EFI program {number} of {len(boot.programs)} does not belong to a verified release: {reason}"
+        if path := boot.unverified_paths.get(digest):
+            message += f" (unverified path: {path})"
         return _build_failure_verdict(KERNEL, _NOT_ALLOWED, message, digest)
     programs = [declared_programs[digest] for digest in boot.programs]
-    kernel = next((program for program in programs if program.is_kernel), None)
-    if kernel is None:
+    kernels = [program for program in programs if program.is_kernel]
+    if not kernels:
         return _build_failure_verdict(
             KERNEL, _MISSING, "none of the booted EFI programs is declared as a kernel"
         )
     if not all(program.coverage.is_verified for program in programs):
         return BootVerdict(is_pending=True)
-    return BootVerdict(kernel_artifact=kernel.coverage.artifact)
+    return _build_passing_verdict(kernels)
 
 
-def _rank(program: EfiProgram) -> tuple[bool, bool, bool]:
+def _rank(program: EfiProgram) -> tuple[bool, ...]:
     """Returns a sort key that prefers verified programs, then programs awaiting verification, then kernels."""
-    return program.coverage.is_verified, not program.coverage.state, program.is_kernel
+    is_unified = program.embeds_initrd or program.embeds_command_line
+    return program.coverage.is_verified, not program.coverage.state, program.is_kernel, is_unified
+
+
+def _build_passing_verdict(kernels: Sequence[EfiProgram] = ()) -> BootVerdict:
+    """Builds the verdict for satisfied rules. `kernels` is empty if the kernel rule does not apply."""
+    return BootVerdict(
+        kernel_artifact=kernels[0].coverage.artifact if kernels else "",
+        uncovered_parts=("firmware", *_iter_uncovered_kernel_parts(kernels), "root file system"),
+    )
+
+
+def _iter_uncovered_kernel_parts(kernels: Sequence[EfiProgram]) -> Iterator[str]:
+    """Yields the parts between the firmware and the root file system that the verified kernels do not cover.
+
+    A part is covered only if every measured kernel embeds it. Otherwise a plain kernel with a rogue initrd could
+    improve its verdict by extending the PCR with the digest of a unified kernel image.
+    """
+    if not kernels:
+        yield from ("boot loaders", "kernel", "initrd", "kernel command line")
+        return
+    covers_initrd = all(kernel.embeds_initrd for kernel in kernels)
+    covers_command_line = all(kernel.embeds_command_line for kernel in kernels)
+    if not covers_initrd:
+        yield "initrd"
+    if not covers_command_line:
+        yield "kernel command line"
+    if covers_initrd or covers_command_line:
+        yield "boot-time additions to the kernel image"
 
 
 def _build_failure_verdict(

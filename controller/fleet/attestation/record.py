@@ -255,7 +255,13 @@ def _stable_tpm_fields(entry: attestation_pb2.NodeAttestation) -> tuple[object, 
         return ()
     tpm = entry.tpm
     boot_counters = tpm.counters.reset_count, tpm.counters.restart_count
-    return boot_counters, tpm.boot, tpm.kernel_artifact, tpm.counter_regression
+    return (
+        boot_counters,
+        tpm.boot,
+        tpm.kernel_artifact,
+        list(tpm.uncovered_parts),
+        tpm.counter_regression,
+    )
 
 
 def _fill_statement(
@@ -427,13 +433,16 @@ def _appraise(
             now_ms,
         )
         tpm = attestation_pb2.TpmAttestation(
-            kernel_artifact=boot.kernel_artifact, counter_regression=regression
+            kernel_artifact=boot.kernel_artifact,
+            uncovered_parts=boot.uncovered_parts,
+            counter_regression=regression,
         )
         tpm.MergeFrom(tpm_quote)
         measurements = replace(measurements, tpm=tpm)
         # Skip these checks if there is no policy, because the node could then never leave the FAILED state.
         if policy.has_expectations:
-            findings = findings or check_boot_log(tpm_quote.boot, stored_baseline.boot_digest)
+            if not policy.boot_rules:
+                findings = check_boot_log(tpm_quote.boot, stored_baseline.boot_digest)
             if regression is not None:
                 findings = (build_regression_finding(regression), *findings)
     verdict = appraise(measurements, policy, updated_baseline, findings)

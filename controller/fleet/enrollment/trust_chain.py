@@ -29,6 +29,11 @@ from souverix.v1.tpm_pb2 import TpmBinding
 #: The fields of a `TrustStep`.
 _TrustStepFields = tuple[str, TrustBasis, str]
 
+_USABLE_LOG_STATES = (
+    attestation_pb2.BOOT_LOG_STATE_MATCHES,
+    attestation_pb2.BOOT_LOG_STATE_PARTIAL,
+)
+
 _SECURE_BOOT = {
     attestation_pb2.SECURE_BOOT_STATE_ON: "on",
     attestation_pb2.SECURE_BOOT_STATE_OFF: "off",
@@ -104,9 +109,9 @@ def _steps_with_tpm(
         if finding.register in (BOOT_LOG, *BOOT_RULES)
     ]:
         yield "boot", TRUST_BASIS_FAILED, "; ".join(problems)
-    elif quote.boot.log_state != attestation_pb2.BOOT_LOG_STATE_MATCHES:
+    elif quote.boot.log_state not in _USABLE_LOG_STATES:
         state = enum_field_name(quote.boot, "log_state")
-        # A boot log that an operator accepted produces no finding, but it still contradicts the TPM.
+        # A mismatch that was accepted, or that no rule depends on, has no finding but still contradicts the TPM.
         is_changed = any(
             trust_reason.reason == "BOOT_LOG_CHANGED" for trust_reason in node.trust.reasons
         )
@@ -114,15 +119,20 @@ def _steps_with_tpm(
         yield "boot", TRUST_BASIS_FAILED if is_changed else TRUST_BASIS_NONE, message
     else:
         time = f"{attestation.statement_time.ToDatetime():%Y-%m-%d %H:%M} UTC"
-        secure_boot = _SECURE_BOOT.get(quote.boot.secure_boot, "not measured")
-        kernel = (
-            f"from {quote.kernel_artifact}" if quote.kernel_artifact else "not matched to a release"
-        )
-        yield (
-            "boot",
-            basis,
-            f"quoted at {time}: secure boot is {secure_boot}; the kernel is {kernel}",
-        )
+        yield "boot", basis, f"quoted at {time}: {'; '.join(_describe_boot(quote))}"
+
+
+def _describe_boot(quote: attestation_pb2.TpmAttestation) -> Iterator[str]:
+    """Yields phrases that describe what a quote proves about the boot, and what it leaves open."""
+    yield f"secure boot is {_SECURE_BOOT.get(quote.boot.secure_boot, 'not measured')}"
+    if quote.kernel_artifact:
+        yield f"the kernel is from {quote.kernel_artifact}"
+    else:
+        yield "the kernel is not matched to a release"
+    if quote.boot.log_state == attestation_pb2.BOOT_LOG_STATE_PARTIAL:
+        yield quote.boot.message
+    if quote.uncovered_parts:
+        yield f"not covered: {', '.join(quote.uncovered_parts)}"
 
 
 def _describe_origin(node: node_pb2.Node, state_view: StateView) -> Iterator[str]:

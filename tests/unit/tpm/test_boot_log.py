@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.commands.supply.artifacts import measure_efi_binary
+from souverix.cli.commands.supply.artifacts import measure_efi_binary, measure_kernel
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
 from souverix.tpm.boot_log import (
     EV_NO_ACTION,
     MAX_EVENTS,
+    MAX_PATH_CHARACTERS,
     MAX_PROGRAMS,
     SHIM_VARIABLE,
     replay,
@@ -24,6 +25,7 @@ from souverix.tpm.boot_log import (
 from souverix.tpm.efi_programs import authenticode_digest
 from souverix.trust.agent_proofs import QUOTED_PCRS, extend_register
 from souverix.v1.attestation_pb2 import SECURE_BOOT_STATE_OFF, SECURE_BOOT_STATE_ON
+from tests.unit.tpm.real_boots import read_boot
 from tools.lab.boot import (
     EV_IPL,
     KERNEL,
@@ -50,7 +52,9 @@ def pcrs_of(events: Sequence[Event]) -> list[bytes]:
 def told(log: bytes, measured: Sequence[Event] = EVENTS) -> str:
     boot = replay(log, pcrs_of(measured))
     state = enum_field_name(boot, "log_state")
-    assert state == "MATCHES" or not (boot.secure_boot or boot.programs)
+    assert (state in ("MATCHES", "PARTIAL")) == {4, 7}.issubset(boot.matching_pcrs)
+    assert 7 in boot.matching_pcrs or not boot.secure_boot
+    assert 4 in boot.matching_pcrs or not boot.programs
     return f"{state}: {boot.message}"
 
 
@@ -64,7 +68,7 @@ FAULTS = {
     r"CHANGED: .* PCR 7 \(secure boot\):": log_of(swapped(ON, OFF)),
     "CHANGED: event 3 in PCR 7": log_of(swapped(ON, ON._replace(data=OFF.data))),
     "CHANGED: .* PCR 7": log_of(swapped(ON, ON._replace(type=EV_NO_ACTION))),
-    "CHANGED: .* PCR 5 .* or removed": log_of(EVENTS[:-1]),
+    "PARTIAL: .* but not PCR 5": log_of(EVENTS[:-1]),
     "SHORTENED: the log ends after event 9,": log_of(EVENTS[:9]),
     f"SHORTENED: the log is truncated in event {len(EVENTS)},": LOG[:-1],
     "SHORTENED: the log is truncated in event 0": LOG[:20],
@@ -84,9 +88,10 @@ def test_truncation_or_modification_cannot_change_the_verified_result() -> None:
     log, values = log_of(events), pcrs_of(events)
     true = replay(log, values)
     for index in range(len(log)):
-        assert not told(log[:index], events).startswith("MATCHES")
+        assert not told(log[:index], events).startswith(("MATCHES", "PARTIAL"))
         boot = replay(log[:index] + bytes([log[index] ^ 1]) + log[index + 1 :], values)
-        assert boot == true or not (boot.secure_boot or boot.programs)
+        assert boot.secure_boot == (true.secure_boot if 7 in boot.matching_pcrs else 0)
+        assert boot.programs == (true.programs if 4 in boot.matching_pcrs else [])
 
 
 def test_number_of_boot_programs_is_limited() -> None:
@@ -114,7 +119,66 @@ def test_a_log_with_two_banks_and_a_startup_locality_is_replayed() -> None:
     ):
         log += struct.pack("<IIIH20xH32sI", pcr, type, 2, 4, 11, digest, len(data)) + data
     first = hashlib.sha256((3).to_bytes(32) + EVENTS[0].digest).digest()
-    assert replay(log, [first, *pcrs_of([ON])[1:]]).secure_boot == SECURE_BOOT_STATE_ON
+    boot = replay(log, [first, *pcrs_of([ON])[1:]])
+    assert (boot.secure_boot, list(boot.matching_pcrs)) == (SECURE_BOOT_STATE_ON, list(QUOTED_PCRS))
+
+
+def test_pcr_0_starts_at_4_after_a_hardware_measurement() -> None:
+    """`binary_measurements_hcrtm` in tpm2-tss 506c5e6d has EV_EFI_HCRTM_EVENT, but no StartupLocality event."""
+    hcrtm = event(0, 0x80000010, b"HCRTM", b"boot block")
+    first = hashlib.sha256((4).to_bytes(32) + hcrtm.digest).digest()
+    assert replay(log_of([hcrtm, ON]), [first, *pcrs_of([ON])[1:]]).matching_pcrs == list(
+        QUOTED_PCRS
+    )
+
+
+def test_mismatch_in_another_firmware_pcr_is_only_reported() -> None:
+    """Reported for PCR 0 on Dell PowerEdge (fwupd/firmware-dell 34) and ThinkCentre (fwupd/firmware-lenovo 178)."""
+    assert re.match(r"PARTIAL: .* but not PCR 0 \(firmware\),", told(log_of(EVENTS[1:])))
+    mislabeled = [*EVENTS, ON._replace(pcr=1, data=b"other")]
+    assert re.match("PARTIAL: .* but not PCR 1", told(log_of(mislabeled), mislabeled))
+
+
+#: GRUB has shim measure the kernel from memory, so that event has no path.
+REAL_PATHS = {
+    "debian12-grub": [r"\EFI\BOOT\BOOTX64.EFI", r"\EFI\BOOT\grubx64.efi", None],
+    "debian12-grub-other-initrd": [r"\EFI\BOOT\BOOTX64.EFI", r"\EFI\BOOT\grubx64.efi", None],
+    "debian13-grub": [r"\EFI\debian\shimx64.efi", r"\EFI\debian\grubx64.efi", None],
+    "debian13-uki": [r"\EFI\BOOT\BOOTX64.EFI", r"\EFI\BOOT\grubx64.efi", r"\EFI\Linux\a.efi"],
+}
+
+
+@pytest.mark.parametrize("name", REAL_PATHS)
+def test_real_log_matches_its_pcrs_and_names_its_programs(name: str) -> None:
+    boot = replay(*read_boot(name))
+    assert enum_field_name(boot, "log_state") == "MATCHES"
+    assert (boot.secure_boot, list(boot.matching_pcrs)) == (SECURE_BOOT_STATE_ON, list(QUOTED_PCRS))
+    assert [boot.unverified_paths.get(program) for program in boot.programs] == REAL_PATHS[name]
+
+
+@pytest.mark.parametrize("name", REAL_PATHS)
+def test_tampered_real_log_proves_nothing_about_the_affected_pcr(name: str) -> None:
+    log, values = read_boot(name)
+    for program in replay(log, values).programs:
+        digest = bytes.fromhex(program.removeprefix("sha256:"))
+        boot = replay(log.replace(digest, started(KERNEL).digest), values)
+        assert (enum_field_name(boot, "log_state"), list(boot.programs)) == ("CHANGED", [])
+    relabeled_log = log.replace(ON.data, OFF.data)
+    for tampered_log in (relabeled_log, relabeled_log.replace(ON.digest, OFF.digest)):
+        boot = replay(tampered_log, values)
+        assert (enum_field_name(boot, "log_state"), boot.secure_boot) == ("CHANGED", 0)
+    assert not replay(log[:-1], values).matching_pcrs
+
+
+def test_forged_program_paths_are_sanitized_and_bounded() -> None:
+    events = [
+        started("\x1b[2J\n)"),
+        started("x" * 400),
+        started("empty nodes")._replace(data=bytes(64)),
+    ]
+    boot = replay(log_of(events), pcrs_of(events))
+    paths = [boot.unverified_paths.get(program) for program in boot.programs]
+    assert paths == [r"\EFI\linux\??2J??", "x" * MAX_PATH_CHARACTERS, None]
 
 
 @pytest.mark.parametrize(
@@ -152,3 +216,21 @@ def test_truncated_kernel_is_rejected(size_bytes: int, tmp_path: Path) -> None:
     (tmp_path / KERNEL).write_bytes(efi_image(KERNEL)[:size_bytes])
     with pytest.raises(BadInput, match="not a valid EFI binary"):
         measure_efi_binary(str(tmp_path / KERNEL))
+
+
+@pytest.mark.parametrize(
+    ("sections", "expected"),
+    [
+        (".text", (False, False)),
+        (".text .cmdline .initrd .linux", (True, True)),
+        (".text .initrd .linux", (True, False)),
+        (".text .cmdline .initrd", (False, False)),
+        (".linux .initrd .profile .cmdline", (True, False)),
+    ],
+)
+def test_kernel_declares_the_parts_that_it_always_embeds(
+    sections: str, expected: tuple[bool, bool], tmp_path: Path
+) -> None:
+    (tmp_path / KERNEL).write_bytes(efi_image(KERNEL, sections.split()))
+    kernel = measure_kernel(str(tmp_path / KERNEL))
+    assert (kernel.embeds_initrd, kernel.embeds_command_line) == expected

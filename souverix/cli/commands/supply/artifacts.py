@@ -44,7 +44,7 @@ from souverix.formatting import enum_field_name
 from souverix.node.host.measurements import UNREADABLE, measure_agent_code, measure_file
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
 from souverix.settings.options import option
-from souverix.tpm.efi_programs import authenticode_digest
+from souverix.tpm.efi_programs import authenticode_digest, list_unified_sections
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import to_der
 from souverix.trust.documents import sha256_digest
@@ -255,7 +255,8 @@ def read_certificates(path: str) -> list[bytes]:
 )
 @option(
     "--expect-kernel FILE",
-    "A kernel shipped in this version, for attestation policies that use --released-kernel. Repeatable.",
+    "A kernel or unified kernel image shipped in this version, for attestation policies that use "
+    "--released-kernel. Repeatable.",
     "kernels",
     multiple=True,
 )
@@ -316,7 +317,7 @@ def create_artifact(
             "to attach certificates to an envelope instead, use `souverixctl create envelope`",
         )
     measurements = compute_expected_measurements(expected_files, expect_agent, expected_registers)
-    measurements.kernels.extend(map(measure_efi_binary, kernels))
+    measurements.kernels.extend(map(measure_kernel, kernels))
     measurements.boot_loaders.extend(map(measure_efi_binary, boot_loaders))
     if measurements.ByteSize():
         spec.measurements.CopyFrom(measurements)
@@ -616,17 +617,38 @@ def compute_expected_measurements(
 
 
 def measure_efi_binary(text: str) -> attestation_pb2.MeasuredPart:
-    """Returns the firmware measurement of a kernel or boot loader, given its path or digest. Raises BadInput."""
+    """Returns the firmware measurement of an EFI program, given its path or digest. Raises BadInput."""
     if text.startswith("sha256:"):
         return attestation_pb2.MeasuredPart(digest=text)
+    _, digest = _read_efi_binary(text)
+    return attestation_pb2.MeasuredPart(name=Path(text).name, digest=digest)
+
+
+def measure_kernel(text: str) -> attestation_pb2.DeclaredKernel:
+    """Returns a kernel's firmware measurement and what it covers, given its path or digest. Raises BadInput."""
+    if text.startswith("sha256:"):
+        return attestation_pb2.DeclaredKernel(digest=text)
+    image, digest = _read_efi_binary(text)
+    sections = list_unified_sections(image)
+    return attestation_pb2.DeclaredKernel(
+        name=Path(text).name,
+        digest=digest,
+        embeds_initrd=b".initrd" in sections,
+        embeds_command_line=b".cmdline" in sections,
+    )
+
+
+def _read_efi_binary(path: str) -> tuple[bytes, str]:
+    """Returns an EFI program's content and Authenticode digest. Raises BadInput."""
     hint = (
         "specify the file that the node boots, such as vmlinuz or grubx64.efi; decompress it first if it "
         "is gzipped"
     )
     try:
-        digest = authenticode_digest(Path(text).read_bytes())
+        image = Path(path).read_bytes()
     except OSError as error:
-        raise BadInput(f"failed to read {text}: {error.strerror}", hint) from error
+        raise BadInput(f"failed to read {path}: {error.strerror}", hint) from error
+    digest = authenticode_digest(image)
     if digest is None:
-        raise BadInput(f"{text} is not a valid EFI binary", hint)
-    return attestation_pb2.MeasuredPart(name=Path(text).name, digest=f"sha256:{digest.hex()}")
+        raise BadInput(f"{path} is not a valid EFI binary", hint)
+    return image, f"sha256:{digest.hex()}"

@@ -303,6 +303,8 @@ def _format_tpm_evidence(attestation: attestation_pb2.Attestation) -> Iterator[s
     yield f"  secure boot    {secure_boot}"
     for program_number, digest in enumerate(boot.programs, 1):
         yield f"  EFI program {program_number:<2} {digest}"
+        if path := boot.unverified_paths.get(digest):
+            yield f"                 unverified path: {path}"
     if tpm.kernel_artifact:
         yield f"  kernel         declared by {tpm.kernel_artifact}"
 
@@ -317,6 +319,8 @@ def _show_attestation(session: Session, attestation: attestation_pb2.Attestation
         verified_text = f"verified {age(entry, 'last_verified_time')} ago"
     state_age = f"for {age(entry, 'transition_time')}"
     output.line(enum_cell(entry, "state"), entry.reason, state_age, verified_text)
+    if entry.tpm.uncovered_parts:
+        output.line(f"not covered by boot attestation: {', '.join(entry.tpm.uncovered_parts)}")
     if entry.measurements_digest:
         output.line(f"measurements {entry.measurements_digest}")
     for finding in entry.findings:

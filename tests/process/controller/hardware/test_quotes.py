@@ -25,8 +25,7 @@ from controller.fleet.attestation.record import (
     format_findings,
 )
 from controller.fleet.attestation.statement import StatementRejected
-from controller.fleet.supply.admission_policy import AdmissionPolicy, spec_digest
-from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.state.state import FederationState
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.internal.v1.facts_pb2 import Existence
@@ -44,6 +43,7 @@ from tests.unit.controller.nodelink.attestation_steps import (
     FAILED,
     VERIFIED,
     attested,
+    build_verified_artifact,
     demand,
     expect,
     recorded,
@@ -152,13 +152,7 @@ def released_kernel(state: FederationState, domain: str, kernel: str) -> dict[st
     spec = artifact_pb2.ArtifactSpec(component="linux", version=kernel, digest=digest)
     spec.measurements.kernels.add(digest=digest)
     spec.measurements.boot_loaders.extend(attestation_pb2.MeasuredPart(digest=e) for e in loaders)
-    verdict = artifact_pb2.ArtifactVerdict(
-        state=artifact_pb2.VERIFICATION_STATE_VERIFIED,
-        fulfilled=effective_policy(state, domain).requirements,
-        spec_digest=spec_digest(spec),
-        trust_digest=trust_digest(effective_policy(state, domain)),
-    )
-    return {"existence": Existence(exists=True), "artifact": spec, "artifact_verdict": verdict}
+    return build_verified_artifact(state, domain, spec)
 
 
 async def release(controller: Controller, kernel: str, **verdict: Any) -> None:
@@ -207,7 +201,9 @@ async def test_kernel_is_trusted_only_while_its_release_is_verified(
     with pytest.raises(grpc.aio.AioRpcError, match=r"cannot accept tpm\.kernel for"):
         await accept(served)
     await release(served, "vmlinuz-2", state=artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
-    assert format_findings(await machine.answer()).endswith("vmlinuz-2 is UNVERIFIABLE")
+    assert format_findings(await machine.answer()).endswith(
+        r"vmlinuz-2 is UNVERIFIABLE (unverified path: \EFI\linux\vmlinuz-2)"
+    )
     await release(served, "vmlinuz-2")
     assert (await machine.answer()).state == VERIFIED
     await write(served, "artifacts/vmlinuz-2", existence=Existence(exists=False))
@@ -270,6 +266,25 @@ async def test_boot_log_errors_are_reported_until_fixed(
     assert (await machine.attest()).state == VERIFIED
     machine.swtpm.extend(4, bytes(32))
     assert "PCR 4" in format_findings(await machine.attest())
+
+
+async def test_unlogged_measurement_fails_only_the_rules_that_depend_on_its_pcr(
+    served: Controller, machine: Machine
+) -> None:
+    machine.swtpm.extend(0, bytes(32))
+    entry = await machine.start(served)
+    assert (entry.state, entry.tpm.boot.log_state) == (
+        VERIFIED,
+        attestation_pb2.BOOT_LOG_STATE_PARTIAL,
+    )
+    machine.swtpm.extend(4, bytes(32))
+    assert (await machine.attest()).state == FAILED
+    await expect(served, rules=[{"register": "tpm.secure-boot"}])
+    entry = await machine.answer()
+    assert entry.state == VERIFIED
+    assert "PCR 4" in entry.tpm.boot.message
+    machine.swtpm.extend(7, bytes(32))
+    assert (await machine.attest()).state == FAILED
 
 
 async def test_without_boot_rules_a_changed_log_fails_until_accepted_and_causes_no_quarantine(

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from controller.fleet.supply.admission_policy import spec_digest
+from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ATTESTATION
+from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
+from souverix.internal.v1.facts_pb2 import Existence
 from souverix.trust.agent_proofs import Attester, extend_register, statement_message
-from souverix.v1 import attestation_pb2, supply_chain_pb2
+from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER
 from tests.unit.controller.harness import Controller
@@ -88,3 +92,16 @@ async def attested(controller: Controller, digest: bytes = SOUND) -> ScriptedAge
 
 async def demand(controller: Controller, node: str = "n1") -> None:
     await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=f"nodes/{node}"))
+
+
+def build_verified_artifact(
+    state: FederationState, domain: str, spec: artifact_pb2.ArtifactSpec
+) -> dict[str, Any]:
+    """Returns the records of a verified artifact, by aspect."""
+    verdict = artifact_pb2.ArtifactVerdict(
+        state=artifact_pb2.VERIFICATION_STATE_VERIFIED,
+        fulfilled=effective_policy(state, domain).requirements,
+        spec_digest=spec_digest(spec),
+        trust_digest=trust_digest(effective_policy(state, domain)),
+    )
+    return {"existence": Existence(exists=True), "artifact": spec, "artifact_verdict": verdict}

@@ -260,8 +260,9 @@ def test_only_a_matching_boot_log_for_the_current_key_verifies_boot(scene: Scene
     assert (scene.trust(), scene.bases["boot"]) == ((0.25, ["BOOT_LOG_CHANGED"]), "FAILED")
     bind(scene, "MISSING", approve_principal="user:a")
     assert (scene.trust(), scene.bases["boot"]) == ((0.9, ["BOOT_UNPROVED"]), "NONE")
-    bind(scene, approve_principal="user:a")
-    assert (scene.trust(), scene.bases["boot"]) == ((1, []), "HARDWARE")
+    for log in ("PARTIAL", "MATCHES"):
+        bind(scene, log, approve_principal="user:a")
+        assert (scene.trust(), scene.bases["boot"]) == ((1, []), "HARDWARE")
     cleared = {"attestation_key": b"second", "time": timestamp(scene.now_ms)}
     scene.write(aspects.TPM_BINDING, endorsement_key=KEY, approve_principal="user:a", **cleared)
     assert scene.trust() == (0.9, ["BOOT_UNPROVED"])
