@@ -7,6 +7,8 @@ import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager
 
+import grpc
+
 from controller.eventlog.embedded_etcd import EmbeddedEtcd
 from controller.eventlog.etcd.access import EtcdAccess
 from controller.pki.signing import Ed25519Signer
@@ -119,7 +121,13 @@ def applied(stub: Stub) -> dict[StreamName, int]:
 
 def holds(stub: Stub, wanted: Mapping[StreamId, int]) -> bool:
     """Returns whether every stream is in effect up to the given event."""
-    held = applied(stub)
+    try:
+        held = applied(stub)
+    except grpc.RpcError as error:
+        # The restored region restarts if the zone has events that the region wrote in an earlier run.
+        if error.code() is grpc.StatusCode.UNAVAILABLE:
+            return False
+        raise
     return all(
         held.get((stream.origin.controller, stream.origin.incarnation, int(stream.lane)), 0)
         >= number
