@@ -52,7 +52,8 @@ class VexMatcher:
             unmatched = [document for document in unmatched if not document.matches_findings]
             if not unmatched:
                 return
-            if not scan.is_current or await asyncio.to_thread(scan.locations_with_pending_sbom):
+            pending_locations = await asyncio.to_thread(scan.locations_with_pending_sbom)
+            if pending_locations or not scan.is_current:
                 is_conclusive = False
         if is_conclusive:
             for document in unmatched:
