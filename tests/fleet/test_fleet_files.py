@@ -29,7 +29,7 @@ def export_another_federation(fleet: Fleet, directory: Path) -> None:
         ctl("set desired-state gw-1 --policy base --config app:port=5060")
         ctl("create relationship gw-1 gw-2 --type signaling --id pair")
         ctl("create policy site-1/gateway --version gateway=2.0 --wave 10%")
-        ctl("set supply-policy site-1 --severity-limit high")
+        ctl("set supply-policy site-1 --severity-limit high --allow-incomplete-scan")
         ctl("set attestation-policy cell-1 --pin kernel --interval 1h")
         ctl("create role-binding site-1/on-call --role operator --member user:bob")
         ctl("export", directory)
