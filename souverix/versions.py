@@ -29,6 +29,11 @@ _PACKAGE_VERSION = re.compile(r"\d+:.+|\d.*(~|\+deb\d|ubuntu\d).*")
 #: Firmware versions often have more than three numbers. dpkg orders these too.
 _LONG_VERSION = re.compile(r"\d+(\.\d+){3,}")
 
+#: Suffixes that precede the plain version in every scheme.
+_PRERELEASE_WORD = re.compile(
+    r"(alpha|beta|canary|dev|nightly|pre|preview|rc|snapshot)(?![a-z])", re.IGNORECASE
+)
+
 Precedence = tuple[int, int, str]
 
 
@@ -78,6 +83,8 @@ def get_version_difference(desired: str, actual: str) -> VersionDifference | Non
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_HIGH, "other_component")
     if desired_version.release != actual_version.release:
         return _release_difference(desired_version.release, actual_version.release)
+    if _do_schemes_disagree(desired_version.prerelease, actual_version.prerelease):
+        return VersionDifference(drift_pb2.DRIFT_SEVERITY_MEDIUM, "ambiguous_order")
     if desired_version.prerelease != actual_version.prerelease:
         is_newer = prerelease_key(actual_version.prerelease) > prerelease_key(
             desired_version.prerelease
@@ -89,30 +96,25 @@ def get_version_difference(desired: str, actual: str) -> VersionDifference | Non
     return None
 
 
-def is_downgrade(running_version: str, desired_version: str) -> bool:
-    """Returns whether `desired_version` is known to be older than `running_version`.
+def is_order_ambiguous(first: str, second: str) -> bool:
+    """Returns whether Semantic Versioning and package managers disagree about which version is newer.
 
-    "7.2-1" may be a pre-release of 7.2 or a distribution's first revision of it, so it is not known to be older.
+    For example, Semantic Versioning puts "1.0-r10" before "1.0-r9" and both before "1.0". For a package manager, they
+    are the tenth and ninth revisions of 1.0.
     """
-    versions = (running_version, desired_version)
-    if any(map(_PACKAGE_VERSION.fullmatch, versions)) or all(
-        map(_LONG_VERSION.fullmatch, versions)
-    ):
+    return not _needs_dpkg_order(first, second) and _get_impact(first, second) == "ambiguous_order"
+
+
+def is_downgrade(running_version: str, desired_version: str) -> bool:
+    """Returns whether `desired_version` is known to be older than `running_version`. False if that is ambiguous."""
+    if _needs_dpkg_order(running_version, desired_version):
         from univers.debian import Version  # Imported lazily to keep startup fast.
 
         try:
             return bool(Version.from_string(desired_version) < Version.from_string(running_version))
         except ValueError:
             return False
-    difference = get_version_difference(desired_version, running_version)
-    old_version, new_version = read_version(running_version), read_version(desired_version)
-    if not (difference and old_version and new_version) or difference.impact != "ahead_of_desired":
-        return False
-    return (
-        old_version.release != new_version.release
-        or bool(old_version.prerelease)
-        or not new_version.prerelease[:1].isdecimal()
-    )
+    return _get_impact(desired_version, running_version) == "ahead_of_desired"
 
 
 def explain_irreversible(
@@ -143,6 +145,30 @@ def explain_irreversible(
         if is_reached and precedes(desired_version, version):
             return f"cannot roll back from version {version}: {reason}"
     return ""
+
+
+def _get_impact(desired: str, actual: str) -> str:
+    difference = get_version_difference(desired, actual)
+    return difference.impact if difference else ""
+
+
+def _needs_dpkg_order(*versions: str) -> bool:
+    return any(map(_PACKAGE_VERSION.fullmatch, versions)) or all(
+        map(_LONG_VERSION.fullmatch, versions)
+    )
+
+
+def _do_schemes_disagree(*suffixes: str) -> bool:
+    return any(
+        pick(suffixes, key=prerelease_key) != pick(suffixes, key=_revision_key)
+        for pick in (min, max)
+    )
+
+
+def _revision_key(suffix: str) -> tuple[bool, list[Precedence]]:
+    """Returns a sort key that treats a suffix as a package revision, in which all digits compare as numbers."""
+    _, parts = prerelease_key(".".join(re.findall(r"\d+|[A-Za-z]+", suffix)))
+    return not _PRERELEASE_WORD.match(suffix), parts
 
 
 def _release_difference(

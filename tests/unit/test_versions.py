@@ -9,6 +9,7 @@ from souverix.versions import (
     explain_irreversible,
     get_version_difference,
     is_downgrade,
+    is_order_ambiguous,
     read_version,
 )
 
@@ -131,6 +132,9 @@ def test_only_a_downgrade_across_a_marked_version_is_irreversible(
         ("1.9", "1.10"),
         ("2.0-rc1", "2.0"),
         ("2.0~rc1", "2.0"),
+        ("1.0-r1", "1.0-r2"),
+        ("1.0-r.9", "1.0-r.10"),
+        ("1.0-r10", "1.1-r9"),
         ("9.0", "1:2.0"),
         ("5:7.0.15-1~deb12u5", "5:7.0.15-1~deb12u10"),
         ("1.22.1-9", "1.22.1-9+deb12u2"),
@@ -141,6 +145,7 @@ def test_only_a_downgrade_across_a_marked_version_is_irreversible(
 def test_only_a_change_to_an_earlier_version_is_a_downgrade(earlier: str, later: str) -> None:
     assert is_downgrade(later, earlier)
     assert not is_downgrade(earlier, later)
+    assert not is_order_ambiguous(earlier, later)
 
 
 @pytest.mark.parametrize(
@@ -157,3 +162,17 @@ def test_only_a_change_to_an_earlier_version_is_a_downgrade(earlier: str, later:
 def test_change_between_unordered_versions_is_not_a_downgrade(one: str, other: str) -> None:
     assert not is_downgrade(one, other)
     assert not is_downgrade(other, one)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later"),
+    [("1.0-r9", "1.0-r10"), ("1.0", "1.0-r1"), ("7.2", "7.2-1"), ("6.7-rc9", "6.7-rc10")],
+)
+def test_order_is_ambiguous_where_version_schemes_disagree(earlier: str, later: str) -> None:
+    """The order is that of `dpkg --compare-versions` 1.21. Semantic Versioning 2.0.0, section 11, reverses it."""
+    for pair in ((earlier, later), (later, earlier)):
+        assert is_order_ambiguous(*pair)
+        assert not is_downgrade(*pair)
+        assert get_version_difference(*pair) == (MEDIUM, "ambiguous_order")
+    assert not explain_irreversible(earlier, later, {earlier: "new schema"})
+    assert explain_irreversible(later, earlier, {later: "new schema"}, [(earlier, later)])

@@ -14,7 +14,7 @@ from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.documents import Keys, changed_paths, get_value
 from controller.fleet.supply.applications import find_application_blocker
 from souverix.internal.v1.assignment_pb2 import StepComponent
-from souverix.versions import is_downgrade
+from souverix.versions import is_downgrade, is_order_ambiguous
 
 
 class NodeUpdate:
@@ -95,6 +95,11 @@ class NodeUpdate:
             return
         if is_downgrade(state.version, version):
             yield f"{name} will be downgraded from {state.version} to {version}"
+        elif is_order_ambiguous(state.version, version):
+            yield (
+                f"cannot tell whether {name} {version} is newer than {state.version}: Semantic Versioning "
+                "and package managers order them differently"
+            )
         previous_component, no_rollback = (
             self._before.components.get(name),
             f"cannot roll back to {name} {state.version}",

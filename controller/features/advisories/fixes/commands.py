@@ -21,7 +21,7 @@ from controller.fleet.revisions.history import histories_in, read_policy_history
 from controller.fleet.state_view import exists
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.state.state import FederationState
-from souverix.versions import is_downgrade
+from souverix.versions import is_downgrade, is_order_ambiguous
 
 #: Maximum length of a zone patch's ID, leaving space for a numeric suffix within 63 characters.
 MAX_ID_PREFIX_LENGTH: Final = 56
@@ -133,7 +133,8 @@ class FixCommands:
         )
         for policy in policies:
             can_be_overridden = policy.domain != fix.domain and not policy.spec.enforced
-            if can_be_overridden and is_downgrade(fix.version_in(policy.spec), fix.version):
+            change = fix.version_in(policy.spec), fix.version
+            if can_be_overridden and (is_downgrade(*change) or is_order_ambiguous(*change)):
                 node_tags = tags.union(policy.spec.tags)
                 matching_policies = [
                     other for other in policies if node_tags.issuperset(other.spec.tags)

@@ -139,6 +139,13 @@ async def test_downgrades_and_missing_rollback_targets_are_listed(controller: Co
     assert undeclared in await warnings(controller, {"modem": {"target_version": "2"}})
 
 
+async def test_ambiguous_version_order_is_not_called_a_downgrade(controller: Controller) -> None:
+    await add(controller, "n1", "1.0-r9")
+    text = "\n".join(await warnings(controller, app("1.0-r10")))
+    assert "cannot tell whether app 1.0-r10 is newer than 1.0-r9" in text
+    assert "downgraded" not in text
+
+
 async def test_irreversible_release_is_reported_before_upgrade_and_downgrade(
     controller: Controller,
 ) -> None:
