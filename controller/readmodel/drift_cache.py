@@ -28,7 +28,7 @@ from controller.fleet.drift_waivers import (
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
 from controller.fleet.state_view import Bodies
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.config_files import describe_file_drift
+from controller.fleet.supply.config_files import describe_file_drift, get_node_labels
 from controller.fleet.supply.installed import to_installed_component
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.sync_debt import pending_updates
@@ -135,7 +135,9 @@ class RowInputs(NamedTuple):
     inputs: bytes = UNCACHEABLE
 
 
-def digest_node_inputs(bodies: Bodies, get_assigned_node: Callable[[], AssignedNode]) -> bytes:
+def digest_node_inputs(
+    domain: str, subject: str, bodies: Bodies, get_assigned_node: Callable[[], AssignedNode]
+) -> bytes:
     """Returns a digest of the node records that determine its drift.
 
     Tags are excluded, because only tags used by policies matter. `get_assigned_node` is only called if the node has
@@ -153,7 +155,7 @@ def digest_node_inputs(bodies: Bodies, get_assigned_node: Callable[[], AssignedN
     if NODE_ASSIGNMENT in bodies or (placement is not None and placement.assignment_generation):
         parts += _iter_assignment_inputs(get_assigned_node(), placement)
     if actual_state is not None:
-        parts += _report_inputs(actual_state, spec)
+        parts += _report_inputs(domain, subject, actual_state, spec)
     return _digest(parts)
 
 
@@ -167,7 +169,9 @@ def _iter_assignment_inputs(
     yield record.get_assignment_cache_key(node.record)
 
 
-def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Iterator[bytes]:
+def _report_inputs(
+    domain: str, subject: str, actual: node_pb2.ActualState, spec: node_pb2.NodeSpec
+) -> Iterator[bytes]:
     """Yields the parts of a node's report that affect its drift, serialized for hashing."""
     flags = (actual.stores_documents, actual.HasField("applications"))
     yield repr((actual.policy, actual.policy_version, flags)).encode()
@@ -178,7 +182,7 @@ def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Ite
             *(component.config_hash, component.HasField("configuration")),
             *(component.updater, component.is_application, component.is_unmanaged),
             *(component.version_was_declared, component.configuration_was_declared),
-            describe_file_drift(component.files, spec.labels)[0]
+            describe_file_drift(component.files, get_node_labels(domain, subject, spec))[0]
             if component.HasField("files")
             else None,
             # The version guard uses the node's update history to order versions such as Git hashes.

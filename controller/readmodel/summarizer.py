@@ -44,6 +44,8 @@ class Summarizer:
             nonlocal inputs
             if not domain_inputs.has_supply_policy:
                 inputs = digest_node_inputs(
+                    located_node.placement.domain,
+                    located_node.subject,
                     bodies,
                     lambda: analyzer.assignments(located_node.placement.domain).read_node(
                         located_node.subject

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
@@ -22,6 +23,9 @@ from souverix.trust.secret_values import has_secrets
 #: Limits checks to one child process at a time, so that they cannot exhaust the CPUs or the shared thread pool.
 _CHECKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="templates")
 
+#: The template variables whose values differ between nodes.
+_NODE_VARIABLE: Final = re.compile(r"\b(labels|node)\b")
+
 
 async def check_templates(request: Message) -> None:
     """Validates the templates in all of a request's configurations. Raises `InvalidWrite` or `ServiceError`."""
@@ -32,7 +36,7 @@ async def check_templates(request: Message) -> None:
         try:
             templates, values = split_configuration(struct_to_document(configuration))
             has_all_values = not (
-                has_secrets(values) or any("labels" in template for template in templates.values())
+                has_secrets(values) or any(map(_NODE_VARIABLE.search, templates.values()))
             )
             # Only a command's document is complete enough to render. Other configurations can inherit values.
             if field == "document" and has_all_values:

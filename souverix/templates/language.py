@@ -6,6 +6,7 @@ only from the template source and field names.
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import traceback
@@ -16,7 +17,7 @@ from jinja2 import StrictUndefined, TemplateSyntaxError, Undefined, UndefinedErr
 from jinja2.exceptions import SecurityError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from souverix.settings.config_files import ALL_LABELS
+from souverix.settings.config_files import ALL_LABELS, NODE_LABELS
 from souverix.templates.rendering import MAX_OUTPUT_BYTES
 
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
@@ -43,7 +44,7 @@ class _Fields(dict[Any, Any]):
 
 
 class _Multiline:
-    """A string that contains control characters. Only the `multiline` and `tojson` filters can read it."""
+    """A string that contains control characters. Only `multiline` and the quoting and encoding filters can read it."""
 
     def __init__(self, text: str, path: str) -> None:
         self._text, self._path = text, path
@@ -70,7 +71,13 @@ class _Environment(ImmutableSandboxedEnvironment):
         )
         self._source = source
         del self.filters["random"], self.globals["lipsum"]
-        self.filters.update(multiline=_unwrap_value, tojson=_to_json)
+        self.filters.update(
+            multiline=_unwrap_value,
+            tojson=_to_json,
+            env_quote=_quote_for_env_file,
+            shell_quote=_quote_for_shell,
+            b64encode=_encode_base64,
+        )
 
     def getattr(self, obj: Any, attribute: str) -> Any:
         # A field may have the name of a method, such as `keys` or `update`.
@@ -109,7 +116,9 @@ def render_templates(templates: dict[str, str], context: dict[str, Any] | None) 
             remaining_bytes -= len(texts[-1].encode())
         except Exception as error:  # noqa: BLE001 a template can raise anything
             return {"error": _format_error(path, error)[:_MAX_MESSAGE]}
-    return {"texts": texts, "labels": [ALL_LABELS] if ALL_LABELS in labels else sorted(labels)}
+    if ALL_LABELS in labels:
+        labels &= {ALL_LABELS, *NODE_LABELS.values()}
+    return {"texts": texts, "labels": sorted(labels)}
 
 
 def _join_with_limit(chunks: Iterator[str], max_bytes: int) -> str:
@@ -128,7 +137,7 @@ def _validate_template(tree: nodes.Template) -> None:
         )
     names = list(tree.find_all(nodes.Name))
     # Jinja2 also reports conditionally assigned variables as undeclared.
-    known_names = {"values", "labels", *(name.name for name in names if name.ctx != "load")}
+    known_names = {"values", "labels", "node", *(name.name for name in names if name.ctx != "load")}
     known_names.update(macro.name for macro in tree.find_all(nodes.Macro))
     unknown_names = meta.find_undeclared_variables(tree) - known_names
     for name in names:
@@ -146,6 +155,10 @@ def _find_label_names(node: nodes.Node) -> Iterator[str]:
             yield name
         case nodes.Name(name="labels"):
             yield ALL_LABELS
+        case nodes.Getattr(node=nodes.Name(name="node"), attr=name) if name in NODE_LABELS:
+            yield NODE_LABELS[name]
+        case nodes.Name(name="node"):
+            yield from NODE_LABELS.values()
         case _:
             for child in node.iter_child_nodes():
                 yield from _find_label_names(child)
@@ -199,6 +212,27 @@ def _to_json(value: Any, indent: int | None = None) -> str:
     # Jinja2's own filter escapes & and < for HTML, which corrupts passwords for programs that do not decode \u escapes.
     text = json.dumps(_unwrap_value(value), ensure_ascii=False, indent=indent)
     return "\n".join(map(_escape_control_characters, text.split("\n")))
+
+
+def _quote_for_env_file(value: Any) -> str:
+    """Quotes a value with the escapes that Compose's `env_file` and systemd's `EnvironmentFile` have in common."""
+    return '"' + re.sub(r'[\\"$]', r"\\\g<0>", _format_variable(value)) + '"'
+
+
+def _quote_for_shell(value: Any) -> str:
+    # Unlike shlex.quote, always add quotes, so that a value is never parsed as a keyword or an assignment.
+    return "'" + _format_variable(value).replace("'", r"'\''") + "'"
+
+
+def _format_variable(value: Any) -> str:
+    text = _format_value(_unwrap_value(value))
+    if "\0" in text:
+        raise _SafeError("a variable cannot contain a NUL character; use the b64encode filter")
+    return text
+
+
+def _encode_base64(value: Any) -> str:
+    return base64.b64encode(_format_value(_unwrap_value(value)).encode()).decode()
 
 
 def _escape_control_characters(text: str) -> str:

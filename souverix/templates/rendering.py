@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from souverix.settings.config_files import ALL_LABELS, NODE_LABELS, select_labels
+
 MAX_OUTPUT_BYTES: Final = 2**20
 """Maximum combined size of the files rendered in one call. Nodes keep them in memory."""
 
@@ -38,7 +40,7 @@ class RendererFailed(TemplateError):
 class RenderedFiles:
     """The rendered files by path, and the sorted names of the labels that the templates can read.
 
-    The names include labels that the node does not have, or consist of just `ALL_LABELS`.
+    The names can include labels that the node does not have, `NODE_LABELS` and `ALL_LABELS`.
     """
 
     files: dict[str, str]
@@ -50,11 +52,16 @@ def render(
 ) -> RenderedFiles:
     """Renders templates, keyed by output path. Rendering is deterministic.
 
-    Blocks while the subprocess runs. Raises TemplateError.
+    `labels` includes the built-in `NODE_LABELS`. Blocks while the subprocess runs. Raises TemplateError.
     """
     if not templates:
         return RenderedFiles({}, ())
-    response = _query_sandbox(templates, {"values": dict(values), "labels": dict(labels)})
+    context = {
+        "values": dict(values),
+        "labels": select_labels([ALL_LABELS], labels),
+        "node": {field: labels[name] for field, name in NODE_LABELS.items() if name in labels},
+    }
+    response = _query_sandbox(templates, context)
     # Use the caller's paths, so that the subprocess cannot add files.
     return RenderedFiles(
         dict(zip(sorted(templates), response["texts"], strict=True)), tuple(response["labels"])

@@ -80,7 +80,7 @@ def build_node_preview(
     supply_policy = AdmissionPolicy(state_view, 0)
     effective = effective_state(state_view, domain, subject, path_policies, supply_policy)
     reply = policy_pb2.PreviewNodeResponse(
-        labels=get_node_labels(NODE_SPEC.read(state_view, domain, subject))
+        labels=get_node_labels(domain, subject, NODE_SPEC.read(state_view, domain, subject))
     )
     actual = ACTUAL_STATE.read(state, domain, subject) or node_pb2.ActualState()
     running_versions = {installed.name: installed.version for installed in actual.components}

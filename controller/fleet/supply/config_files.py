@@ -15,7 +15,7 @@ from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import action_pb2
-from souverix.settings.config_files import FILES_KEY, select_labels
+from souverix.settings.config_files import FILES_KEY, NODE_LABELS, select_labels
 from souverix.v1 import drift_pb2, node_pb2
 
 #: The last part of the drift field "components.NAME.files".
@@ -52,13 +52,18 @@ def add_labels(
             component.HasField("files") for component in actual.components
         ):
             return
-    config.labels.SetInParent()
-    config.labels.values.update(get_node_labels(NODE_SPEC.read(state_view, domain, subject)))
+    config.labels.values.update(
+        get_node_labels(domain, subject, NODE_SPEC.read(state_view, domain, subject))
+    )
 
 
-def get_node_labels(spec: node_pb2.NodeSpec | None) -> Mapping[str, str]:
-    """Returns a node's labels, or an empty mapping if it has no spec."""
-    return spec.labels if spec is not None else {}
+def get_node_labels(domain: str, subject: str, spec: node_pb2.NodeSpec | None) -> Mapping[str, str]:
+    """Returns the labels for a node's templates: those in its spec, and the built-in labels, which take precedence."""
+    return {
+        **(spec.labels if spec is not None else {}),
+        NODE_LABELS["id"]: subject.removeprefix("nodes/"),
+        NODE_LABELS["domain"]: domain,
+    }
 
 
 def describe_file_drift(files: node_pb2.ConfigFiles, labels: Mapping[str, str]) -> tuple[str, str]:
@@ -80,7 +85,9 @@ def file_drifts(
     actual: node_pb2.ActualState,
 ) -> Iterator[tuple[str, drift_pb2.ComponentDrift]]:
     """Yields (component name, drift) for each component in `desired` whose rendered files in `actual` have drifted."""
-    labels = get_node_labels(NODE_SPEC.read(supply_policy.state_view, domain, subject))
+    labels = get_node_labels(
+        domain, subject, NODE_SPEC.read(supply_policy.state_view, domain, subject)
+    )
     for state in actual.components:
         if (spec := desired.components.get(state.name)) is not None:
             drift = compare_files(supply_policy, domain, spec, state, labels)

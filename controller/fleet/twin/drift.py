@@ -40,6 +40,7 @@ from controller.fleet.state_view import (
     timestamp,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.config_files import get_node_labels
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker, is_policy
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
 from controller.fleet.twin.component_views import (
@@ -214,7 +215,7 @@ class DriftAnalyzer:
         compare = partial(
             ComponentComparison,
             actual=actual,
-            labels=spec.labels,
+            labels=get_node_labels(domain, subject, spec),
             rules=rules,
             supply_policy=self._supply_policy,
             domain=domain,

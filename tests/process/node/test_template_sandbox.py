@@ -7,14 +7,29 @@ import sys
 
 import pytest
 
+from souverix.settings.config_files import NODE_LABELS
 from souverix.templates.rendering import TemplateError, check, render
-from tests.unit.templates.sample_values import VALUES
+from tests.unit.templates.sample_values import AWKWARD_STRINGS, VALUES
 
 
 def test_sandbox_sorts_fields_and_needs_no_late_imports() -> None:
     late = "{{ 'é &amp; \\N{BULLET}' | striptags | wordwrap(9) | pprint }} {{ 'a b' | urlencode }}"
     rendered = render({"b": late, "a": "{{ values | join }}"}, {"z": 1, "y": 2}, {})
     assert rendered.files == {"a": "yz", "b": "'é & •' a%20b"}
+
+
+def test_built_in_labels_are_exposed_only_as_node_fields() -> None:
+    labels = {"site": "lyon", NODE_LABELS["id"]: "n1", NODE_LABELS["domain"]: "zone"}
+    rendered = render({"a": "{{ node.id }} {{ node.domain }} {{ labels | join }}"}, {}, labels)
+    assert rendered.files == {"a": "n1 zone site"}
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_shell_reads_quoted_values_unchanged(shell: str) -> None:
+    template = r"printf '%s\0' {{ values.texts | map('shell_quote') | join(' ') }}"
+    script = render({"a": template}, {"texts": AWKWARD_STRINGS}, {}).files["a"]
+    output = subprocess.check_output([shell, "-c", script]).decode()
+    assert output.split("\0") == [*AWKWARD_STRINGS, ""]
 
 
 def test_template_validation_needs_no_values() -> None:

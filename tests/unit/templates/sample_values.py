@@ -11,3 +11,9 @@ VALUES = {
     "two": "a\nb",
     "hosts": {"x\ny": 1},
 }
+
+#: Strings that shells or environment file parsers would expand, split or truncate.
+AWKWARD_STRINGS = (
+    *("pa$word", "$$ ${HOME} $(id) `id`", 'it\'s "quoted"', " a #b ", "", "é ~ * %h"),
+    *('\\n \\$x \\0101 \\" \\', "a\nB=c\\\n\td\r\n"),
+)

@@ -6,13 +6,15 @@ from typing import Any
 
 import pytest
 
-from souverix.settings.config_files import ALL_LABELS
+from souverix.settings.config_files import ALL_LABELS, NODE_LABELS
 from souverix.templates.language import render_templates
 from tests.unit.templates.sample_values import VALUES
 
 
 def filled(source: str) -> dict[str, Any]:
-    return render_templates({"a.conf": source}, {"values": VALUES, "labels": {"site": "lyon"}})
+    return render_templates(
+        {"a.conf": source}, {"values": VALUES, "labels": {"site": "lyon"}, "node": {"id": "n1"}}
+    )
 
 
 @pytest.mark.parametrize(
@@ -22,6 +24,10 @@ def filled(source: str) -> dict[str, Any]:
         ("{{ values.keys }} {{ values.update | default(1) }}{{ 'x' if false }}", "3 1"),
         ("{{ values.two | multiline }}", "a\nb"),
         ("{{ [values.two, values.password] | tojson }}", '["a\\nb", "a&b<c"]'),
+        ("{{ 'pa$word' | env_quote }} {{ values.on | env_quote }}", r'"pa\$word" "true"'),
+        ("{{ values.two | shell_quote }} {{ values.port | shell_quote }}", "'a\nb' '6379'"),
+        ("{{ values.two | b64encode }} {{ 'é' | b64encode }}", "YQpi w6k="),
+        ("{% if true %}a{% endif %}\n{% if true %}b{% endif +%}\nc\n", "ab\nc\n"),
         ("  {% for each in [1, 2] %}\n{{ loop.index }}\n  {% endfor %}\n", "1\n2\n"),
         ("{% if values.on %}{% set a = 1 %}{% endif %}{{ [a, 2] | join('\n') }}", "1\n2"),
     ],
@@ -35,6 +41,9 @@ def test_values_are_formatted_for_configuration_files(source: str, text: str) ->
     [
         ("\n{{ values.db.user }}", "a.conf, line 2: values.db is missing"),
         ("{{ labels.rack | tojson }}", "labels.rack is missing"),
+        ("{{ labels.rack | b64encode }}", "labels.rack is missing"),
+        ("{{ values.hosts | shell_quote }}", "only strings, numbers and booleans"),
+        ("{{ (values.password ~ '\\x00') | env_quote }}", "cannot contain a NUL"),
         ("{{ port }}", "use values.port"),
         ("{% include 'other' %}", "cannot include"),
         ("{{ [1, 2] | random }}", "No filter named 'random'"),
@@ -61,6 +70,8 @@ def test_errors_do_not_reveal_values(source: str, cause: str) -> None:
     ("source", "names"),
     [
         ("{{ values.port }}", []),
+        ("{{ node.id }} {{ labels | length }}", [ALL_LABELS, NODE_LABELS["id"]]),
+        ("{{ node | tojson }}", sorted(NODE_LABELS.values())),
         ("{{ labels.site }} {{ labels['a/b'] | default('') }}", ["a/b", "site"]),
         ("{{ labels.site }} {{ labels.items() | length }}", [ALL_LABELS]),
         ("{{ labels[values.password] | default('') }}", [ALL_LABELS]),

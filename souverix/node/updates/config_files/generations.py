@@ -33,7 +33,7 @@ from souverix.node.updates.records import (
     Update,
 )
 from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL, CallResult, error_to_result
-from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, select_labels
+from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, NODE_LABELS, select_labels
 from souverix.settings.declaration import from_table
 from souverix.settings.directories import overlaps
 from souverix.templates.rendering import RendererFailed, render
@@ -268,7 +268,8 @@ class ConfigFiles:
         labels = (
             self._journal.current.labels if desired_target.labels is None else desired_target.labels
         )
-        self.label_names = (ALL_LABELS,)  # If rendering fails, a change to any label could fix it.
+        # If rendering fails, a change to any label could fix it.
+        self.label_names = (ALL_LABELS, *NODE_LABELS.values())
         render_result = render(templates, sources.values, labels)
         self.label_names = render_result.labels
         files = {

@@ -23,6 +23,7 @@ from tests.federation_fixture import ROOT
 from tests.unit.controller.rpc.cut_off_zone import ADMIN, OPERATOR, ZONE, CutOffZone, cut_off_zone
 
 NODE = "nodes/n1"
+BUILT_IN_LABELS = {"souverix/node.id": "n1", "souverix/node.domain": ZONE}
 FILES: dict[str, Any] = {"souverix/files": {"a": ""}}
 
 
@@ -76,7 +77,7 @@ async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> 
 
 
 async def test_labels_are_sent_only_with_templated_configuration(zone: CutOffZone) -> None:
-    for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon"})):
+    for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon", **BUILT_IN_LABELS})):
         apply = action_pb2.ResolvedConfig(
             components={"app": action_pb2.ResolvedComponent(document=document)}
         )
@@ -106,3 +107,8 @@ async def test_changed_files_changed_labels_and_unreported_files_are_drift(
     assert impacts(FILES) == impacts({}, version="2") == ["not_filled"]
     assert impacts({}, files={"changed_paths": ["a"]}) == ["changed"]
     assert impacts({}, files={"label_names": ["*"]}) == ["other_labels"]
+    assert impacts({}, files={"label_names": ["*"], "labels": {"site": "lyon"}}) == []
+    files = {"label_names": [*BUILT_IN_LABELS], "labels": BUILT_IN_LABELS}
+    assert impacts({}, files=files) == []
+    before_move = BUILT_IN_LABELS | {"souverix/node.domain": ROOT}
+    assert impacts({}, files=files | {"labels": before_move}) == ["other_labels"]
