@@ -5,8 +5,8 @@ Container logs are read from the journal, because podman cannot run inside the a
 
 from __future__ import annotations
 
-import subprocess
 from contextlib import suppress
+from pathlib import Path
 
 from grpc import StatusCode
 
@@ -59,11 +59,10 @@ def build_log_command(settings: Settings, request: TunnelRequest) -> list[str]:
         return [*command, f"CONTAINER_NAME={source.removeprefix(_CONTAINER_PREFIX)}"]
     if not source.startswith(_PROJECT_PREFIX):
         return [*command, *(f"--unit={unit}" for unit in source.split())]
-    if containers := _list_project_containers(source, list(sources.values())):
+    if containers := _list_project_containers(Path(source.removeprefix(_PROJECT_PREFIX))):
         return [*command, *(f"CONTAINER_NAME={container}" for container in containers)]
     raise TunnelError(
-        f"no containers of {name} were found in the journal on {settings.node}; configure them to use "
-        "the journald logging driver",
+        f"{name} has not started any containers on {settings.node}",
         StatusCode.NOT_FOUND,
     )
 
@@ -84,19 +83,14 @@ def _get_default_sources(settings: Settings) -> dict[str, str]:
                 sources[name] = unit
             case "podman", {"NAME": container}:
                 sources[name] = _CONTAINER_PREFIX + container
-            case "compose", _:
-                sources[name] = f"{_PROJECT_PREFIX}souverix-{name}"
+            case "compose", {"DIRECTORY": directory}:
+                sources[name] = _PROJECT_PREFIX + directory
     return sources
 
 
-def _list_project_containers(project: str, sources: list[str]) -> list[str]:
-    """Lists a Compose project's containers by name prefix, excluding projects whose names extend that prefix."""
-    command = ("timeout", "60", "journalctl", "--field=CONTAINER_NAME")
-    output = subprocess.run(command, capture_output=True, check=False).stdout
-    other_prefixes = tuple(f"{source}-" for source in sources if source.startswith(f"{project}-"))
-    return [
-        name
-        for name in sorted(output.decode(errors="replace").split())
-        if (_PROJECT_PREFIX + name).startswith(f"{project}-")
-        and not (_PROJECT_PREFIX + name).startswith(other_prefixes)
-    ]
+def _list_project_containers(directory: Path) -> list[str]:
+    """Returns the container names that the `compose` updater recorded. The journal does not know their project."""
+    try:
+        return (directory / ".containers").read_text(errors="replace").split()
+    except FileNotFoundError:
+        return []

@@ -130,6 +130,9 @@ class Applier:
                     self._prepare_target,
                 )
                 await self._change_all(targets, self._update)
+            # A rollout evaluates health itself, and must not disturb the components that it does not change.
+            if request.is_desired_state and not request.terms.attempt:
+                await _change_concurrently(targets, self._restart_if_failed)
         if rejection:
             raise UpdateFailed(rejection)
         return self._build_output(request, effective_targets)
@@ -145,12 +148,19 @@ class Applier:
                 f"this node has no component {name[:63]!r} (available: {available_names})"
             )
         async with self._lock:
-            current_target = self._components.target(name)
-            base_target = (
-                current_target if self._components.matches(name, current_target) else Target()
-            )
-            restart = replace(base_target.without_rollout(), command=f"{RESTART_PREFIX}{command}")
-            update = await self._update(name, restart)
+            await self._restart(name, command)
+
+    async def _restart_if_failed(self, name: str, target: Target) -> None:
+        """Restarts a component that is installed as desired, but is down. Raises UpdateFailed if it stays down."""
+        should_run = name in self._components.names and not (target.is_empty or target.is_removal)
+        if should_run and self._components.has_failed(name):
+            await self._restart(name, target.command)
+
+    async def _restart(self, name: str, command: str) -> None:
+        current_target = self._components.target(name)
+        base_target = current_target if self._components.matches(name, current_target) else Target()
+        restart = replace(base_target.without_rollout(), command=f"{RESTART_PREFIX}{command}")
+        update = await self._update(name, restart)
         if update is None:
             raise UpdateFailed(f"the updater service did not restart {name}")
 

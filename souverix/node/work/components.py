@@ -179,6 +179,11 @@ class Components:
         measurement = self._record(name).measured
         return measurement is not None and replace(measurement, files=None).matches(target)
 
+    def has_failed(self, name: str) -> bool:
+        """Returns whether the last inspection reported a component's health as failed."""
+        measurement = self._record(name).measured
+        return measurement is not None and measurement.health == "failed"
+
     def all_match_targets(self) -> bool:
         """Returns whether every component that has a target matches it."""
         targets = ((name, self._get_target_or_empty(name)) for name in self.names)

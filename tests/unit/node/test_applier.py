@@ -341,3 +341,35 @@ def test_an_oversized_report_loses_only_the_largest_configuration(tmp_path: Path
     assert dict(db.configuration) == {"a": 1}
     assert gateway.config_hash
     assert not gateway.HasField("configuration")
+
+
+@pytest.mark.parametrize(
+    ("health", "attempt", "is_restarted"),
+    [("failed", "", True), ("failed", "a1", False), ("degraded", "", False), ("ok", "", False)],
+)
+async def test_apply_desired_does_not_succeed_while_a_component_is_down(
+    tmp_path: Path, health: str, attempt: str, is_restarted: bool
+) -> None:
+    node, request = Node(tmp_path), wanted("1", "")
+    request.is_desired_state, request.terms.attempt = True, attempt
+
+    def answer(*history: Update) -> None:
+        record = ComponentRecord(
+            measured=Measurement(version="1", health=health),
+            compared_with=node.components.target("gateway").key,
+            history=history,
+        )
+        write_record(tmp_path / COMPONENTS_DIRECTORY / "gateway", record)
+
+    applying = asyncio.create_task(node.applier.apply(request, "c1"))
+    await until(lambda: node.components.target("gateway").command == "c1")
+    answer()
+    await until(lambda: applying.done() or node.components.target("gateway").is_restart)
+    target = node.components.target("gateway")
+    assert target.is_restart is is_restarted
+    if is_restarted:
+        answer(Update(target=target, previous=Target(), state=UpdateState.STUCK, reason="exited"))
+        with pytest.raises(UpdateFailed, match="gateway: STUCK: exited"):
+            await applying
+    else:
+        await applying

@@ -47,6 +47,16 @@ def test_components_and_applications_have_logs(tmp_path: Path, name: str, argume
     )
 
 
+def test_compose_log_covers_the_recorded_containers(tmp_path: Path) -> None:
+    shop = {"updater": "compose", "environment": {"DIRECTORY": str(tmp_path)}}
+    settings = parse_settings(components={"shop": shop})
+    request = TunnelRequest(logs={"component": "shop"}, role_checked=True)
+    with pytest.raises(TunnelError, match="has not started any containers"):
+        build_log_command(settings, request)
+    tmp_path.joinpath(".containers").write_text("web\ndb\n")
+    assert build_log_command(settings, request)[-2:] == ["CONTAINER_NAME=web", "CONTAINER_NAME=db"]
+
+
 def test_owner_can_disable_the_default_logs() -> None:
     settings = parse_settings(components=COMPONENTS, logs=["cron"], tunnels={"default_logs": False})
     with pytest.raises(TunnelError, match="available logs: none"):

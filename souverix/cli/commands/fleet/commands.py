@@ -404,7 +404,7 @@ def apply_desired(session: Session, **option_values: Any) -> None:
 
     The desired state is resolved when the command is delivered. A node without a desired state rejects the command.
     Delivery to a node is deferred while changes to it are blocked, so choose a --ttl long enough to reach the next
-    maintenance window.
+    maintenance window. Unless a rollout is updating the node, components whose health is FAILED are restarted.
 
     \b
     souverixctl command apply-desired a1-gw-1 --wait

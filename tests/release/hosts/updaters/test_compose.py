@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import secrets
@@ -13,12 +14,18 @@ from pathlib import Path
 
 import pytest
 
+from souverix.node.settings import parse_settings
+from souverix.node.tunnels.log_sources import build_log_command
 from souverix.node.updates.states import UpdateState
+from souverix.templates.rendering import render
+from souverix.v1.tunnel_pb2 import TunnelRequest
 from tests.conftest import find_program
+from tests.machine import Machine
 from tests.processes import ProcessStarter
 from tests.release.hosts.updaters.containers import SETTINGS, podman_machine
 from tests.unit.node.updaters.calling import DONE, REFUSED, UPDATERS, Target, Updater
 from tests.unit.node.updaters.updating_process import Application
+from tests.unit.templates.sample_values import AWKWARD_STRINGS
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 
@@ -29,6 +36,7 @@ PREPARE = """
 set -e
 cd "$0"
 umount /proc/sys
+systemctl start systemd-journald
 ip netns add containers
 ip -n containers link set lo up
 systemd-run --quiet --property=NetworkNamespacePath=/run/netns/containers podman system service --time=0 "unix://$0/sock"
@@ -54,8 +62,8 @@ template = "page.j2"
 
 
 @pytest.fixture(scope="module")
-def podman(shared: Path) -> Iterator[Path]:
-    """A program that calls the machine's podman."""
+def machine(shared: Path) -> Iterator[Machine]:
+    """A machine with podman, which the program `podman` in the shared directory calls."""
     find_program("docker-compose")
     with podman_machine(shared, "netavark", "aardvark-dns", "iptables") as machine:
         machine.write("/etc/containers/containers.conf", SETTINGS)
@@ -65,7 +73,7 @@ def podman(shared: Path) -> Iterator[Path]:
             f'#!/bin/sh\nexec {enter} nsenter --net=/run/netns/containers /usr/bin/podman "$@"\n'
         )
         program.chmod(0o755)
-        yield program
+        yield machine
 
 
 @dataclass
@@ -119,14 +127,14 @@ class Shop:
 
 
 @pytest.fixture
-def shop(podman: Path, shared: Path) -> Shop:
+def shop(machine: Machine, shared: Path) -> Shop:
     name = f"shop{secrets.token_hex(3)}"
     shared.joinpath(name, "shop/config").mkdir(parents=True)
     environment = {
         "SOUVERIX_COMPONENT": name,
         "DIRECTORY": str(shared / name / "shop"),
         "DOCKER_HOST": f"unix://{shared}/sock",
-        "PATH": f"{podman.parent}:{os.environ['PATH']}",
+        "PATH": f"{shared}:{os.environ['PATH']}",
     }
     return Shop(shared, name, Updater(UPDATERS / "compose", shared / name, environment))
 
@@ -239,4 +247,74 @@ def test_service_receives_only_the_secrets_symlinked_from_its_mounts(shop: Shop)
     shop.updater.do("stage", "apply", target=shop.release("1", more=more))
     assert shop.run("web", f"ls {secret}; cat /config/page") == "config\nsesame"
     assert shop.run("more", f"test ! -e {secret} && cat /page") == "sesame"
+    shop.updater.do("remove")
+
+
+def test_unless_stopped_service_starts_at_boot(shop: Shop, machine: Machine) -> None:
+    """In Debian's podman 4.3.1, podman-restart.service only starts containers with `restart-policy=always`."""
+    release = shop.release(
+        "1",
+        web=shop.service("1", restart="unless-stopped"),
+        client=shop.service("1", restart="always"),
+    )
+    shop.updater.do("stage", "apply", target=release)
+    shop.podman("stop", shop.container("web"), shop.container("client"))
+    machine.write(
+        "/etc/systemd/system/podman-restart.service.d/network.conf",
+        "[Service]\nNetworkNamespacePath=/run/netns/containers\n",
+    )
+    machine.run("sh", "-c", "systemctl daemon-reload && systemctl start podman-restart")
+    assert shop.state == (release.digest, "ok", "")
+    shop.updater.do("remove")
+
+
+def test_logs_include_named_containers_even_after_a_rollback(shop: Shop, machine: Machine) -> None:
+    """Podman 4.3.1 writes a container's name to the journal, but not its labels."""
+    journal = {"driver": "journald"}
+    old = shop.release("1", web=shop.service("1", "echo from web; sleep 9999", logging=journal))
+    job = shop.service("1", "echo from job; false", container_name="migration", logging=journal)
+    after_job = {"job": {"condition": "service_completed_successfully"}}
+    new = shop.release("2", job=job, client=shop.service("1", depends_on=after_job))
+    shop.updater.do("stage", "apply", "commit", target=old)
+    shop.updater.do("stage", target=new)
+    assert shop.updater.call("apply", new)[0] != DONE
+    shop.updater.do("rollback", target=replace(old, payload=None))
+
+    environment = {"DIRECTORY": shop.updater.environment["DIRECTORY"]}
+    command = build_log_command(
+        parse_settings(components={shop.name: {"updater": "compose", "environment": environment}}),
+        TunnelRequest(logs={"component": shop.name}, role_checked=True),
+    )
+    machine.run("journalctl", "--sync")
+    log = machine.run(*command)
+    assert "from web" in log
+    assert "from job" in log
+    shop.updater.do("remove")
+
+
+def test_compose_and_systemd_read_quoted_values_unchanged(shop: Shop, machine: Machine) -> None:
+    """Docker Compose 5.5.1 expands variables within double quotes in an `env_file`. systemd 252 does not."""
+    values = {f"V{index}": text for index, text in enumerate(AWKWARD_STRINGS)}
+    template = "{% for name in values %}{{ name }}={{ values[name] | env_quote }}\n{% endfor %}"
+    template += "JSON={{ 'pa$word' | tojson }}\n"
+    file = Path(shop.updater.environment["DIRECTORY"], "config/env")
+    file.write_text(render({"env": template}, values, {}).files["env"])
+    client = shop.service("1", env_file="${DIRECTORY}/config/env")
+    shop.updater.do("stage", "apply", target=shop.release("1", client=client))
+
+    dump = "base64 /proc/self/environ"
+    unit = (
+        "systemd-run",
+        "--quiet",
+        "--property=Type=oneshot",
+        f"--property=EnvironmentFile={file}",
+    )
+    machine.run(*unit, "sh", "-c", f"{dump} > {file}.out")
+    in_container, in_unit = (
+        set(base64.b64decode(output).decode().split("\0"))
+        for output in (shop.run("client", dump), file.with_suffix(".out").read_text())
+    )
+    expected = {f"{name}={text}" for name, text in values.items()}
+    assert in_container >= {*expected, "JSON=pa"}
+    assert in_unit >= {*expected, "JSON=pa$word"}
     shop.updater.do("remove")
