@@ -1,4 +1,4 @@
-"""Runs the Redis and nginx example READMEs on six hosts with the shipped systemd units."""
+"""Runs the Redis, nginx and Kamailio example READMEs on hosts with the shipped systemd units."""
 
 # ruff: noqa: T201 pytest shows what a failed test has printed
 from __future__ import annotations
@@ -53,6 +53,13 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         print(machines["edge-1"].run("journalctl", "--lines=60", "--output=cat", "--no-pager"))
 
 
+def join(shell: OperatorShell, node: str) -> None:
+    shell.run(f"""
+souverixctl create token zone-1 --node {node} --out {node}.token
+ssh {node} souverix-node join --allow-updater systemd --token-file - < {node}.token
+""")
+
+
 def page(host: Machine, name: str) -> str:
     return host.call("curl", "-s", "--noproxy", "*", "-H", f"Host: {name}", "localhost:8080").stdout
 
@@ -65,12 +72,6 @@ def redis(host: Machine, commands: str) -> str:
 def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(
     hosts: Hosts, tmp_path: Path
 ) -> None:
-    def join(node: str) -> None:
-        shell.run(f"""
-souverixctl create token zone-1 --node {node} --out {node}.token
-ssh {node} souverix-node join --allow-updater systemd --token-file - < {node}.token
-""")
-
     def play(step: int) -> None:
         for name, steps in STEPS.items():
             shell.run(f"cd /examples/{name}\n{steps[step]}")
@@ -98,12 +99,12 @@ ssh {node} souverix-node join --allow-updater systemd --token-file - < {node}.to
         shell.run(START)
         *first, late = SITES
         for node in first:
-            join(node)
+            join(shell, node)
             shell.run(f"souverixctl label node {node} site={SITES[node]}")
         play(1)
         await_all(serves, "both on five nodes", *first)
 
-        join(late)
+        join(shell, late)
         await_all(shows("UPDATE_STATE_FAILED"), "no Redis without a site", late)
         shell.run(f"souverixctl label node {late} site={SITES[late]}")
         await_all(serves, "both on the late node", late)
@@ -135,3 +136,61 @@ ssh {node} souverix-node join --allow-updater systemd --token-file - < {node}.to
         assert "refused" in redis(one, "PING")
         assert not page(one, "shop.example")
         assert one.run("ls", "/srv/souverix/redis/data")
+
+
+def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
+    tmp_path: Path,
+) -> None:
+    """With Debian's Kamailio 5.6.3, `kamailio -c` accepts an address that the host lacks, and the daemon then exits."""
+    pack, deploy, misconfigure, undo, remove = commands_on("../deploy/examples/kamailio/README.md")
+    node, address, password = "edge-7", "192.0.2.7", 'pa$word"1'
+
+    def register(password: str = password) -> str:
+        """Returns the SIP exchange, or an empty string if the registration fails."""
+        result = hosts[OPERATOR].call(
+            *("timeout", "5", "sipsak", "-vvv", "--usrloc-mode", "--expires", "9999"),
+            *(
+                "--sip-uri",
+                f"sip:alice@{address}",
+                "--auth-username",
+                "alice",
+                "--password",
+                password,
+            ),
+        )
+        return "" if result.returncode else result.stdout
+
+    def await_status(text: str) -> None:
+        describe = ("souverixctl", "describe", "node", node, "-o", "json")
+        wait_until(lambda: text in hosts[OPERATOR].run(*describe), text, timeout_s=120)
+
+    preparation = f"{INSTALL}cd /examples/kamailio\n{pack}"
+    with (
+        remote_hosts(tmp_path, {node: address}, "sipsak", preparation=preparation) as (_, hosts),
+        OperatorShell(hosts[OPERATOR], tmp_path / OPERATOR) as shell,
+    ):
+        shell.run(START)
+        join(shell, node)
+        shell.run(f"cd /examples/kamailio; sed -i 's/change-me/{password}/' kamailio.yaml")
+        shell.run(deploy)
+        await_status("UPDATE_STATE_SUCCEEDED")
+        exchange = register()
+        assert f"Server: {node}.zone-1" in exchange
+        assert ";expires=600" in exchange
+        assert not register("wrong")
+        assert f"Server: {node}.zone-1" in shell.run(f"souverixctl get files {node}")
+
+        hosts[node].run("systemctl", "stop", "example-kamailio")
+        shell.run(f"souverixctl command apply-desired {node} --wait")
+        assert register()
+
+        shell.run(misconfigure)
+        await_status("UPDATE_STATE_ROLLED_BACK")
+        assert register()
+        journal = hosts[node].run("journalctl", "--unit=example-kamailio")
+        assert "Cannot assign requested address" in journal
+        shell.run(undo)
+        await_status("DRIFT_STATE_IN_SPEC")
+
+        shell.run(remove)
+        wait_until(lambda: not register(), "Kamailio has stopped", timeout_s=120)
