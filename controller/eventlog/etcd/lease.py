@@ -142,11 +142,26 @@ class Lease:
         if failure is None:
             return
         if isinstance(failure, TokenStale | AccessDenied):
-            deadline_s = time.monotonic() + self._remaining_s()
-            await self._connection.renew_token(dict(metadata).get("token"), failure, deadline_s)
+            await self._renew_token(member, dict(metadata).get("token"), failure)
         else:
             self._connection.mark_unhealthy(member)
         raise failure
+
+    async def _renew_token(
+        self, member: MemberChannel, stale_token: str | None, failure: EtcdError
+    ) -> None:
+        """Log in again, leaving half of the lease's remaining time for another member in case this one hangs."""
+        timeout_s = self._remaining_s() / 2
+        deadline_s = time.monotonic() + timeout_s
+        try:
+            # The deadline alone limits neither the login RPC nor the wait for another request's login.
+            async with asyncio.timeout(timeout_s):
+                await self._connection.renew_token(stale_token, failure, deadline_s)
+        except TimeoutError as error:
+            self._connection.mark_unhealthy(member)
+            raise NoResponse(
+                f"login to {member.address} timed out after {timeout_s:.2f} s"
+            ) from error
 
     def _send(self, member: MemberChannel, metadata: Metadata) -> Future[EtcdError | None]:
         """Start a keep-alive without blocking. The future yields its error, or None once its response is applied."""
