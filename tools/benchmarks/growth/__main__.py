@@ -16,7 +16,9 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.benchmarks.growth")
     subparsers = parser.add_subparsers(dest="part", help="default: all parts")
     for part, measure in PARTS.items():
-        subparser = subparsers.add_parser(part, description=inspect.getmodule(measure).__doc__)
+        description = inspect.getmodule(measure).__doc__ or ""
+        summary = description.partition("\n")[0]
+        subparser = subparsers.add_parser(part, help=summary, description=description)
         for name, parameter in inspect.signature(measure).parameters.items():
             default = parameter.default
             is_list = isinstance(default, tuple)
