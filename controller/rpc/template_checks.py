@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
@@ -16,15 +15,12 @@ from controller.errors.exceptions import ServiceError
 from federation.errors import InvalidWrite
 from souverix.manifest.declaration import split_configuration
 from souverix.settings.config_files import FILES_KEY
-from souverix.templates.rendering import RendererFailed, check, render
+from souverix.templates.rendering import RendererFailed, check, may_depend_on_node, render
 from souverix.trust.documents import struct_to_document
 from souverix.trust.secret_values import has_secrets
 
 #: Limits checks to one child process at a time, so that they cannot exhaust the CPUs or the shared thread pool.
 _CHECKER: Final = ThreadPoolExecutor(max_workers=1, thread_name_prefix="templates")
-
-#: The template variables whose values differ between nodes.
-_NODE_VARIABLE: Final = re.compile(r"\b(labels|node)\b")
 
 
 async def check_templates(request: Message) -> None:
@@ -36,7 +32,7 @@ async def check_templates(request: Message) -> None:
         try:
             templates, values = split_configuration(struct_to_document(configuration))
             has_all_values = not (
-                has_secrets(values) or any(map(_NODE_VARIABLE.search, templates.values()))
+                has_secrets(values) or any(map(may_depend_on_node, templates.values()))
             )
             # Only a command's document is complete enough to render. Other configurations can inherit values.
             if field == "document" and has_all_values:

@@ -10,6 +10,22 @@ from souverix.v1 import plan_pb2, rollout_pb2, supply_chain_pb2
 #: The `RolloutWaveCounts` fields that count nodes which are neither up to date nor making progress.
 _NOT_UPDATED = ("failed", "stuck", "silent", "deferred", "overridden", "blocked")
 
+_RESTART_PHRASES = {
+    plan_pb2.RESTART_ACTION_RESTART: "restarts",
+    plan_pb2.RESTART_ACTION_RELOAD: "reloads",
+    plan_pb2.RESTART_ACTION_NONE: "keeps running",
+}
+
+
+def describe_restart(restart: plan_pb2.PlannedRestart) -> str:
+    """Describes how a plan affects a component, for example "sip restarts on 2 nodes: gw-1, gw-2"."""
+    phrase = _RESTART_PHRASES.get(restart.action, "may restart")
+    nodes = ", ".join(restart.nodes)
+    if omitted_count := restart.node_count - len(restart.nodes):
+        nodes += f" and {omitted_count} more"
+    text = f"{restart.component} {phrase} on {format_count(restart.node_count, 'node')}: {nodes}"
+    return f"{text} ({restart.reason})" if restart.reason else text
+
 
 def is_job(rollout: rollout_pb2.Rollout) -> bool:
     """Returns whether a rollout belongs to a job instead of a policy."""

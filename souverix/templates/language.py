@@ -11,9 +11,18 @@ import json
 import re
 import traceback
 from collections.abc import Iterator
+from functools import cache
 from typing import Any, Final, NoReturn
 
-from jinja2 import StrictUndefined, TemplateSyntaxError, Undefined, UndefinedError, meta, nodes
+from jinja2 import (
+    StrictUndefined,
+    Template,
+    TemplateSyntaxError,
+    Undefined,
+    UndefinedError,
+    meta,
+    nodes,
+)
 from jinja2.exceptions import SecurityError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
@@ -105,11 +114,8 @@ def render_templates(templates: dict[str, str], context: dict[str, Any] | None) 
     remaining_bytes = MAX_OUTPUT_BYTES
     for path, source in templates.items():
         try:
-            environment = _Environment(source)
-            tree = environment.parse(source)
-            labels.update(_find_label_names(tree))
-            _validate_template(tree)
-            template = environment.from_string(tree)
+            template, label_names = _compile(source)
+            labels.update(label_names)
             texts.append(
                 _join_with_limit(template.generate(variables), remaining_bytes) if context else ""
             )
@@ -119,6 +125,16 @@ def render_templates(templates: dict[str, str], context: dict[str, Any] | None) 
     if ALL_LABELS in labels:
         labels &= {ALL_LABELS, *NODE_LABELS.values()}
     return {"texts": texts, "labels": sorted(labels)}
+
+
+@cache
+def _compile(source: str) -> tuple[Template, frozenset[str]]:
+    """Returns a compiled template, and the names of the labels that it can read."""
+    environment = _Environment(source)
+    tree = environment.parse(source)
+    label_names = frozenset(_find_label_names(tree))
+    _validate_template(tree)
+    return environment.from_string(tree), label_names
 
 
 def _join_with_limit(chunks: Iterator[str], max_bytes: int) -> str:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -56,16 +57,25 @@ def render(
     """
     if not templates:
         return RenderedFiles({}, ())
-    context = {
-        "values": dict(values),
-        "labels": select_labels([ALL_LABELS], labels),
-        "node": {field: labels[name] for field, name in NODE_LABELS.items() if name in labels},
-    }
-    response = _query_sandbox(templates, context)
+    response = _query_sandbox(templates, build_context(values, labels))
     # Use the caller's paths, so that the subprocess cannot add files.
     return RenderedFiles(
         dict(zip(sorted(templates), response["texts"], strict=True)), tuple(response["labels"])
     )
+
+
+def build_context(values: Mapping[str, Any], labels: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the template variables. `labels` includes the built-in `NODE_LABELS`."""
+    return {
+        "values": dict(values),
+        "labels": select_labels([ALL_LABELS], labels),
+        "node": {field: labels[name] for field, name in NODE_LABELS.items() if name in labels},
+    }
+
+
+def may_depend_on_node(template: str) -> bool:
+    """Returns whether a template's output could differ between nodes that have the same configuration."""
+    return re.search(r"\b(labels|node)\b", template) is not None
 
 
 def check(templates: Mapping[str, str]) -> None:
@@ -78,7 +88,9 @@ def _query_sandbox(templates: Mapping[str, str], context: dict[str, Any] | None)
     # Sort the keys, because the field order of a protobuf Struct differs between processes.
     request = json.dumps({"templates": dict(templates), "context": context}, sort_keys=True)
     try:
-        exit_code, output = _run_sandbox(request.encode())
+        exit_code, output = run_sandbox(
+            ["souverix.templates.sandbox"], request.encode(), _TIMEOUT_S
+        )
         response = json.loads(output) if exit_code == 0 else None
     except (OSError, ValueError) as error:
         raise RendererFailed(f"the template renderer failed: {error}") from error
@@ -94,21 +106,25 @@ def _query_sandbox(templates: Mapping[str, str], context: dict[str, Any] | None)
     return response
 
 
-def _run_sandbox(request: bytes) -> tuple[int, bytes]:
+def run_sandbox(arguments: Sequence[str], request: bytes, timeout_s: float) -> tuple[int, bytes]:
+    """Runs a Python module that confines itself, and returns its exit code and output. Blocks, and raises OSError.
+
+    `arguments` starts with the module's name, and `request` is its standard input. It is killed after `timeout_s`.
+    """
     inherited_variables = {
         "LD_LIBRARY_PATH",
         "PYTHONPATH",
         "PYTHONDONTWRITEBYTECODE",
     } & os.environ.keys()
     with subprocess.Popen(
-        (sys.executable, "-P", "-m", "souverix.templates.sandbox"),
+        (sys.executable, "-P", "-m", *arguments),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,  # A traceback could reveal secret values.
         env={name: os.environ[name] for name in inherited_variables} | {"PYTHONHASHSEED": "0"},
     ) as child:
         assert child.stdin and child.stdout  # noqa: S101, PT018 for the type checker
-        timer = threading.Timer(_TIMEOUT_S, child.kill)
+        timer = threading.Timer(timeout_s, child.kill)
         timer.start()
         try:
             with contextlib.suppress(BrokenPipeError), child.stdin:

@@ -28,6 +28,7 @@ files."web.conf".template = "web.j2"
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
+    monkeypatch.setitem(CONSTANTS, "controller.features.policies.restarts.MAX_COMPARING_S", 60)
     with LocalFederation(tmp_path, [TOP]) as federation:
         federation.start_all()
         with new_site(federation, "site") as site:
@@ -87,7 +88,9 @@ def test_node_writes_the_previewed_files_and_follows_label_changes(
     Rollout(ctl, "site/web").reaches("COMPLETED", succeeded=1)
     assert written.read_text() == "oslo:82\n"
     preview({"port": 82, "unused": 1}, 0)
+    assert "web keeps running on 1 node: one" in ctl.run("diff", "-f", str(declared)).out
     assert "-oslo:82\n+oslo:83\n" in preview({"port": 83}, 9)
+    assert "web restarts on 1 node: one" in ctl.run("diff", "-f", str(declared)).out
 
     for command, files, cause in (
         ("create policy site/bad", {"a": "{% if %}"}, "a, line 1"),

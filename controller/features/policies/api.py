@@ -12,6 +12,7 @@ from controller.auth.roles import Role
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.policies.effects import Edits, PlanAccess, PolicyEffects
 from controller.features.policies.preview import build_node_preview
+from controller.features.policies.restarts import FindPayload
 from controller.features.policies.revisions import (
     add_revisions,
     build_revision_message,
@@ -43,6 +44,7 @@ from controller.fleet.twin.fields import check_policy_spec, parse_resource_id
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import get_current_freshness, require_node
+from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
@@ -59,6 +61,10 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     """Implements PolicyService on one replica."""
 
     kind = POLICY
+
+    def __init__(self, replica: Replica, find_payload: FindPayload) -> None:
+        super().__init__(replica)
+        self._find_payload = find_payload
 
     def check(self, spec: policy_pb2.PolicySpec) -> None:
         """Validates a policy spec. Raises `InvalidWrite` with the path of the invalid field."""
@@ -181,7 +187,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             candidates=candidates,
             access=access,
         )
-        await effects.examine(nodes.columns, is_thorough=request.thorough)
+        await effects.examine(nodes.columns, self._find_payload, is_thorough=request.thorough)
         reply = effects.build_response()
         reply.warnings.extend(order_warnings(request.spec))
         reply.warnings.extend(secret_warnings(history, request.spec))

@@ -15,8 +15,9 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from controller.features.policies.preview import with_policy
+from controller.features.policies.restarts import FindPayload, RestartPlan
 from controller.features.policies.risks import NodeUpdate
-from controller.features.policies.sampling import CandidateNodes
+from controller.features.policies.sampling import MAX_EXAMPLE_NODES, CandidateNodes
 from controller.features.policies.vulnerabilities import release_changes
 from controller.features.rollouts.plan import format_name_list
 from controller.features.rollouts.waves import Rows
@@ -40,7 +41,7 @@ from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
 from federation.state.state import FederationState
 from souverix.formatting import format_count
-from souverix.v1 import policy_pb2
+from souverix.v1 import plan_pb2, policy_pb2
 
 #: Maximum number of nodes to read for a normal and a thorough plan. Reading a node takes about half a millisecond.
 MAX_SAMPLES: Final = 200
@@ -52,9 +53,8 @@ MAX_READING_S: Final = 4.0
 #: Maximum number of distinct effects to count. In the worst case, every node has different values.
 MAX_COUNTED: Final = 20_000
 
-#: Response size limits: effects, example node IDs per effect, and node warnings.
+#: Response size limits: effects and node warnings.
 MAX_EFFECTS: Final = 100
-MAX_EXAMPLE_NODES: Final = 20
 MAX_WARNINGS: Final = 20
 
 #: Edited policies by resource name. A value of None means that the policy is deleted.
@@ -107,17 +107,20 @@ class PolicyEffects:
         self._warnings: Counter[str] = Counter()
         self._examples: dict[_Effect | str, list[str]] = {}
         self._not_updated = [np.empty(0, np.int64)]
+        self._restarts: list[plan_pb2.PlannedRestart] = []
         self._ignored_components: set[str] = set()
         self._updated_components: set[str] = set()
         #: The number of affected nodes for each release change.
         self.releases: Counter[ReleaseChange] = Counter()
 
-    async def examine(self, columns: NodeColumns, *, is_thorough: bool) -> None:
+    async def examine(
+        self, columns: NodeColumns, find_payload: FindPayload, *, is_thorough: bool
+    ) -> None:
         """Evaluates one node from each group of equivalent nodes, until a limit is reached. Raises `AccessDenied`."""
         edited_policies = [policy for policy in self._edits.values() if policy]
-        groups = await self._candidates.sample_groups(
-            edited_policies, MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
-        )
+        max_samples = MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
+        groups = await self._candidates.sample_groups(edited_policies, max_samples)
+        restarts = RestartPlan(self._state, columns, max_samples)
         owner, deadline_s = self._name.split("/")[1], time.monotonic() + MAX_READING_S
         for rows in groups:
             await asyncio.sleep(0)
@@ -128,10 +131,11 @@ class PolicyEffects:
             node = find_node(self._state, subject := f"nodes/{ids[0]}")
             if node is not None and self._state.authority.is_within(node.placement.domain, owner):
                 self._add_node_group(
-                    self._assignments(node.placement.domain).read_node(subject), rows, ids
+                    self._assignments(node.placement.domain).read_node(subject), rows, ids, restarts
                 )
             if len(self._effects) > MAX_COUNTED or time.monotonic() >= deadline_s:
                 break
+        self._restarts = await restarts.predict(find_payload)
 
     def updated_rows(self) -> Rows:
         """Returns the nodes that would be updated, including all candidates that were not examined."""
@@ -148,6 +152,7 @@ class PolicyEffects:
             blockers=self._unknown_components(),
             changed_node_count=self._changed_count,
             effect_count=len(effects),
+            restarts=self._restarts,
         )
         sorted_effects = sorted(
             effects, key=lambda effect: (bool(effect.overridden_by), -effects[effect], effect)
@@ -180,7 +185,9 @@ class PolicyEffects:
                     f"an updater{hint}"
                 )
 
-    def _add_node_group(self, node: AssignedNode, rows: Rows, example_node_ids: list[str]) -> None:
+    def _add_node_group(
+        self, node: AssignedNode, rows: Rows, example_node_ids: list[str], restarts: RestartPlan
+    ) -> None:
         """Evaluates the edit on `node`, and counts the results for all equivalent nodes in `rows`."""
         old_target, new_target = before, after = self._merge_before_and_after(node, pinned=())
         if outdated_policies := node.outdated_policies():
@@ -208,6 +215,7 @@ class PolicyEffects:
                 :MAX_EXAMPLE_NODES
             ]
         self.releases.update(dict.fromkeys(release_changes(node, update.components), len(rows)))
+        restarts.add(node, update, rows)
         self._ignored_components |= update.ignored
         self._updated_components.update(component.name for component in update.components)
         if not update.components:

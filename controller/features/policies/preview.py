@@ -15,6 +15,7 @@ from controller.fleet.desired.effective import (
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import get_node_labels
+from controller.fleet.supply.releases import NodeRelease
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
@@ -94,9 +95,13 @@ def build_node_preview(
         )
         if release and release.content:
             component.has_release = True
-            if (
-                release.spec.has_templates
-                or release.spec.kind == supply_chain_pb2.ARTIFACT_KIND_FILES
-            ):
-                component.payload_digest = release.content.digest
+            component.payload_digest = get_template_payload(release)
     return effective, reply
+
+
+def get_template_payload(release: NodeRelease) -> str:
+    """Returns the digest of a release's payload if it can contain a manifest, or else an empty string."""
+    is_archive = (
+        release.spec.has_templates or release.spec.kind == supply_chain_pb2.ARTIFACT_KIND_FILES
+    )
+    return release.content.digest if release.content and is_archive else ""

@@ -49,6 +49,8 @@ class NodeUpdate:
             if self._before.components.get(name) != spec or name in undelivered_components
         )
         expected_components = node.expected_components(self._after, self._changed_names)
+        #: The specs that the node would receive, by component.
+        self.specs = self._after.components
         #: The components that the node would update.
         self.components = [
             component for component in expected_components if not node.is_running(component)

@@ -25,6 +25,9 @@ from federation.events.aspects import SUPPLY_POLICY
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 
+#: Maximum number of node IDs that a plan lists as examples of one finding.
+MAX_EXAMPLE_NODES: Final = 20
+
 #: An odd multiplier with well-mixed bits, for hashing columns.
 _HASH_MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
 

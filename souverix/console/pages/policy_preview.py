@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from souverix.client import AsyncClient
-from souverix.client.rollouts import describe_update, vulnerability_lines
+from souverix.client.rollouts import describe_restart, describe_update, vulnerability_lines
 from souverix.console.forms.action import FormOutcome, Panel
 from souverix.v1 import domain_pb2, policy_pb2
 
@@ -24,6 +24,7 @@ async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[st
     return {
         "preview": preview,
         "home": domain_reply.domain,
+        "describe_restart": describe_restart,
         "describe_update": describe_update,
         "vulnerability_lines": vulnerability_lines,
     }

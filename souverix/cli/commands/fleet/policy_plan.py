@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from souverix.cli import options
 from souverix.cli.output.times import duration_seconds
 from souverix.cli.session import Session
-from souverix.client.rollouts import describe_update, vulnerability_lines
+from souverix.client.rollouts import describe_restart, describe_update, vulnerability_lines
 from souverix.formatting import format_count, format_whole_duration
 from souverix.v1 import job_pb2, plan_pb2, policy_pb2
 
@@ -64,6 +64,7 @@ def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
         yield f"plan: changes the desired state of{qualifier} {format_count(changed_count, 'node')} at once"
     else:
         yield "plan: changes no nodes"
+    yield from map(describe_restart, preview.restarts)
     if unexamined_count:
         yield f"warning: the plan includes {format_count(unexamined_count, 'unexamined node')}; see `diff --thorough`"
     for effect in preview.effects:
