@@ -144,10 +144,11 @@ def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
     """With Debian's Kamailio 5.6.3, `kamailio -c` accepts an address that the host lacks, and the daemon then exits."""
     pack, deploy, misconfigure, undo, remove = commands_on("../deploy/examples/kamailio/README.md")
     node, address, password = "edge-7", "192.0.2.7", 'pa$word"1'
+    machines: Hosts
 
     def register(password: str = password) -> str:
         """Returns the SIP exchange, or an empty string if the registration fails."""
-        result = hosts[OPERATOR].call(
+        result = machines[OPERATOR].call(
             *("timeout", "5", "sipsak", "-vvv", "--usrloc-mode", "--expires", "9999"),
             *(
                 "--sip-uri",
@@ -162,12 +163,12 @@ def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
 
     def await_status(text: str) -> None:
         describe = ("souverixctl", "describe", "node", node, "-o", "json")
-        wait_until(lambda: text in hosts[OPERATOR].run(*describe), text, timeout_s=120)
+        wait_until(lambda: text in machines[OPERATOR].run(*describe), text, timeout_s=120)
 
     preparation = f"{INSTALL}cd /examples/kamailio\n{pack}"
     with (
-        remote_hosts(tmp_path, {node: address}, "sipsak", preparation=preparation) as (_, hosts),
-        OperatorShell(hosts[OPERATOR], tmp_path / OPERATOR) as shell,
+        remote_hosts(tmp_path, {node: address}, "sipsak", preparation=preparation) as (_, machines),
+        OperatorShell(machines[OPERATOR], tmp_path / OPERATOR) as shell,
     ):
         shell.run(START)
         join(shell, node)
@@ -180,14 +181,14 @@ def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
         assert not register("wrong")
         assert f"Server: {node}.zone-1" in shell.run(f"souverixctl get files {node}")
 
-        hosts[node].run("systemctl", "stop", "example-kamailio")
+        machines[node].run("systemctl", "stop", "example-kamailio")
         shell.run(f"souverixctl command apply-desired {node} --wait")
         assert register()
 
         shell.run(misconfigure)
         await_status("UPDATE_STATE_ROLLED_BACK")
         assert register()
-        journal = hosts[node].run("journalctl", "--unit=example-kamailio")
+        journal = machines[node].run("journalctl", "--unit=example-kamailio")
         assert "Cannot assign requested address" in journal
         shell.run(undo)
         await_status("DRIFT_STATE_IN_SPEC")
