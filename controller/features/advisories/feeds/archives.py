@@ -31,7 +31,13 @@ MAX_XZ_RATIO: Final = 2000
 #: Limits on the headers of a tar archive, which stay in memory while the archive is read.
 MAX_TAR_MEMBERS: Final = 500_000
 MAX_TAR_HEADER_BYTES: Final = 2048
+MAX_PAX_FIELDS: Final = 16
 
+#: Maximum memory of the xz decoder. The highest preset, `xz -9`, needs 65 MiB, but a header can request 4 GiB.
+MAX_XZ_MEMORY_BYTES: Final = 96 * 2**20
+
+_CHUNK_BYTES: Final = 2**16
+_INVALID_HEADER: Final = "invalid member header"
 _XZ_SIGNATURE: Final = b"\xfd7zXZ\0"
 _TOO_MANY_RECORDS: Final = (
     "the archive has too many records; import a separate archive for each ecosystem"
@@ -62,13 +68,53 @@ class _BoundedFile(io.BufferedReader):
         return super().read(size)
 
 
-class _BoundedXzFile(lzma.LZMAFile):
-    """Limits the size of a read, because `tarfile` loads an extended header regardless of its declared size."""
+class _XzReader(io.RawIOBase):
+    """A forward-only xz reader. Unlike `lzma.LZMAFile`, it limits the memory that an archive can request."""
 
-    def read(self, size: int | None = -1) -> bytes:
-        if size is None or not 0 <= size <= MAX_ADVISORY_BYTES + 1:
-            raise tarfile.ReadError("invalid member header")
-        return super().read(size)
+    def __init__(self, file: _BoundedFile) -> None:
+        self._file = file
+        self._decoder = lzma.LZMADecompressor(lzma.FORMAT_XZ, MAX_XZ_MEMORY_BYTES)
+        self._offset = 0
+        #: Reads beyond this offset fail, because `tarfile` loads extended headers regardless of their size or number.
+        self.max_offset = MAX_TAR_HEADER_BYTES
+
+    def tell(self) -> int:
+        return self._offset
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        if whence != io.SEEK_SET or offset < self._offset:
+            raise tarfile.ReadError(_INVALID_HEADER)
+        while self.read(min(offset - self._offset, _CHUNK_BYTES)):
+            pass
+        return self._offset
+
+    def read(self, size: int = -1) -> bytes:
+        if not 0 <= size <= self.max_offset - self._offset:
+            raise tarfile.ReadError(_INVALID_HEADER)
+        content = bytearray()
+        while len(content) < size and (compressed := self._read_input()) is not None:
+            try:
+                content += self._decoder.decompress(compressed, size - len(content))
+            except lzma.LZMAError as error:
+                if "Memory usage limit" not in str(error):
+                    raise
+                raise InvalidFeedFile(
+                    "the archive needs too much memory to decompress; recompress it with `xz -9` or lower"
+                ) from error
+        self._offset += len(content)
+        return bytes(content)
+
+    def _read_input(self) -> bytes | None:
+        """Returns the decoder's next input, or None after the last of the file's concatenated streams."""
+        if self._decoder.eof:
+            if not (compressed := self._decoder.unused_data or self._file.read(_CHUNK_BYTES)):
+                return None
+            self._decoder = lzma.LZMADecompressor(lzma.FORMAT_XZ, MAX_XZ_MEMORY_BYTES)
+        elif not self._decoder.needs_input:
+            return b""
+        elif not (compressed := self._file.read(_CHUNK_BYTES)):
+            raise EOFError("the xz stream is truncated")
+        return compressed
 
 
 def is_archive(path: Path) -> bool:
@@ -101,13 +147,15 @@ def read_records(path: Path) -> Iterator[tuple[str, bytes]]:
 
 def _read_tar_xz(file: _BoundedFile, size_bytes: int) -> Iterator[tuple[str, bytes]]:
     """Reads the format of Ubuntu's osv-all.tar.xz in a single pass, without extracting files."""
-    with _BoundedXzFile(file) as stream, tarfile.open(fileobj=stream, mode="r:") as archive:
+    with _XzReader(file) as stream, tarfile.open(fileobj=stream, mode="r:") as archive:
         for count, member in enumerate(archive):
             if count >= MAX_TAR_MEMBERS:
                 raise InvalidFeedFile(_TOO_MANY_RECORDS)
-            if member.size < 0 or member.offset_data - member.offset > MAX_TAR_HEADER_BYTES:
-                raise tarfile.ReadError("invalid member header")
-            if member.offset_data + member.size > MAX_XZ_RATIO * size_bytes + MAX_ADVISORY_BYTES:
+            if member.size < 0 or len(member.pax_headers) > MAX_PAX_FIELDS:
+                raise tarfile.ReadError(_INVALID_HEADER)
+            # `archive.offset` is the position of the next header.
+            stream.max_offset = archive.offset + MAX_TAR_HEADER_BYTES
+            if archive.offset > MAX_XZ_RATIO * size_bytes + MAX_ADVISORY_BYTES:
                 raise InvalidFeedFile(
                     f"the archive's compression ratio exceeds the limit of {MAX_XZ_RATIO}:1"
                 )
@@ -115,6 +163,7 @@ def _read_tar_xz(file: _BoundedFile, size_bytes: int) -> Iterator[tuple[str, byt
                 stream.seek(member.offset_data)
                 yield member.name, stream.read(min(member.size, MAX_ADVISORY_BYTES + 1))
         # `tarfile` treats a missing or corrupt header as the end. Reading the rest also verifies the xz checksum.
+        stream.max_offset += MAX_ADVISORY_BYTES + 1
         if set(stream.read(MAX_ADVISORY_BYTES)) != {0} or stream.read(1):
             raise tarfile.ReadError("invalid end-of-archive marker")
 

@@ -14,7 +14,7 @@ from controller.errors.exceptions import ServiceError
 from controller.features.advisories.feeds.distribution import FeedDistributor
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.matching.matcher import OTHER_ORIGINS
-from controller.features.advisories.matching.matches import MatchedVulnerability
+from controller.features.advisories.matching.matches import MatchedVulnerability, rate_vulnerability
 from controller.features.advisories.matching.messages import SEVERITIES
 from controller.features.advisories.matching.scan import VulnerabilityScan
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
@@ -53,10 +53,11 @@ class ReleaseFindings:
             for vulnerability in vulnerabilities
             if vulnerability.status is MatchStatus.AFFECTED
         }
+        #: Overlaps with `affected` if a vulnerability is confirmed in one package and undecided in another.
         self.undecided = {
-            vulnerability.id: vulnerability
+            vulnerability.id: undecided
             for vulnerability in vulnerabilities
-            if vulnerability.status is MatchStatus.UNKNOWN
+            if (undecided := _select_undecided(scan, vulnerability))
         }
         self.unidentified_names = scan.list_unidentified_names()
         self.gaps = [gap.reason for gap in scan.gaps()]
@@ -90,6 +91,21 @@ class ReleaseFindings:
             if _ecosystem_family(key.ecosystem) in families or key == OTHER_ORIGINS
         }
         return replace(self.scan, matches=replace(matches, origins=origins)).exposure(id_)
+
+
+def _select_undecided(
+    scan: VulnerabilityScan, vulnerability: MatchedVulnerability
+) -> MatchedVulnerability | None:
+    """Rates a vulnerability by its undecided, unsuppressed findings. Returns None if there are none."""
+    verdicts = {
+        id_: verdict
+        for id_, verdict in vulnerability.verdicts.items()
+        if verdict.status is MatchStatus.UNKNOWN
+    }
+    findings = scan.findings(vulnerability._replace(verdicts=verdicts))
+    if unsuppressed := [finding.verdict for finding in findings if finding.suppression is None]:
+        return rate_vulnerability(vulnerability.ids, vulnerability.summary, verdicts, unsuppressed)
+    return None
 
 
 def _ecosystem_family(ecosystem: str) -> str:
@@ -252,7 +268,8 @@ class ReleaseReviewer:
             result.remaining,
             [vulnerability for id_, vulnerability in new_affected.items() if id_ in old_affected],
         )
-        unknown_ids += new_findings.undecided if new_findings else ()
+        if new_findings:
+            unknown_ids += [id_ for id_ in new_findings.undecided if id_ not in new_affected]
         reasons = (
             [f"whether version {new_version} is affected by {format_list(unknown_ids)}"]
             if unknown_ids

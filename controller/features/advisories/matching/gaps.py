@@ -7,12 +7,13 @@ ecosystem, its distribution release and its build. Otherwise, a gap makes the re
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from controller.features.advisories.matching.lookup import AdvisoryLookup
 from controller.features.advisories.matching.matches import Matches, PackageOrigin
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import UnknownReason
@@ -58,20 +59,29 @@ def general_gaps(
 
 
 def iter_vulnerability_gaps(
-    matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed], ecosystems: Set[str]
+    matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed], lookup: AdvisoryLookup
 ) -> Iterator[tuple[Gap, _DocumentMask]]:
-    """Yields the coverage gaps for a single vulnerability whose advisories cover `ecosystems`.
+    """Yields the coverage gaps for a single vulnerability.
 
-    Any missing feed is a gap, because it may contain another advisory for the vulnerability. Unreadable records are
-    ignored, because a single bad record would otherwise make every result unknown.
+    A missing feed is a gap for every release that the known advisories do not name, because the feed may contain
+    another advisory. Unreadable records are ignored, because one bad record would otherwise make every result unknown.
     """
+    ecosystems = {key.ecosystem for key in lookup.packages}
+    named_releases = {
+        (key.ecosystem, entry.stream.release)
+        for advisory in lookup.advisories
+        if not advisory.is_withdrawn
+        for key, entries in advisory.entries.items()
+        for entry in entries
+    }
     for origin, documents in matches.origins.items():
-        if origin.ecosystem not in ecosystems:
-            gap = _feed_gap(origin, feeds)
-        else:
-            gap = (
-                _metadata_gap(origin) if origin.unknown_reason is UnknownReason.NO_SOURCE else None
-            )
+        is_named = any(
+            ecosystem == origin.ecosystem and matches_release(origin.release, release)
+            for ecosystem, release in named_releases
+        )
+        gap = None if is_named else _feed_gap(origin, feeds)
+        if origin.ecosystem in ecosystems and origin.unknown_reason is UnknownReason.NO_SOURCE:
+            gap = _metadata_gap(origin)
         if gap := gap or _release_gap(origin, feeds):
             yield gap, documents
     for ecosystem in ecosystems & ECOSYSTEMS.keys():

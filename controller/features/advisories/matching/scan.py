@@ -298,9 +298,8 @@ class VulnerabilityScan:
         def raise_to(exposure: artifact_pb2.Exposure, uses: IntArray | BoolMask) -> None:
             ranks[uses] = np.maximum(ranks[uses], RANK[exposure])
 
-        ecosystems = {key.ecosystem for key in lookup.packages}
         for gap, uses in self._map_gaps_to_uses(
-            iter_vulnerability_gaps(self.matches, self.feeds, ecosystems)
+            iter_vulnerability_gaps(self.matches, self.feeds, lookup)
         ):
             raise_to(gap.exposure, uses)
         raise_to(artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED, self.uncovered_uses(lookup.packages))

@@ -33,6 +33,9 @@ _REVISION_WORDS: Final = {
 }
 _WORD: Final = re.compile(r"[a-z]{3,}")
 
+#: A native package has no revision, and its version can contain any word, so only well-known vendors are recognized.
+_VENDOR_SUFFIX: Final = re.compile(r"(pgdg|pmx|ppa|pve|rpi|rpt)\d")
+
 #: Matches the start of "SOURCE VERSION" for a distribution's own kernels.
 _OWN_KERNELS: Final = {
     "Debian": re.compile(r"linux \d+\.\d+"),
@@ -95,8 +98,11 @@ def find_uncovered_build(component: SbomComponent) -> UncoveredBuild | None:
     if build is None or build.key.ecosystem not in _REVISION_WORDS or not component.source:
         return None
     key, version, _ = build
-    revision = version.rpartition("-")[2].lower() if "-" in version else ""
-    is_own = _REVISION_WORDS[key.ecosystem].issuperset(_WORD.findall(revision))
+    _, separator, suffix = version.lower().rpartition("-")
+    if separator:
+        is_own = _REVISION_WORDS[key.ecosystem].issuperset(_WORD.findall(suffix))
+    else:
+        is_own = not _VENDOR_SUFFIX.search(suffix)
     if is_kernel_image(component):
         is_own &= bool(_OWN_KERNELS[key.ecosystem].match(f"{key.name} {version}"))
         key = key._replace(name=_KERNEL_SOURCE)

@@ -85,6 +85,14 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
     build = identify_build(component)
     if build is None or advisory.is_withdrawn or component.is_inactive:
         return NOT_AFFECTED
+    if build.release != component.distro_release and build.version == component.source_version:
+        # A suffix can mislead: Debian 12 ships designate 1:15.0.2-0+deb11u1.
+        entries = advisory.entries.get(build.key, ())
+        if any(
+            entry.stream.release == component.distro_release and build.version in entry.versions
+            for entry in entries
+        ):
+            build = build._replace(release=component.distro_release)
     verdict = _evaluate_build(advisory, build)
     if verdict.fixed_version and component.pending_version:
         pending = component._replace(source_version=component.pending_version, pending_version="")

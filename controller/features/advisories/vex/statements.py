@@ -50,7 +50,11 @@ class VexStatement(NamedTuple):
 
     def applies_to_dependency(self, component: SbomComponent, program: SbomComponent) -> bool:
         """Returns whether the statement's product is `program`, and the statement covers its library `component`."""
-        return self._applies_within(self.product.matches_package(program), component)
+        is_product = self.product.matches_package(program)
+        if is_product and (self.product.digest or self.product.repository):
+            # Only the artifact can confirm a digest or repository, and `applies_to` checks that.
+            is_product = None
+        return self._applies_within(is_product, component)
 
     def _applies_within(self, is_product: bool | None, component: SbomComponent) -> bool:
         result = is_product

@@ -30,6 +30,10 @@ _KERNEL_CODE: Final = re.compile(
     r"linux-(image|binary|modules(-extra)?)-(?!.*-(dbg|dbgsym|template)$).+"
 )
 _VERSIONED_IMAGE: Final = re.compile(r"linux-image-(unsigned-)?\d+\.\d+\.\d.*")
+#: The kernel images of Armbian, Raspberry Pi OS, NVIDIA Jetson and Proxmox that do not follow Debian's naming scheme.
+_VENDOR_IMAGE: Final = re.compile(
+    r"linux-image-(current|edge|legacy|vendor)-.+|(raspberrypi|nvidia-l4t)-kernel|(proxmox|pve)-kernel-\d+\.\d+\.\d.*"
+)
 _MAIN_SOURCE: Final = re.compile(r"linux(-\d+\.\d+)?")
 _SIGNED_SOURCE: Final = re.compile(r"linux-signed(.*?)(?:-amd64|-arm64|-i386)?")
 
@@ -44,7 +48,10 @@ _BY_PRODUCTS: Final = {
 
 def is_kernel_image(component: SbomComponent) -> bool:
     """Returns whether a component is a Debian or Ubuntu kernel image, as opposed to a metapackage or debug symbols."""
-    return _has_kernel_code(component) and bool(_VERSIONED_IMAGE.fullmatch(component.package.name))
+    name = component.package.name
+    return _has_kernel_code(component) and bool(
+        _VERSIONED_IMAGE.fullmatch(name) or _VENDOR_IMAGE.fullmatch(name)
+    )
 
 
 def resolve_kernels(components: Iterable[SbomComponent], uname: str) -> tuple[SbomComponent, ...]:
@@ -71,7 +78,8 @@ def resolve_kernels(components: Iterable[SbomComponent], uname: str) -> tuple[Sb
 
 
 def _has_kernel_code(component: SbomComponent) -> bool:
-    return component.package.type == "deb" and bool(_KERNEL_CODE.fullmatch(component.package.name))
+    type_, _, name = component.package
+    return type_ == "deb" and bool(_KERNEL_CODE.fullmatch(name) or _VENDOR_IMAGE.fullmatch(name))
 
 
 def _is_by_product(component: SbomComponent) -> bool:

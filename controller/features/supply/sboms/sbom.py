@@ -196,7 +196,9 @@ def _parse_component(item: Mapping[str, Any], system: tuple[str, str]) -> SbomCo
     """Parses a component, or returns None if it is not a package. `system` is the OS name and version."""
     purl = read_purl(item.get("purl", ""))
     if purl is None:
-        if item.get("type") in _NON_PACKAGE_TYPES:
+        # OpenWrt lists its kernel as an operating system.
+        is_kernel = ":linux:linux_kernel" in item.get("cpe", "")
+        if item.get("type") in _NON_PACKAGE_TYPES and not is_kernel:
             return None
         package = unidentified_package(item.get("group", ""), item.get("name", ""))
         component = SbomComponent(package, item.get("version", ""))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -13,6 +14,8 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.codec import ASPECTS
 from souverix.agent.v1 import nodelink_pb2
+from souverix.fleetsim.host import SyntheticHost
+from souverix.node.host.packages import DebianPackage, Packages
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
@@ -310,5 +313,25 @@ async def test_real_agent_attests_and_a_missing_measured_file_is_detected(tmp_pa
             await until(lambda: state_of(served, NODE) == FAILED)
             assert [each.name for each in recorded(served, NODE).findings[0].parts] == [str(file)]
             file.write_text("{}")
+            await demand(served, NODE)
+            await until(lambda: state_of(served, NODE) == VERIFIED)
+
+
+async def test_packages_register_does_not_depend_on_the_running_kernel(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    packages = Packages((DebianPackage("oak", "amd64", "1"),), running_kernel="6.1.0-17-amd64")
+    monkeypatch.setattr(SyntheticHost, "packages", lambda _: packages)
+    async with Directory(tmp_path / "controller", enrollment="open").served() as served:
+        await expect(served, "packages")
+        async with running_agent(tmp_path / "agent", served.address):
+            await until(lambda: state_of(served, NODE) == VERIFIED)
+            rebooted = replace(packages, running_kernel="6.1.0-18-amd64")
+
+            packages = replace(packages, debian=(DebianPackage("oak", "amd64", "2"),))
+            await demand(served, NODE)
+            await until(lambda: state_of(served, NODE) == FAILED)
+
+            packages = rebooted
             await demand(served, NODE)
             await until(lambda: state_of(served, NODE) == VERIFIED)

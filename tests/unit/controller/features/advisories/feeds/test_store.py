@@ -8,6 +8,7 @@ import random
 import tarfile
 import time
 import zipfile
+import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import permutations
@@ -129,6 +130,29 @@ def test_huge_tar_member_is_rejected_before_it_is_read(
     member.type, member.size = type_, 2**32
     with pytest.raises(InvalidFeedFile, match=message):
         one.add(lzma.compress(member.tobuf(), preset=0))
+
+
+def test_huge_xz_dictionary_is_rejected(one: Store) -> None:
+    # The block header is at bytes 12 to 24, and 36 encodes 1 GiB (The .xz File Format, sections 3.1 and 5.3.1).
+    content = bytearray(tar_xz_of([flaw("A", 1)]))
+    content[16] = 36
+    content[20:24] = zlib.crc32(content[12:20]).to_bytes(4, "little")
+    with pytest.raises(InvalidFeedFile, match="memory"):
+        one.add(bytes(content))
+
+
+def test_global_tar_headers_are_limited(one: Store) -> None:
+    header = tarfile.TarInfo.create_pax_global_header({str(key): "" for key in range(50)})
+    tar = lzma.decompress(tar_xz_of([flaw("A", 1)]))
+    with pytest.raises(InvalidFeedFile, match="invalid member header"):
+        one.add(lzma.compress(header + tar, preset=0))
+
+
+def test_concatenated_xz_streams_are_read(tmp_path: Path) -> None:
+    records, path = [random.Random(1).randbytes(200_000), b"{}"], tmp_path / "all.tar.xz"
+    tar = lzma.decompress(tar_xz_of(records))
+    path.write_bytes(lzma.compress(tar[:700], preset=0) + lzma.compress(tar[700:], preset=0))
+    assert [content for _, content in read_records(path)] == records
 
 
 def test_zip64_archive_is_read(one: Store, monkeypatch: pytest.MonkeyPatch) -> None:

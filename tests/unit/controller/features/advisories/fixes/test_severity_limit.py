@@ -147,3 +147,26 @@ async def test_sbom_that_cannot_be_matched_can_be_replaced(root: Controller) -> 
         update_mask={"paths": ["spec.sbom"]},
     )
     assert (await root.stub.UpdateArtifact(request)).artifact.spec.sbom == sbom
+
+
+async def test_minor_finding_does_not_hide_an_undecided_critical_finding(root: Controller) -> None:
+    minor = record(
+        "GHSA-minor",
+        affected("PyPI", "other", "introduced=0"),
+        aliases=["CVE-2026-1001"],
+        database_specific={"severity": "LOW"},
+    )
+    await publish(root, flaw(1001, "introduced=0 fixed=2", "CRITICAL"), minor)
+    await limit(root, "HIGH")
+    sbom = complete("pkg:pypi/lib@nightly", "pkg:pypi/other@1")
+    assert "may be affected by CVE-2026-1001 (critical)" in await expect_rejection(root, sbom)
+
+
+async def test_kernel_typed_as_operating_system_is_an_unmatched_component(root: Controller) -> None:
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await limit(root, "HIGH")
+    sbom = json.loads(complete("pkg:pypi/lib@2"))
+    sbom["components"].append(
+        {"type": "operating-system", "name": "kernel", "cpe": "cpe:/o:linux:linux_kernel:6.6.73"}
+    )
+    assert "unmatched components: kernel" in await expect_rejection(root, json.dumps(sbom).encode())

@@ -311,3 +311,58 @@ async def test_fips_build_is_judged_by_its_own_stream(
     await learn(root, notice, record(f"UBUNTU-{cve}", main, updates, certified, upstream=[cve]))
     assert await get_exposure(root, cve) == expected
     assert await list_fixes(root) == ([f"{prefix}2.10.7"] if expected == AFFECTED else [])
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"), [("0.142+rpt1", UNCOVERED), ("0.142+nmu1", UNAFFECTED)]
+)
+async def test_third_party_rebuild_of_a_native_package_is_not_ruled_out(
+    root: Controller, version: str, expected: str
+) -> None:
+    invented = affected("Debian:12", "oak", "introduced=0 fixed=0.142+deb12u1")
+    await learn(root, record("CVE-2099-0001", invented))
+    await report(root, "edge", host("", package("oak", version, "oak")))
+    assert await get_exposure(root, "CVE-2099-0001") == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "source", "expected"),
+    [
+        ("raspberrypi-kernel", "raspberrypi-firmware", UNCOVERED),
+        ("proxmox-kernel-6.5.11-7-pve", "proxmox-kernel-6.5", UNCOVERED),
+        ("linux-image-current-rockchip64", "linux-6.1.63", UNCOVERED),
+        ("proxmox-kernel-helper", "proxmox-kernel-helper", UNAFFECTED),
+    ],
+)
+async def test_vendor_kernel_in_a_scanner_sbom_is_not_ruled_out(
+    root: Controller, name: str, source: str, expected: str
+) -> None:
+    await learn(root, *DEBIAN_RECORDS)
+    await report(
+        root, "edge", complete(f"pkg:deb/debian/{name}@23.1-1?distro=debian-12&upstream={source}")
+    )
+    assert await get_exposure(root) == expected
+
+
+async def test_listed_version_is_affected_despite_another_releases_suffix(root: Controller) -> None:
+    # Debian 12's package index has this version. The record is invented.
+    version = "1:15.0.2-0+deb11u1"
+    entries = (
+        affected("Debian:11", "designate", "introduced=0 fixed=1:11.0.0-3"),
+        affected("Debian:12", "designate", "introduced=0", versions=[version]),
+    )
+    await learn(root, record("CVE-2099-0001", *entries))
+    await report(root, "edge", host("", package("designate", version, "designate")))
+    assert await get_exposure(root, "CVE-2099-0001") == AFFECTED
+
+
+@pytest.mark.parametrize(
+    ("system", "version", "expected"),
+    [("debian 10", "2.28-10", UNCOVERED), ("debian 13", "2.41-12", UNAFFECTED)],
+)
+async def test_record_without_a_feed_rules_out_only_the_releases_that_it_names(
+    root: Controller, system: str, version: str, expected: str
+) -> None:
+    await import_at(root.stub, DEBIAN_RECORDS[1])
+    await report(root, "edge", host("", package("libc6", version, "glibc"), system=system))
+    assert await get_exposure(root, GLIBC_CVE) == expected

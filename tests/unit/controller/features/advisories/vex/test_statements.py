@@ -296,3 +296,18 @@ def test_go_build_metadata_distinguishes_products() -> None:
     k3s = Package("golang", "github.com/k3s-io", "k3s")
     assert suppresses(document, package=SbomComponent(k3s, "v1.30.14+k3s2"))
     assert not suppresses(document, package=SbomComponent(k3s, "v1.30.14+k3s1"))
+
+
+@pytest.mark.parametrize(
+    ("version", "product"),
+    [
+        ("1", "pkg:oci/gateway?tag=1&repository_url=other.example/gateway"),
+        (OTHER_DIGEST, f"pkg:oci/gateway@{OTHER_DIGEST}"),
+    ],
+)
+def test_statement_about_another_image_does_not_apply_through_the_sbom_root(
+    version: str, product: str
+) -> None:
+    root = SbomComponent(Package("oci", "", "gateway"), version)
+    suppressions = Suppressions([(SOURCE, verdict_on(openvex(product)))], (), NOW_MS)
+    assert suppressions.find("zone", [CVE], JAR, IMAGE, {JAR: {root}}) is None
