@@ -16,8 +16,9 @@ import pytest
 
 from controller.features.advisories.osv.evaluation import MatchStatus, evaluate
 from controller.features.advisories.osv.records import read_advisory
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import SbomComponent, read_sbom
+from controller.features.supply.sboms.sbom import read_sbom
 from tests.advisories import affected, record
 from tests.conftest import find_program
 from tools.lab.osv_scanner import sbom_of, scan, write_archive

@@ -24,7 +24,7 @@ from controller.features.advisories.matching.scan import VulnerabilityFinding, V
 from controller.features.advisories.osv.builds import identify_build
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
-from controller.features.supply.sboms.sbom import SbomComponent
+from controller.features.supply.sboms.component import SbomComponent
 
 #: Maximum number of individual items per domain. One outdated host can have hundreds of vulnerabilities, which would
 #: crowd out all other attention items.

@@ -39,8 +39,9 @@ from controller.features.advisories.osv.evaluation import (
 )
 from controller.features.advisories.osv.records import Advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
-from controller.features.supply.sboms.sbom import ALL_TYPES, SbomComponent
+from controller.features.supply.sboms.sbom import ALL_TYPES
 from controller.features.supply.sboms.store import COVERED, BoolMask, SbomStore
 
 #: The number of advisories or packages per feed query. Other threads can use the store between queries.

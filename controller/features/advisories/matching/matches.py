@@ -14,7 +14,7 @@ from controller.features.advisories.osv.ecosystems import PackageKey
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, UnknownReason
 from controller.features.advisories.osv.ranges import get_version_key
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
-from controller.features.supply.sboms.sbom import SbomComponent
+from controller.features.supply.sboms.component import SbomComponent
 
 #: An unrated vulnerability may be severe, so UNKNOWN sorts before LOW.
 WORST_FIRST: Final = (

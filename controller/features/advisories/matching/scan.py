@@ -36,6 +36,7 @@ from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict
 from controller.features.advisories.osv.severity import SeverityRating
 from controller.features.advisories.vex.suppressions import Suppressions
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.exposure import (
     EXPOSURES_BY_RANK,
     INVALID,
@@ -46,7 +47,7 @@ from controller.features.supply.sboms.exposure import (
     Ranks,
 )
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import Dependents, SbomComponent
+from controller.features.supply.sboms.sbom import Dependents
 from controller.features.supply.sboms.store import BoolMask, SbomStore
 from souverix.v1 import advisory_feed_pb2, artifact_pb2, vex_pb2, vulnerability_pb2
 

@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey, package_key
 from controller.features.advisories.osv.ranges import PARSED_CACHE_SIZE
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.kernels import is_kernel_image
-from controller.features.supply.sboms.sbom import SbomComponent
 
 _KERNEL_SOURCE: Final = "linux"
 

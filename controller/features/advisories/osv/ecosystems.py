@@ -10,9 +10,9 @@ import functools
 import re
 from typing import Final, NamedTuple
 
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.distributions import parse_distro_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, Package, pypi_name
-from controller.features.supply.sboms.sbom import SbomComponent
 
 
 class Ecosystem(NamedTuple):

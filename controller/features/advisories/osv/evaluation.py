@@ -28,9 +28,9 @@ from controller.features.advisories.osv.ranges import (
 )
 from controller.features.advisories.osv.records import Advisory, AffectedEntry
 from controller.features.advisories.osv.severity import SeverityRating
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, find_missing_namespace
-from controller.features.supply.sboms.sbom import SbomComponent
 
 
 class MatchStatus(enum.IntEnum):

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from packageurl import PackageURL
 
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import (
     DISTRIBUTION_TYPES,
@@ -20,7 +21,6 @@ from controller.features.supply.sboms.purls import (
     read_purl,
     read_range,
 )
-from controller.features.supply.sboms.sbom import SbomComponent
 from controller.features.supply.sboms.version_ranges import InRange, InvalidRange
 from controller.features.supply.sboms.version_schemes import SCHEMES
 from controller.fleet.supply.platforms import installed_digest

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, TypeVar
 
 from controller.features.advisories.vex.products import Product, ProductIdentity, all_of, any_of
-from controller.features.supply.sboms.sbom import SbomComponent
+from controller.features.supply.sboms.component import SbomComponent
 from souverix.trust.evidence.documents import BadDocument
 
 T = TypeVar("T")

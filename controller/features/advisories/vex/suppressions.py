@@ -8,8 +8,9 @@ from typing import NamedTuple
 from controller.features.advisories.vex.documents import VexVerdict
 from controller.features.advisories.vex.products import HOST, Product, parse_identity
 from controller.features.advisories.vex.statements import VexStatement
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.dependencies import find_reachable
-from controller.features.supply.sboms.sbom import Dependents, SbomComponent
+from controller.features.supply.sboms.sbom import Dependents
 from controller.features.supply.signatures import VerifiedSigner
 from souverix.v1 import vex_pb2
 

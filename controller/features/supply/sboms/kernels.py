@@ -11,12 +11,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.version_schemes import SCHEMES
-
-if TYPE_CHECKING:
-    from controller.features.supply.sboms.sbom import SbomComponent
 
 #: The document property in which agents (`souverix/node/host/sbom.py`) report the output of `uname -rv`.
 RUNNING_KERNEL: Final = "souverix:running-kernel"

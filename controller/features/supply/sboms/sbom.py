@@ -21,12 +21,12 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from controller.features.supply.sboms import spdx
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.dependencies import find_dependents
 from controller.features.supply.sboms.distributions import matches_os_name, parse_distro_release
 from controller.features.supply.sboms.kernels import RUNNING_KERNEL, resolve_kernels
 from controller.features.supply.sboms.purls import (
     DISTRIBUTION_TYPES,
-    Package,
     Purl,
     read_purl,
     unidentified_package,
@@ -74,22 +74,6 @@ _GROUP_TYPES: Final = frozenset({"application", "container", "source"})
 _NON_PACKAGE_TYPES: Final = frozenset(
     {"cryptographic-asset", "data", "device", "file", "machine-learning-model", "operating-system"}
 )
-
-
-class SbomComponent(NamedTuple):
-    """A specific version of a package, as listed in an SBOM."""
-
-    package: Package
-    version: str
-    #: The source package's name and version. Empty if unknown.
-    source: str = ""
-    source_version: str = ""
-    #: The distribution release, such as "12". Empty if unknown, or if this is not an OS package.
-    distro_release: str = ""
-    #: True for kernel headers and tools, and for kernels that the host is not running. Advisories do not apply to them.
-    is_inactive: bool = False
-    #: For a running kernel, the source version of a newer installed kernel. Otherwise empty.
-    pending_version: str = ""
 
 
 #: Maps a library to the packages that directly depend on it. Libraries that may have other users are omitted.

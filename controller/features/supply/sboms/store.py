@@ -28,10 +28,11 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.eventlog.disk import close_on_error, disk_unwritable_reason
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import Package, pypi_name
 from controller.features.supply.sboms.query import PackageQuery
-from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, SbomComponent
+from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom
 from controller.features.supply.sboms.version_ranges import InRange
 
 BoolMask = npt.NDArray[np.bool_]

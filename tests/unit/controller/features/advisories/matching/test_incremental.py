@@ -26,8 +26,9 @@ from controller.features.advisories.osv.evaluation import MatchStatus, evaluate
 from controller.features.advisories.osv.records import Advisory, read_advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.advisories.vex.suppressions import Suppressions
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import Sbom, SbomComponent
+from controller.features.supply.sboms.sbom import Sbom
 from controller.features.supply.sboms.store import SEGMENT_SIZE, SbomStore
 from souverix.v1 import artifact_pb2
 from tests.advisories import affected, record

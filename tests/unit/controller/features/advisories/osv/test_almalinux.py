@@ -7,8 +7,8 @@ import pytest
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, evaluate
 from controller.features.advisories.osv.records import read_advisory
 from controller.features.advisories.osv.severity import SeverityLevel
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import SbomComponent
 from tests.advisories import affected, record
 
 

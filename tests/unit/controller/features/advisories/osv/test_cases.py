@@ -17,7 +17,8 @@ from controller.features.advisories.osv.evaluation import (
 from controller.features.advisories.osv.records import read_advisory
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
-from controller.features.supply.sboms.sbom import SbomComponent, read_sbom
+from controller.features.supply.sboms.component import SbomComponent
+from controller.features.supply.sboms.sbom import read_sbom
 from tests.advisories import CASES, case
 
 

@@ -13,7 +13,8 @@ from controller.features.advisories.osv.evaluation import (
     find_metadata_gap,
 )
 from controller.features.advisories.osv.records import read_advisory
-from controller.features.supply.sboms.sbom import SbomComponent, read_contents
+from controller.features.supply.sboms.component import SbomComponent
+from controller.features.supply.sboms.sbom import read_contents
 from tests.advisories import affected, record
 
 NO, UNFIXED = "not affected", ""

@@ -16,8 +16,8 @@ from controller.features.advisories.vex.documents import (
 )
 from controller.features.advisories.vex.products import HOST, Product, release_product
 from controller.features.advisories.vex.suppressions import Suppressions, SuppressionSource
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import SbomComponent
 from controller.fleet.supply.trust import SupplyTrust, read_signer
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import sign_envelope

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, SbomComponent, read_contents
+from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, read_contents
 
 LIBSSL = Package("deb", "debian", "libssl3")
 

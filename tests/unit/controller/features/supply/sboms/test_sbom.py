@@ -11,9 +11,10 @@ from cyclonedx.output.json import JsonV1Dot5, JsonV1Dot6
 from packageurl import PackageURL
 
 from controller.features.supply.sboms import sbom
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.dependencies import find_dependents
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import SbomComponent, read_sbom
+from controller.features.supply.sboms.sbom import read_sbom
 from souverix.cli.commands.supply.artifacts import MAX_FILE_BYTES, read_sbom_file
 from souverix.client.errors import BadInput
 from souverix.trust.evidence.documents import BadDocument

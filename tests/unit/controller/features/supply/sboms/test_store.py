@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from controller.features.supply.sboms import store as tables
+from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.query import parse_package_query
-from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, SbomComponent
+from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom
 from controller.features.supply.sboms.store import PackageMatches, SbomStore
 
 OPENSSL = Package("deb", "debian", "openssl")
