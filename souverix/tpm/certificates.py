@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from asn1crypto import algos, parser, pem, x509
+from asn1crypto import algos, keys, parser, pem, x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 MAX_CERTIFICATE_BYTES: Final = 4096
 MAX_NAME_BYTES: Final = 512
 MAX_EXTENSIONS: Final = 32
+MAX_PARSED_EXTENSION_BYTES: Final = 256
 
 #: Maximum length of a name in a message.
 _MAX_NAME_CHARACTERS: Final = 200
@@ -161,7 +162,14 @@ def _parse_certificate(der: bytes) -> Certificate:
         raise CertificateError("the certificate has a duplicate extension")
 
     def read_extension(name: str) -> Any:
-        return extensions[name]["extn_value"].parsed if name in extensions else None
+        if name not in extensions:
+            return None
+        value = extensions[name]["extn_value"]
+        if len(value.contents) > MAX_PARSED_EXTENSION_BYTES:
+            raise CertificateError(
+                f"the certificate's {name} extension is larger than {MAX_PARSED_EXTENSION_BYTES} bytes"
+            )
+        return value.parsed
 
     constraints = read_extension("basic_constraints")
     usages, extended_usages = read_extension("key_usage"), read_extension("extended_key_usage")
@@ -169,7 +177,7 @@ def _parse_certificate(der: bytes) -> Certificate:
         der=der,
         subject=_parse_name(body["subject"]),
         issuer=_parse_name(body["issuer"]),
-        public_key=load_der_public_key(body["subject_public_key_info"].dump()),
+        public_key=_parse_public_key(body["subject_public_key_info"]),
         not_before=_parse_time(body["validity"]["not_before"]),
         not_after=_parse_time(body["validity"]["not_after"]),
         signature=_parse_signature(body["signature"], signed_data, certificate.signature),
@@ -185,6 +193,14 @@ def _parse_certificate(der: bytes) -> Certificate:
             name for name, extension in extensions.items() if extension["critical"].native
         ),
     )
+
+
+def _parse_public_key(key: keys.PublicKeyInfo) -> PublicKeyTypes:
+    # The key is untrusted, so load it only if it has a type that TPM certificates use.
+    algorithm = keys.PublicKeyAlgorithm.load(key.contents)["algorithm"].native
+    if algorithm not in ("ec", "rsa", "rsassa_pss"):
+        raise UnsupportedAlgorithm(algorithm)
+    return load_der_public_key(key.dump())
 
 
 def _parse_name(name: x509.Name) -> Name:

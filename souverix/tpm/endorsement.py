@@ -34,6 +34,9 @@ MAX_MANUFACTURER_CAS: Final = 128
 #: Maximum intermediate CAs from a TPM, which limits the work that an unauthenticated client can cause. Intel stores 3.
 MAX_INTERMEDIATES: Final = 8
 
+#: The prefix of the TCG's object identifiers, and anyExtendedKeyUsage.
+_TCG_PREFIX, _ANY_USAGE = "2.23.133.", "2.5.29.37.0"
+
 _DECRYPTION_USAGES: Final = frozenset({"key_encipherment", "key_agreement"})
 
 #: The extensions that may be critical. The last three only describe the TPM and its issuer.
@@ -152,6 +155,8 @@ class ManufacturerCas:
                 continue
             if certificate.signature.hash_algorithm.name == "sha1":
                 return f"{name} is signed with SHA-1"
+            if not _allows_tpm_usage(certificate):
+                return f"{name} is restricted to other purposes by its extended key usage"
             if unknown_extensions := certificate.critical_extensions - _KNOWN_EXTENSIONS:
                 return (
                     f"{name} has the unsupported critical extension {min(unknown_extensions):.64}"
@@ -172,6 +177,14 @@ def _has_endorsement_usage(certificate: Certificate) -> bool:
         return bool(usages and usages <= _DECRYPTION_USAGES)
     can_decrypt = usages is None or bool(usages & _DECRYPTION_USAGES)
     return can_decrypt and ENDORSEMENT_USAGE in certificate.extended_key_usages
+
+
+def _allows_tpm_usage(certificate: Certificate) -> bool:
+    """Returns False if the issuer limited the certificate to purposes unrelated to TPMs, such as TLS."""
+    usages = certificate.extended_key_usages
+    return usages is None or any(
+        usage == _ANY_USAGE or usage.startswith(_TCG_PREFIX) for usage in usages
+    )
 
 
 def _extend_chains(

@@ -22,6 +22,7 @@ from souverix.trust.certificates import (
     MAX_CERTIFICATE_BYTES,
     ca_domain_path,
     certificate_identity,
+    check_key_algorithm,
     check_time,
     fingerprint,
     get_dns_names,
@@ -341,6 +342,7 @@ def verify_csr(request: bytes) -> EllipticCurvePublicKey:
     try:
         is_pem_encoded = is_pem(request)
         csr = x509.load_pem_x509_csr(request) if is_pem_encoded else x509.load_der_x509_csr(request)
+        check_key_algorithm(csr)
         key = _require_p256_key(csr.public_key())
         is_signature_valid = csr.is_signature_valid
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:

@@ -15,12 +15,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, PublicKeyAlgorithmOID
 
 from souverix.trust.canonical_certificates import canonicalize
 from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
@@ -38,6 +38,11 @@ MAX_CHAIN_LENGTH = 12
 
 #: Maximum number of trusted roots. There is normally one, or two during a root rotation.
 MAX_ROOTS = 8
+
+#: The key algorithms that the library defines for certificates.
+_KEY_ALGORITHMS = frozenset(
+    oid for oid in vars(PublicKeyAlgorithmOID).values() if isinstance(oid, x509.ObjectIdentifier)
+)
 
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
@@ -94,6 +99,19 @@ def parse_der(data: bytes) -> x509.Certificate:
         raise CertificateRejected(Reason.MALFORMED, f"invalid DER certificate: {error}") from error
     _check_well_formed(certificate)
     return certificate
+
+
+def check_key_algorithm(document: x509.Certificate | x509.CertificateSigningRequest) -> None:
+    """Raises `CertificateRejected` for an unexpected key algorithm.
+
+    Call this before loading an untrusted public key, because loading one can block the event loop.
+    """
+    # A CSR has this attribute too, but the library's type stubs omit it.
+    algorithm = cast(x509.Certificate, document).public_key_algorithm_oid
+    if algorithm not in _KEY_ALGORITHMS:
+        raise CertificateRejected(
+            Reason.KEY_UNSUPPORTED, f"unsupported key type: {algorithm.dotted_string:.64}"
+        )
 
 
 def to_pem(certificates: Iterable[x509.Certificate]) -> bytes:
@@ -328,6 +346,7 @@ def _check_size(der: bytes) -> None:
 def _check_well_formed(certificate: x509.Certificate) -> None:
     """Accesses every field that is used later, because `cryptography` parses lazily and would fail only then."""
     _check_size(to_der(certificate))
+    check_key_algorithm(certificate)
     try:
         _ = (
             certificate.issuer,

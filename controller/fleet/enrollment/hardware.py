@@ -147,9 +147,8 @@ def verify_manufacturer(
         try:
             return ManufacturerVerdict(manufacturer_id, cas.verify(leaf, intermediates, now))
         except UnknownIssuerError as error:
-            reason = reason or str(
-                error
-            )  # A manufacturer that knows the issuer has the more useful reason.
+            # A manufacturer that knows the issuer has the more useful reason.
+            reason = reason or str(error)
         except CertificateError as error:
             reason = str(error)
     return ManufacturerVerdict(error=reason)

@@ -49,6 +49,7 @@ ROOT = Certified("root")
 # Infineon's CAs have the extended key usage of an endorsement key, and a path length limit of 0.
 FACTORY = Certified("factory", ROOT, [basic_constraints(TRUE, encode(2, b"\0")), ENDORSEMENT])
 TPM = Certified("tpm", FACTORY, EK)
+SERVER_USAGE = extended_usage("1.3.6.1.5.5.7.3.1")
 UNKNOWN_EXTENSION = extension("2.999.2", NULL)
 
 
@@ -158,6 +159,10 @@ def test_rsa_signatures_are_verified(scheme: padding.PKCS1v15 | padding.PSS) -> 
         (Certified("tpm", FACTORY, [*EK, UNKNOWN_EXTENSION]), "critical extension 2.999.2"),
         (Certified("tpm", FACTORY, [SIGNING, *EK]), "duplicate extension"),
         (Certified("tpm", FACTORY, [*EK, filler(4096)]), "larger than 4096 bytes"),
+        (
+            Certified("tpm", FACTORY, [extension("2.5.29.15", encode(3, bytes(3000)))]),
+            "key_usage extension is larger than 256 bytes",
+        ),
         (Certified("tpm", FACTORY, EK * 11), "more than 32 extensions"),
         (Certified("tpm" * 200, FACTORY, EK), "name longer than 512 bytes"),
         (Certified("attestation key", FACTORY, [SIGNING]), "key usage"),
@@ -192,6 +197,7 @@ def test_invalid_certificate_is_rejected_with_the_reason(leaf: Certified, reason
         (Certified("ca", ROOT, years=(2020, 2029)), "CA 'CN=ca' expired"),
         (Certified("ca", ROOT, uses_sha1=True), "CA 'CN=ca' is signed with SHA-1"),
         (Certified("ca", ROOT, [*CA, UNKNOWN_EXTENSION]), "critical extension"),
+        (Certified("ca", ROOT, [*CA, SERVER_USAGE]), "CA 'CN=ca' is restricted to other purposes"),
     ],
 )
 def test_forged_chain_from_the_tpm_is_rejected_with_the_reason(ca: Certified, reason: str) -> None:
@@ -199,6 +205,17 @@ def test_forged_chain_from_the_tpm_is_rejected_with_the_reason(ca: Certified, re
     for issuer in (ca, lower_ca):
         with pytest.raises(CertificateError, match=reason):
             verify(Certified("forged", issuer, EK), in_tpm=[lower_ca, ca])
+
+
+@pytest.mark.parametrize("usage", [ENDORSEMENT_USAGE, "2.23.133.8.12", "2.5.29.37.0"])
+def test_intermediate_from_the_tpm_may_have_a_tcg_or_unrestricted_usage(usage: str) -> None:
+    ca = Certified("ca", ROOT, [*CA, extended_usage(usage)])
+    assert verify(Certified("tpm", ca, EK), in_tpm=[ca]) == "CN=root"
+
+
+def test_configured_ca_is_trusted_regardless_of_its_usage() -> None:
+    ca = Certified("ca", ROOT, [*CA, SERVER_USAGE])
+    assert verify(Certified("tpm", ca, EK), [ROOT, ca], in_tpm=[ca]) == "CN=root"
 
 
 def test_configured_ca_expires() -> None:
