@@ -95,6 +95,21 @@ async def test_pending_machines_are_listed_with_their_keys(
     assert list(request.stages) == [enrollment_pb2.ENROLLMENT_STAGE_PENDING]
 
 
+async def test_list_shows_why_a_tpm_certificate_was_rejected(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reason = "the issuer 'CN=[/bold]' is not among the trusted CA certificates"
+    enrollment = enrollment_pb2.Enrollment(
+        name="domains/zone-1/enrollments/tpm-fe",
+        stage=enrollment_pb2.ENROLLMENT_STAGE_PENDING,
+        tpm={"node": "edge-8", "endorsement_key": "fe" * 32, "manufacturer_error": reason},
+    )
+    reply = enrollment_pb2.ListEnrollmentsResponse(enrollments=[enrollment])
+    controller.on(enrollment_pb2.ListEnrollmentsRequest, reply)
+    ran = await ctl("get", "enrollments", "--server", await serve(controller))
+    assert f"manufacturer unverified ({reason})" in ran.out
+
+
 async def test_decision_includes_the_machine_and_the_reason(
     serve: Serve, controller: ScriptedController
 ) -> None:
