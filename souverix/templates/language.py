@@ -27,6 +27,7 @@ from jinja2.exceptions import SecurityError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from souverix.settings.config_files import ALL_LABELS, NODE_LABELS
+from souverix.settings.escaping import escape_for_env_file, escape_for_shell
 from souverix.templates.rendering import MAX_OUTPUT_BYTES
 
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
@@ -231,13 +232,12 @@ def _to_json(value: Any, indent: int | None = None) -> str:
 
 
 def _quote_for_env_file(value: Any) -> str:
-    """Quotes a value with the escapes that Compose's `env_file` and systemd's `EnvironmentFile` have in common."""
-    return '"' + re.sub(r'[\\"$]', r"\\\g<0>", _format_variable(value)) + '"'
+    return f'"{escape_for_env_file(_format_variable(value))}"'
 
 
 def _quote_for_shell(value: Any) -> str:
     # Unlike shlex.quote, always add quotes, so that a value is never parsed as a keyword or an assignment.
-    return "'" + _format_variable(value).replace("'", r"'\''") + "'"
+    return f"'{escape_for_shell(_format_variable(value))}'"
 
 
 def _format_variable(value: Any) -> str:

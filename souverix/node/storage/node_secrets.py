@@ -22,6 +22,7 @@ import rfc8785
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.tmpfs import tmpfs_subdirectory
 from souverix.settings.declaration import from_table
+from souverix.settings.escaping import escape_for_env_file, escape_for_shell
 from souverix.trust import secret_values
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable, TrustError
 
@@ -364,14 +365,16 @@ class NodeSecrets:
 
 
 def _printed_forms(value: Json) -> Iterator[str]:
-    """Yields the forms in which a secret may be printed: verbatim, URL-encoded, base64, JSON-escaped and line
-    by line.
-    """
+    """Yields the forms in which a secret may be printed: verbatim, URL-encoded, base64, escaped and line by line."""
     text = value if isinstance(value, str) else _to_canonical_json(value)
     secret_bytes = text.encode(errors="replace")
-    yield from (text.strip(), quote(secret_bytes, safe=""), base64.b64encode(secret_bytes).decode())
+    yield from (quote(secret_bytes, safe=""), base64.b64encode(secret_bytes).decode())
     yield from (json.dumps(text, ensure_ascii=ascii_only)[1:-1] for ascii_only in (True, False))
-    yield from (line for line in map(str.strip, text.splitlines()) if len(line) >= MIN_MASKED_LINE)
+    for form in (text, escape_for_env_file(text), escape_for_shell(text)):
+        yield form.strip()
+        yield from (
+            line for line in map(str.strip, form.splitlines()) if len(line) >= MIN_MASKED_LINE
+        )
 
 
 def _parse_json(config: str) -> Json:

@@ -86,6 +86,13 @@ def test_secrets_are_not_world_readable_or_shown_in_validation_errors(host: Host
     assert not any("sesame" in each.read_text() for each in kept)
 
 
+@pytest.mark.parametrize("quoting", ["env_quote", "shell_quote", "tojson", "b64encode"])
+def test_quoted_secret_is_masked_in_validation_errors(host: Host, quoting: str) -> None:
+    target = host.packed("2", f"wrong {{{{ values.port | {quoting} }}}}")
+    failed = host.update(target, UpdateState.FAILED, config=config(port=host.secret("it's$esame")))
+    assert failed.reason.partition("wrong ")[2].strip("'\"") == "[secret]"
+
+
 def test_validation_includes_preexisting_files(host: Host) -> None:
     (host.etc / "own").write_text("wrong")
     (host.etc / "enabled").symlink_to(host.etc / "app.conf")
