@@ -403,6 +403,7 @@ class Component:
             return self._advance_state(replace(update, reason=reason), outcome)
         # The verb may have changed the component regardless of its exit code, so an inspection decides the outcome.
         self.is_verb_done = True
+        self._state_start_s = self._monotonic_s()  # The health wait excludes the verb's duration.
         if update.state is UpdateState.APPLYING:
             measurement = self._measure(update.target)
             is_applied = measurement is not None and measurement.matches(update.target)
@@ -491,7 +492,8 @@ class Component:
         has_new_target = supersedes(self._target or Target(), update, self.record.measured)
         if update.state is UpdateState.ROLLING_BACK:
             # Let the restored release start, because the next update is judged against its health.
-            return has_new_target and waited_s > self._settings.healthy_s
+            can_start_update = has_new_target and self.record.measured is not None
+            return can_start_update and waited_s > self._settings.healthy_s
         # An irreversible release may be migrating its data while it starts.
         return (has_new_target or group.is_superseded) and not update.irreversible_reason
 
@@ -614,7 +616,9 @@ class Component:
                 raise
             self.record, self._record_version = record, self._agent_files.file_version(RECORD_FILE)
         if is_inspected:
-            self._agent_files.touch(HEARTBEAT_FILE)
+            # A missed heartbeat only makes the health unknown, and must not prevent a rollback.
+            with suppress(OSError), self._reserve.borrow():
+                self._agent_files.touch(HEARTBEAT_FILE)
 
     def _expire_health(self) -> None:
         """Makes the agent report the health as unknown until the next inspection is recorded."""

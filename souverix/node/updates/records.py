@@ -36,7 +36,7 @@ RUNNING_FILE = "running"
 
 HEARTBEAT_FILE = "heartbeat"
 """An empty file that is touched whenever an inspection confirms the record, and deleted if the record is known to be
-stale. Neither operation needs free disk space.
+stale. Deleting it needs no free disk space.
 """
 
 MAX_HISTORY = 20

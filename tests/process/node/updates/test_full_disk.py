@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.reserve import RESERVE_BYTES, DiskReserve
 from souverix.node.updates.states import UpdateState
 from souverix.node.work.components import Components
 from souverix.v1 import node_pb2
 from tests.small_disk import SmallDisk, may_mount
-from tests.unit.node.updates.soaking_node import SOAK_S
+from tests.unit.node.updates.soaking_node import SOAK_S, Node
 from tests.unit.node.updates.templated_node import Host, config
 
 
@@ -72,3 +74,19 @@ def test_health_that_cannot_be_recorded_is_unknown(
     disk.make_room()
     host.reach(UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED)
     assert report_health() == node_pb2.RUNTIME_HEALTH_OK
+
+
+def test_heartbeat_that_cannot_be_created_does_not_prevent_a_rollback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Unlike tmpfs, a file system that allocates inodes on demand needs free space for an empty file."""
+
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    node = Node(tmp_path)
+    node.want(node.release("2"))
+    node.reach(UpdateState.SOAKING)
+    monkeypatch.setattr(AgentFiles, "touch", fail)
+    node.kill()
+    node.reach(UpdateState.ROLLED_BACK)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from souverix.node.updates.records import Target
+from souverix.node.updates.runner import UpdaterRunner
 from souverix.node.updates.states import UpdateState
 from tests.unit.node.updates.delivered import ENVIRONMENT
 from tests.unit.node.updates.soaking_node import GROUP, Node
@@ -60,6 +61,39 @@ def test_new_target_ends_the_wait_for_an_unhealthy_rollback(tmp_path: Path) -> N
     node.reach(UpdateState.ROLLING_BACK)
     node.want(node.release("3"))
     node.reach(UpdateState.SOAKING, UpdateState.STUCK, within_s=4)
+
+
+@pytest.mark.parametrize("rollback_s", [2, 20])
+def test_restored_release_gets_time_to_start_after_a_slow_rollback(
+    tmp_path: Path, rollback_s: int
+) -> None:
+    node = Node(tmp_path)
+    node.want(node.release("2", "bad"))
+    node.reach(UpdateState.VERIFYING)
+    node.want(node.release("3"))
+    node.reach(UpdateState.ROLLING_BACK)
+    starting = tmp_path / "app/releases/1/bad"
+    starting.touch()
+
+    node.now_s += rollback_s
+    node.run_for(0.1)
+    starting.unlink()
+
+    node.reach(UpdateState.SOAKING, UpdateState.ROLLED_BACK)
+
+
+def test_undo_does_not_abandon_a_rollback_whose_inspection_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(tmp_path)
+    node.want(node.release("2", "bad"))
+    node.reach(UpdateState.VERIFYING)
+    node.want(Target(version="1"))
+    node.reach(UpdateState.ROLLING_BACK)
+    with monkeypatch.context() as patch:
+        patch.setattr(UpdaterRunner, "measure", lambda *_: None)
+        node.run_for(3)
+    node.reach(UpdateState.ROLLED_BACK)
 
 
 def test_withdrawn_or_equivalent_target_does_not_end_the_wait(tmp_path: Path) -> None:
