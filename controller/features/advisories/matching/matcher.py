@@ -153,7 +153,7 @@ class Matcher:
             if (verdict := evaluate(advisory, component)).status:
                 verdicts[component_id] = interned_verdicts.setdefault(verdict, verdict)
         stream_components: tuple[int, ...] = ()
-        if any(entry.stream.marker for entry in advisory.entries[key]):
+        if any(entry.stream.marker or entry.module_stream for entry in advisory.entries[key]):
             stream_components = tuple(
                 candidate_id
                 for candidate_id, candidate in to_evaluate.items()
@@ -321,13 +321,13 @@ def _defer_to_own_stream(
 ) -> dict[int, MatchVerdict]:
     """Weakens an advisory's verdicts on `components`, whose update stream is covered by a different advisory.
 
-    Red Hat and Ubuntu publish separate advisories per stream. The main stream's advisory omits fixes backported to
+    Some distributions publish separate advisories per stream. The main stream's advisory omits fixes backported to
     other streams, so its verdict is unreliable for their builds.
     """
     result = dict(verdicts)
     for component in verdicts.keys() & components:
         verdict = result.pop(component)
-        if verdict.unknown_reason is not UnknownReason.NO_FIPS_ENTRY:
+        if verdict.unknown_reason not in (UnknownReason.NO_FIPS_ENTRY, UnknownReason.OTHER_MODULE):
             result[component] = MatchVerdict(
                 MatchStatus.UNKNOWN, "", verdict.severity, UnknownReason.OTHER_STREAM
             )

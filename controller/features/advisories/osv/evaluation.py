@@ -53,6 +53,7 @@ class UnknownReason(enum.StrEnum):
     BAD_RANGE = "the advisory's versions cannot be compared"
     CUSTOM_RANGE = "the advisory and the module use different version numbering"
     OTHER_STREAM = "the advisory may apply to a different module stream or product"
+    OTHER_MODULE = "the advisory covers only a different module stream"
     NO_FIPS_ENTRY = "the advisory does not cover FIPS builds"
 
 
@@ -102,10 +103,13 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
 
 
 def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
-    """Returns whether an advisory has an entry for the component's update stream, such as Red Hat EUS."""
+    """Returns whether an advisory has an entry for the component's update stream, such as Red Hat EUS or nodejs:20."""
     build = identify_build(component)
     return build is not None and any(
-        entry.stream.owns_build(build.key.name, build.version)
+        (
+            entry.stream.owns_build(build.key.name, build.version)
+            or _is_in_named_module(build.version, entry)
+        )
         and matches_release(build.release, entry.stream.release)
         for entry in advisory.entries.get(build.key, ())
     )
@@ -225,8 +229,13 @@ def _find_uncertainty(
             and _module_series(interval.fixed, entry) != _module_series(version, entry)
         )
     ):
-        return UnknownReason.OTHER_STREAM
+        is_named = _is_in_named_module(interval.fixed, entry)
+        return UnknownReason.OTHER_MODULE if is_named else UnknownReason.OTHER_STREAM
     return None
+
+
+def _is_in_named_module(version: str, entry: AffectedEntry) -> bool:
+    return bool(entry.module_stream) and _module_series(version, entry) == entry.module_stream
 
 
 def _module_series(version: str, entry: AffectedEntry) -> str:

@@ -170,3 +170,28 @@ async def test_kernel_typed_as_operating_system_is_an_unmatched_component(root: 
         {"type": "operating-system", "name": "kernel", "cpe": "cpe:/o:linux:linux_kernel:6.6.73"}
     )
     assert "unmatched components: kernel" in await expect_rejection(root, json.dumps(sbom).encode())
+
+
+async def test_fix_in_a_module_stream_overrides_the_advisories_of_other_streams(
+    root: Controller,
+) -> None:
+    newer, own = (
+        record(
+            f"ALSA-2099:{stream}",
+            affected("AlmaLinux:9", "nodejs", f"introduced=0 fixed={stream}.9.0-1.module_el9"),
+            summary=f"Critical: nodejs:{stream} security update",
+            related=["CVE-2099-0001"],
+        )
+        for stream in (20, 18)
+    )
+    vulnerable, fixed = (
+        complete(f"pkg:rpm/alma/nodejs@{version}-1.module_el9?distro=alma-9.2")
+        for version in ("18.8.0", "18.10.0")
+    )
+    await limit(root, "HIGH")
+    await publish(root, newer)
+    assert "may be affected by" in await expect_rejection(root, fixed)
+
+    await publish(root, newer, own)
+    assert "is affected by" in await expect_rejection(root, vulnerable)
+    await release(root, "2", sbom=await upload(root, fixed))
