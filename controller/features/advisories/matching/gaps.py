@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.advisories.matching.lookup import AdvisoryLookup
 from controller.features.advisories.matching.matches import Matches, PackageOrigin
-from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
+from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey
 from controller.features.advisories.osv.evaluation import UnknownReason
+from controller.features.advisories.osv.records import Advisory
 from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.features.supply.sboms.sbom import ALL_TYPES
@@ -59,17 +59,20 @@ def general_gaps(
 
 
 def iter_vulnerability_gaps(
-    matches: Matches, feeds: Sequence[advisory_feed_pb2.Feed], lookup: AdvisoryLookup
+    matches: Matches,
+    feeds: Sequence[advisory_feed_pb2.Feed],
+    packages: Iterable[PackageKey],
+    advisories: Sequence[Advisory],
 ) -> Iterator[tuple[Gap, _DocumentMask]]:
     """Yields the coverage gaps for a single vulnerability.
 
     A missing feed is a gap for every release that the known advisories do not name, because the feed may contain
     another advisory. Unreadable records are ignored, because one bad record would otherwise make every result unknown.
     """
-    ecosystems = {key.ecosystem for key in lookup.packages}
+    ecosystems = {key.ecosystem for key in packages}
     named_releases = {
         (key.ecosystem, entry.stream.release)
-        for advisory in lookup.advisories
+        for advisory in advisories
         if not advisory.is_withdrawn
         for key, entries in advisory.entries.items()
         for entry in entries

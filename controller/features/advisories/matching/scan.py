@@ -300,7 +300,7 @@ class VulnerabilityScan:
             ranks[uses] = np.maximum(ranks[uses], RANK[exposure])
 
         for gap, uses in self._map_gaps_to_uses(
-            iter_vulnerability_gaps(self.matches, self.feeds, lookup)
+            iter_vulnerability_gaps(self.matches, self.feeds, lookup.packages, lookup.advisories)
         ):
             raise_to(gap.exposure, uses)
         raise_to(artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED, self.uncovered_uses(lookup.packages))
