@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -29,7 +30,9 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
 @pytest.fixture
 def calls(root: Controller) -> LocalCalls:
     services = Services(root.replica)
-    services.add(policy_pb2.DESCRIPTOR, PolicyMethods(root.replica), to=[])
+    services.add(
+        policy_pb2.DESCRIPTOR, PolicyMethods(root.replica, AsyncMock(return_value=None)), to=[]
+    )
     return LocalCalls(RejectionAudit(root.replica), root.replica.authorizer, services)
 
 

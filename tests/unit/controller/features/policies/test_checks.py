@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from google.protobuf.json_format import MessageToDict
@@ -132,7 +133,9 @@ async def command(zone: CutOffZone, caller: Caller, **apply: Any) -> Any:
 
 async def policy(zone: CutOffZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
     request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=policy_id, spec=spec)
-    return await PolicyMethods(zone.here.replica).create(request, caller)
+    return await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).create(
+        request, caller
+    )
 
 
 async def configure(zone: CutOffZone, caller: Caller, document: dict[str, Any]) -> Any:
@@ -362,7 +365,7 @@ async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(
     await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
     with pytest.raises(AccessDenied, match=READING):
-        await PolicyMethods(zone.here.replica).delete(deletion, ADMIN)
+        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).delete(deletion, ADMIN)
 
 
 async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
@@ -371,7 +374,7 @@ async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
     await policy(zone, ADMIN, "core", version="own")
     await require_approval(zone)
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
-    await PolicyMethods(zone.here.replica).delete(deletion, ADMIN)
+    await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).delete(deletion, ADMIN)
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
 

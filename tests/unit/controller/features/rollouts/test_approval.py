@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -298,7 +299,11 @@ async def test_forwarded_approval_requires_a_second_user(tmp_path: Path) -> None
         creation = policy_pb2.CreatePolicyRequest(
             domain=ZONE, policy_id="r1", spec={"components": app("2.0"), "strategy": GATED}
         )
-        name = (await PolicyMethods(zone.here.replica).create(creation, FLEET_ADMIN)).policy.name
+        name = (
+            await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).create(
+                creation, FLEET_ADMIN
+            )
+        ).policy.name
         await zone.top.receive_from(zone.here)
         approval = rollout_pb2.ControlRolloutRequest(
             name=name, action=rollout_pb2.ROLLOUT_ACTION_APPROVE
