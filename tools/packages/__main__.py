@@ -42,7 +42,9 @@ def main() -> None:
     """Builds the packages."""
     parser = argparse.ArgumentParser(prog="python -m tools.packages", description=__doc__)
     parser.add_argument("--native", action="store_true", help="only this machine's Debian packages")
-    is_all = not parser.parse_args().native
+    parser.add_argument("--agent", action="store_true", help="like --native, but only the agent")
+    options = parser.parse_args()
+    is_all = not (options.native or options.agent)
     (native,) = [each for each in architectures() if each.machine == platform.machine()]
     foreign = [each for each in architectures() if is_all and each != native]
     _check_tools(foreign)
@@ -60,10 +62,11 @@ def main() -> None:
     sources = {each.name: shutil.copytree(SOURCE, OUT / each.name / "source") for each in foreign}
     sources[native.name] = SOURCE
     agent = environments()["node"]
-    wanted = [(each, native, SOURCE) for each in environments().values()]
+    native_environments = [agent] if options.agent else list(environments().values())
+    wanted = [(each, native, SOURCE) for each in native_environments]
     _build_environments(native, [*wanted, *((agent, each, sources[each.name]) for each in foreign)])
 
-    _build_debs(SOURCE)
+    _build_debs(SOURCE, *(["--build-profiles=pkg.souverix.agent"] if options.agent else []))
 
     def finish(architecture: Architecture) -> None:
         source = sources[architecture.name]
