@@ -189,12 +189,12 @@ def test_attested_node_finishes_an_update_after_a_power_cut(
     publish_kernel(ctl, machine, tmp_path)
     assert "VERIFIED" in attest(ctl).split()
 
-    roll_out_shop(ctl, "create", "1.0", tmp_path)
+    roll_out_shop(ctl, verb="create", version="1.0", directory=tmp_path)
     wait_for_shop("1.0")
     # The application cannot start without its systemd drop-in, so a successful update must have synced that file.
     assert machine.is_on_disk("WorkingDirectory=/srv/souverix/shop")
 
-    roll_out_shop(ctl, "set", "2.0", tmp_path)
+    roll_out_shop(ctl, verb="set", version="2.0", directory=tmp_path)
     wait_for(lambda: HANG_MESSAGE in machine.read_logs(), "version 2.0 is starting")
     machine.cut_power()
     machine.power_on()
