@@ -11,11 +11,16 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
+
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.eventlog.errors import LogError
 from controller.eventlog.port import Head
+from controller.fleet.state_view import timestamp
 from controller.readmodel.changes import Changes
+from controller.scheduling.steady_clock import wall_clock_ms
 from federation.state.state import FederationState
 
 _log = logging.getLogger(__name__)
@@ -25,6 +30,9 @@ POLL_INTERVAL_S = 1.0
 
 #: Age at which a replica's state is considered stale. An etcd leader election or member replacement takes less time.
 STALE_AFTER_S = 10.0
+
+#: Number of polls that are remembered, to tell how far behind a watch is. They cover at least two hours.
+MAX_REMEMBERED_POLLS = 7200
 
 
 class ReplicaStale(Exception):
@@ -47,6 +55,8 @@ class LogFreshness:
         self._is_leader = is_leader
         self._in_sync_s = time.monotonic()
         self._scopes: set[asyncio.Timeout] = set()
+        #: Pairs of (Unix time in ms, offset), oldest first. All commits made before the time precede the offset.
+        self._polls: deque[tuple[int, int]] = deque(maxlen=MAX_REMEMBERED_POLLS)
 
     @property
     def age_s(self) -> float:
@@ -57,6 +67,13 @@ class LogFreshness:
     def is_stale(self) -> bool:
         """Whether responses must be marked as stale."""
         return self.age_s > STALE_AFTER_S
+
+    def find_as_of_time(self, next_offset: int) -> Timestamp | None:
+        """Returns the latest time at which the log had no commit at or after `next_offset`, or None if unknown."""
+        for time_ms, offset in reversed(self._polls):
+            if offset <= next_offset:
+                return timestamp(time_ms)
+        return None
 
     async def wait_until_current(self) -> None:
         """Waits until this replica has applied every commit that existed at the time of the call. Raises `LogError`."""
@@ -75,7 +92,9 @@ class LogFreshness:
         while True:
             with contextlib.suppress(LogError, TimeoutError):
                 async with asyncio.timeout(STALE_AFTER_S):
+                    requested_ms = wall_clock_ms()
                     await self.wait_until_current()
+                    self._polls.append((requested_ms, self._state.next_offset))
             if self.is_stale != was_stale:
                 was_stale = self.is_stale
                 if was_stale:

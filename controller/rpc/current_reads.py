@@ -283,9 +283,10 @@ def _abbreviate(domains: list[str]) -> str:
 
 
 def _has_as_of_time(method: str) -> bool:
-    """Returns whether a method's response has an `as_of_time` field."""
+    """Returns whether a method's response has an `as_of_time` that covers sync links. A bookmark's does not."""
     descriptor = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
-    return "as_of_time" in descriptor.output_type.fields_by_name
+    fields = descriptor.output_type.fields_by_name
+    return "as_of_time" in fields and "bookmark" not in fields
 
 
 def _format_time(time_ms: int) -> str:

@@ -160,7 +160,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Yields all resources, then every change."""
         view, replica = _ResourceView(self, self._replica, request), self._replica
         response_type = type(create_response(request))
-        watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
+        watch = Watch(replica, view, request)
         async for event in watch.events(request.resume_token):
             yield to_watch_response(event, response_type)
 

@@ -20,9 +20,11 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import grpc
 from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.errors.exceptions import ServiceError, SlowWatcher
-from controller.readmodel.changes import Changes, Subscription
+from controller.readmodel.changes import Subscription
+from controller.replica.replica import Replica
 from controller.rpc.paging import decode_token, encode_token, query_digest
 from federation.events.aspects import RETIREMENT
 from federation.events.identifiers import Key, Lane, StreamId
@@ -56,6 +58,8 @@ class WatchEvent(Generic[R]):
     token: str
     item: str = ""
     resource: R | None = None
+    #: For a bookmark, the time before which every commit has been sent, if known.
+    as_of_time: Timestamp | None = None
 
 
 def to_watch_response(event: WatchEvent[Any], response: type[Reply]) -> Reply:
@@ -64,6 +68,8 @@ def to_watch_response(event: WatchEvent[Any], response: type[Reply]) -> Reply:
     reply: Any = response_class(resume_token=event.token)
     if not event.item:
         reply.bookmark = True
+        if event.as_of_time is not None and hasattr(reply, "as_of_time"):
+            reply.as_of_time.CopyFrom(event.as_of_time)
     elif event.resource is None:
         reply.deleted = event.item
     else:
@@ -88,25 +94,25 @@ class WatchView(Protocol[Resource_co]):
 
 
 class Watch(Generic[R]):
-    """A watch on a replica's state. `log_nonce` identifies the event log.
+    """A watch on a replica's state.
 
     `poll`, if given, is called every second and returns the items that may have changed without a commit.
     """
 
     def __init__(
         self,
-        state: FederationState,
-        changes: Changes,
+        replica: Replica,
         view: WatchView[R],
         request: Message,
-        log_nonce: bytes,
         poll: Callable[[], Awaitable[Iterable[str]]] | None = None,
     ) -> None:
         self._poll = poll
-        self._state = state
-        self._changes = changes
+        self._state = replica.state
+        self._changes = replica.changes
+        self._freshness = replica.freshness
+        self._sent_offset = 0
         self._view = view
-        self._tokens = ResumeTokens(state, request, log_nonce)
+        self._tokens = ResumeTokens(replica.state, request, replica.log_nonce)
         self._sent_items: set[str] = set()
         self._hidden_items: set[str] = set()
         self._resumed = False
@@ -119,6 +125,7 @@ class Watch(Generic[R]):
         with self._changes.subscribe(include_computed=True) as subscription:
             resume_offset = self._tokens.decode(resume_token) if resume_token else None
             token = self._tokens.safe_token()
+            self._sent_offset = self._state.next_offset
             if resume_offset is None:
                 async for item in self._iter_in_slices(self._view.items()):
                     resource = self._view.show(item)
@@ -138,7 +145,7 @@ class Watch(Generic[R]):
                     event = self._build_event(item, resume_token)
                     if event is not None:
                         yield event
-            yield WatchEvent(token)
+            yield self._build_bookmark(token)
             async for event in self._follow(subscription, token, max_age_s):
                 yield event
 
@@ -155,7 +162,7 @@ class Watch(Generic[R]):
                     max(0.0, min(next_bookmark_s, next_poll_s, deadline_s) - now())
                 )
             except SlowWatcher:
-                yield WatchEvent(token)
+                yield self._build_bookmark(token)
                 raise
             if applied_commit is not None:
                 if applied_commit.select_keys(RETIREMENT):
@@ -166,6 +173,7 @@ class Watch(Generic[R]):
                     if event is not None:
                         yield event
                 token = self._tokens.safe_token(applied_commit.offset + 1)
+                self._sent_offset = applied_commit.offset + 1
             if self._poll is not None and now() >= next_poll_s:
                 async for item in self._iter_in_slices(await self._poll()):
                     event = self._build_event(item, token)
@@ -175,8 +183,11 @@ class Watch(Generic[R]):
                 next_poll_s = now() + POLL_INTERVAL_S
             if now() >= next_bookmark_s:
                 next_bookmark_s = now() + BOOKMARK_INTERVAL_S
-                yield WatchEvent(token)
-        yield WatchEvent(token)
+                yield self._build_bookmark(token)
+        yield self._build_bookmark(token)
+
+    def _build_bookmark(self, token: str) -> WatchEvent[R]:
+        return WatchEvent(token, as_of_time=self._freshness.find_as_of_time(self._sent_offset))
 
     def _build_event(self, item: str, token: str) -> WatchEvent[R] | None:
         resource = self._view.show(item)

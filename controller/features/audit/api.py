@@ -125,7 +125,7 @@ class AuditService(ServicePart):
         query.require_known_name()
         tokens = ResumeTokens(replica.state, request, replica.log_nonce, (Lane.AUDIT,))
         with replica.changes.subscribe() as subscription:
-            token = tokens.safe_token()
+            token, sent_offset = tokens.safe_token(), replica.state.next_offset
             if request.resume_token:
                 applied_offset = fully_applied_offset(replica.state, (Lane.AUDIT,))
                 reader = AuditReader(replica, is_domain_in_scope)
@@ -139,8 +139,10 @@ class AuditService(ServicePart):
                                 changed=entry,
                                 resume_token=tokens.encode(min(applied_offset, offset)),
                             )
-            yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
-            async for response in self._follow(is_domain_in_scope, tokens, token, subscription):
+            yield self._build_bookmark(token, sent_offset)
+            async for response in self._follow(
+                is_domain_in_scope, tokens, token, sent_offset, subscription
+            ):
                 if response.bookmark or query.matches(response.changed):
                     yield response
 
@@ -149,6 +151,7 @@ class AuditService(ServicePart):
         is_domain_in_scope: Callable[[str], bool],
         tokens: ResumeTokens,
         token: str,
+        sent_offset: int,
         subscription: Subscription,
     ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse, None]:
         """Yields entries as they are applied, with periodic bookmarks."""
@@ -157,7 +160,8 @@ class AuditService(ServicePart):
         while clock() < deadline_s:
             applied = await subscription.next(max(0.0, min(next_bookmark_s, deadline_s) - clock()))
             if applied is not None:
-                previous_token, token = token, tokens.safe_token(applied.offset + 1)
+                sent_offset = applied.offset + 1
+                previous_token, token = token, tokens.safe_token(sent_offset)
                 items = [item for item in applied.audits if is_domain_in_scope(item.stream.domain)]
                 for offset_from_last, item in enumerate(items, 1 - len(items)):
                     entry = to_audit_entry(item.stream, item.write.sequence, item.write.event())
@@ -166,7 +170,13 @@ class AuditService(ServicePart):
                     )
             if clock() >= next_bookmark_s:
                 next_bookmark_s = clock() + BOOKMARK_INTERVAL_S
-                yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
+                yield self._build_bookmark(token, sent_offset)
+
+    def _build_bookmark(self, token: str, sent_offset: int) -> audit_pb2.WatchAuditEntriesResponse:
+        as_of_time = self._replica.freshness.find_as_of_time(sent_offset)
+        return audit_pb2.WatchAuditEntriesResponse(
+            bookmark=True, resume_token=token, as_of_time=as_of_time
+        )
 
     async def verify_audit(
         self, request: audit_pb2.VerifyAuditRequest, caller: Caller

@@ -288,7 +288,7 @@ class CommandService(ServicePart):
         command = _require_command(self._state, command_id)
         target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
         view = _DeliveryView(self._state, command_id)
-        watch = Watch(self._state, replica.changes, view, request, replica.log_nonce)
+        watch = Watch(replica, view, request)
         has_sent_initial = False
         async with aclosing(watch.events(request.resume_token)) as events:
             async for event in events:

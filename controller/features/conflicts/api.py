@@ -101,8 +101,10 @@ class ConflictService(ServicePart):
         """Streams the open conflicts, followed by changes. A resumed watch starts with the changes since its token."""
         is_domain_in_scope = _build_conflict_domain_filter(self._replica, request)
         replica = self._replica
-        view = _ConflictView(replica.state, is_domain_in_scope, resumes=bool(request.resume_token))
-        watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
+        # A client that resumes may have missed a resolution.
+        include_resolved = request.include_resolved or bool(request.resume_token)
+        view = _ConflictView(replica.state, is_domain_in_scope, include_resolved=include_resolved)
+        watch = Watch(replica, view, request)
         async for event in watch.events(request.resume_token):
             yield to_watch_response(event, conflict_pb2.WatchConflictsResponse)
 
@@ -260,20 +262,21 @@ class _ConflictView:
     """The watch view of open, new and resolved conflicts. Items are identified by conflict ID."""
 
     def __init__(
-        self, state: FederationState, covers_domain: Callable[[str], bool], *, resumes: bool
+        self,
+        state: FederationState,
+        covers_domain: Callable[[str], bool],
+        *,
+        include_resolved: bool,
     ) -> None:
         self._state = state
         self._covers = covers_domain
-        self._resumes = resumes
+        self._include_resolved = include_resolved
         self._sent_open_conflicts: dict[Key, str] = {}
 
     def items(self) -> Iterable[str]:
-        """Returns the IDs of open conflicts.
-
-        A resumed watch also includes resolved conflicts, because the client may have missed their resolution.
-        """
+        """Returns the IDs of the conflicts in the initial state."""
         ledger = self._state.conflicts
-        if self._resumes:
+        if self._include_resolved:
             return [
                 conflict_id
                 for conflict_id, (key, _) in ledger.recorded.items()

@@ -301,7 +301,7 @@ class DomainMethods(ServicePart):
 
         view = DomainView(state, request, read)
         await view.refresh()
-        watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.refresh)
+        watch = Watch(replica, view, request, view.refresh)
         async for event in watch.events(request.resume_token):
             reply = to_watch_response(event, domain_pb2.WatchDomainsResponse)
             if reply.deleted:

@@ -203,7 +203,7 @@ class NodeReads(ServicePart):
         replica, query = self._replica, NodeQuery(self._replica, request)
         await replica.nodes.catch_up()
         view = _NodeView(replica, query, resumes=bool(request.resume_token))
-        watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
+        watch = Watch(replica, view, request)
         sent_digests: dict[str, int] = {}
         async for watch_event in watch.events(request.resume_token):
             reply = to_watch_response(watch_event, node_pb2.WatchNodesResponse)

@@ -88,9 +88,7 @@ class RolloutMethods(ServicePart):
         """Yields all rollouts, and then every change."""
         replica = self._replica
         view = _RolloutWatchView(self._state, DomainScope(replica, request))
-        async for watch_event in Watch(
-            self._state, replica.changes, view, request, replica.log_nonce
-        ).events(request.resume_token):
+        async for watch_event in Watch(replica, view, request).events(request.resume_token):
             yield to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
 
 

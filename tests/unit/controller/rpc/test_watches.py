@@ -51,7 +51,9 @@ def put(controller: MemoryController, changes: Changes, node: str, region: str) 
 
 
 def watch(controller: MemoryController, changes: Changes, log: bytes = LOG) -> Watch[str]:
-    return Watch(controller.state, changes, Specs(controller), REQUEST, log)
+    return Watch(
+        Mock(state=controller.state, changes=changes, log_nonce=log), Specs(controller), REQUEST
+    )
 
 
 async def collect(
@@ -163,7 +165,11 @@ def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
 async def test_watch_that_matches_nothing_yields_to_the_event_loop(phase: str) -> None:
     root, changes = root_controller(), Changes()
     view = Mock(wraps=Specs(root))
-    task = asyncio.create_task(collect(Watch(root.state, changes, view, REQUEST, LOG), age_s=1))
+    task = asyncio.create_task(
+        collect(
+            Watch(Mock(state=root.state, changes=changes, log_nonce=LOG), view, REQUEST), age_s=1
+        )
+    )
     if phase == "following":
         await asyncio.sleep(0)
     for number in range(3 * ITEMS_PER_SLICE):
