@@ -3,7 +3,8 @@
     python3 tools/install.py etcd grpcurl
 
 `etcd` is any supported version, and is never compiled. A name such as `etcd-3.7` installs that release series, with its
-snapshot restore tool, into the directory `.tools/etcd-3.7`.
+snapshot restore tool, into the directory `.tools/etcd-3.7`. `kafka` needs Maven, and installs Apache Kafka's jars into
+`.tools/kafka`.
 
 Each program has several sources, which are tried in order. Programs that are already there are not replaced. Nothing
 is installed outside `.tools/`, and only standard Python is needed.
@@ -34,6 +35,7 @@ LIB = TOOLS / "lib"
 
 BUF_VERSION = "1.75.0"
 GRPCURL_VERSION = "v1.9.3"
+KAFKA_VERSION = "4.4.0"
 
 #: The etcd versions that are built from source.
 ETCD_GO_VERSIONS = {"etcd-3.5": "v3.5.37", "etcd-3.7": "v3.7.5"}
@@ -67,6 +69,23 @@ require go.etcd.io/etcd/server/v3 {version}
 require go.etcd.io/etcd/etcdutl/v3 {version}
 """
 ETCD_GO_PACKAGES = {"etcdutl": "go.etcd.io/etcd/etcdutl/v3", "etcd": "go.etcd.io/etcd/server/v3"}
+
+# The broker has no logging backend of its own.
+KAFKA_POM = f"""\
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>souverix.tools</groupId><artifactId>kafka</artifactId><version>0</version>
+  <dependencies>
+    <dependency>
+      <groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>{KAFKA_VERSION}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version>
+    </dependency>
+  </dependencies>
+</project>
+"""
+MAVEN_COPY_GOAL = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
 
 #: All Go builds use the same flags, so that they share the compiled standard library.
 GO_FLAGS = ("-trimpath", "-ldflags=-s -w")
@@ -318,15 +337,33 @@ def obtain_allocator() -> list[str]:
     return [f"{ALLOCATOR}: from Debian's packages"]
 
 
+def obtain_kafka() -> list[str]:
+    """Installs the Kafka broker and its dependencies. Returns lines to print."""
+    if (TOOLS / "kafka").exists():
+        return []
+    print("Installing kafka into .tools ...", flush=True)
+    try:
+        with tempfile.TemporaryDirectory(dir=TOOLS) as scratch:
+            project = Path(scratch)
+            (project / "pom.xml").write_text(KAFKA_POM)
+            options = ("--batch-mode", "--strict-checksums", f"-Dmaven.repo.local={project}/cache")
+            run("mvn", *options, MAVEN_COPY_GOAL, cwd=project)
+            (project / "target" / "dependency").replace(TOOLS / "kafka")
+    except (SourceUnavailable, OSError) as error:
+        return ["warning: could not install kafka; continuing without:", f"  {error}"]
+    return [f"kafka: {KAFKA_VERSION} (from Maven)"]
+
+
 def main() -> None:
     """Installs the programs that the command line names, and prints the results."""
     parser = argparse.ArgumentParser(description="Install external programs into .tools.")
-    parser.add_argument("programs", nargs="+", choices=["jemalloc", *SOURCES])
+    libraries = {"jemalloc": obtain_allocator, "kafka": obtain_kafka}
+    parser.add_argument("programs", nargs="+", choices=[*libraries, *SOURCES])
     options = parser.parse_args()
     BIN.mkdir(parents=True, exist_ok=True)
     LIB.mkdir(exist_ok=True)
     for program in options.programs:
-        lines = obtain_allocator() if program == "jemalloc" else obtain(program)
+        lines = libraries[program]() if program in libraries else obtain(program)
         for line in lines:
             print(line, flush=True)
 
