@@ -1,0 +1,177 @@
+"""Runs the feeds, restarts them after a Kafka failure, and keeps one instance per domain active.
+
+A new instance fences the previous one at once. Kafka reports a transaction timeout with the same error, so an instance
+cannot tell from the error whether it was replaced. The active instance therefore commits a heartbeat, which an
+instance reads after any failure:
+
+| The last heartbeat is            | Meaning                        | Action                 |
+|----------------------------------|--------------------------------|------------------------|
+| its own, or there is none        | nothing replaced this instance | resume                 |
+| another instance's, and changing | that instance is active        | stand by               |
+| another instance's, unchanged    | that instance has stopped      | fence it and take over |
+
+Heartbeats only prevent two instances from fencing each other repeatedly. Correctness relies on Kafka's fencing alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+import uuid
+from collections.abc import Callable, Mapping
+
+from souverix.cli.renewal import renew_if_due
+from souverix.client import AsyncClient, ClientError, Context
+from souverix.export.feeds import RETRY_DELAY_S, Session, create_feeds
+from souverix.export.metrics import ExportMetrics
+from souverix.export.outbox import Outbox, read_checkpoints
+from souverix.export.port import KafkaConnection, KafkaFailure, Topic, TopicInfo
+from souverix.export.settings import ExportSettings, KafkaSection
+from souverix.tasks import first_done
+from souverix.telemetry.port import Telemetry
+from souverix.trust.files import TrustFiles
+from souverix.v1 import audit_pb2
+
+#: Interval between heartbeats. A fenced producer learns of it only when it writes.
+HEARTBEAT_INTERVAL_S = 10.0
+
+#: A standby takes over if the heartbeat has not changed for this long.
+TAKEOVER_AFTER_S = 60.0
+
+#: Interval between checks for changed topics, and for a certificate that is due for renewal.
+CHECK_INTERVAL_S = 30.0
+
+_HEARTBEAT = "heartbeat"
+
+_log = logging.getLogger(__name__)
+
+
+class Exporter:
+    """One instance of `souverix-export`.
+
+    Args:
+        settings: The configuration.
+        connect: Opens a Kafka connection with the given transactional ID.
+
+    Raises:
+        ClientError, TrustError: If the controller credentials cannot be loaded.
+    """
+
+    def __init__(
+        self, settings: ExportSettings, connect: Callable[[KafkaSection, str], KafkaConnection]
+    ) -> None:
+        controller = settings.controller
+        self._settings = settings
+        self._context = Context(
+            server=",".join(controller.addresses),
+            tls=str(controller.tls),
+            server_name=controller.server_name,
+            retry_for_s=RETRY_DELAY_S,
+        )
+        identity = TrustFiles.in_directory(controller.tls).read().identity
+        self._context.credentials()
+        #: The exporter's identity, with which all its keys start.
+        self.source = f"{identity.trust_domain}/{settings.domain}"
+        transactional_id = f"{settings.kafka.topic_prefix}.{self.source}"
+        self._connect = lambda: connect(settings.kafka, transactional_id)
+        self._instance_id = uuid.uuid4().hex
+
+    async def check_controller(self) -> None:
+        """Verifies that the controller serves the domain, and grants the auditor role. Raises `ClientError`."""
+        async with AsyncClient(self._context, _log.debug) as client:
+            await client.call(
+                audit_pb2.ListAuditEntriesRequest(domain=self._settings.domain, page_size=1)
+            )
+
+    async def check_kafka(self) -> Mapping[Topic, TopicInfo]:
+        """Validates and returns the existing topics, without fencing another instance. Raises `KafkaFailure`."""
+        kafka = self._connect()
+        try:
+            return await kafka.describe_topics()
+        finally:
+            await kafka.close()
+
+    async def run(self, telemetry: Telemetry) -> None:
+        """Exports until it is cancelled. Failures of the controller and of Kafka are logged and retried."""
+        await first_done(self._run_sessions(ExportMetrics(telemetry)), self._renew_certificate())
+
+    async def _run_sessions(self, metrics: ExportMetrics) -> None:
+        was_active = False
+        while True:
+            kafka = self._connect()
+            try:
+                if was_active:
+                    await self._stand_by(kafka, metrics)
+                # An instance that cannot export must not fence one that can.
+                await self.check_controller()
+                topics = await kafka.start_writing()
+                was_active = True
+                await self._run_session(kafka, topics, metrics)
+            except ClientError as error:
+                _log.error("failed to read from the controller; retrying: %s", error)
+            except KafkaFailure as error:
+                _log.error("the export was interrupted; retrying: %s", error)
+            finally:
+                metrics.last_commit_s = -math.inf
+                await kafka.close()
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _stand_by(self, kafka: KafkaConnection, metrics: ExportMetrics) -> None:
+        """Returns when no other instance is active."""
+        previous = None
+        while Topic.CHECKPOINTS in await kafka.describe_topics():
+            heartbeat = (await read_checkpoints(kafka, self.source)).get(_HEARTBEAT)
+            if not heartbeat or heartbeat["instance"] == self._instance_id:
+                return
+            if heartbeat == previous:
+                _log.warning("instance %s has stopped; taking over", heartbeat["instance"])
+                return
+            if previous is None:
+                _log.warning("replaced by instance %s; standing by", heartbeat["instance"])
+                metrics.as_of_s.clear()
+            previous = heartbeat
+            await asyncio.sleep(TAKEOVER_AFTER_S)
+
+    async def _run_session(
+        self, kafka: KafkaConnection, topics: Mapping[Topic, TopicInfo], metrics: ExportMetrics
+    ) -> None:
+        """Exports until a topic changes. Raises `KafkaFailure`."""
+        outbox = Outbox(kafka, self.source, metrics)
+
+        async def send_heartbeats() -> None:
+            while True:
+                heartbeat = {"instance": self._instance_id, "time_s": time.time()}
+                await outbox.put((), {_HEARTBEAT: heartbeat})
+                await asyncio.sleep(HEARTBEAT_INTERVAL_S)
+
+        async def run_feeds() -> None:
+            checkpoints = await read_checkpoints(kafka, self.source)
+            session = Session(
+                self._settings,
+                self._context,
+                self.source,
+                metrics,
+                kafka,
+                outbox,
+                topics,
+                checkpoints,
+            )
+            feeds = create_feeds(session)
+            _log.info("exporting %s as instance %s", self.source, self._instance_id)
+            await first_done(*(feed.run() for feed in feeds))
+
+        async def wait_for_topic_change() -> None:
+            current_topics = topics
+            while current_topics == topics:
+                await asyncio.sleep(CHECK_INTERVAL_S)
+                current_topics = await kafka.describe_topics()
+            _log.warning("a topic was deleted or reconfigured; restarting the export")
+
+        await first_done(outbox.run(), send_heartbeats(), run_feeds(), wait_for_topic_change())
+
+    async def _renew_certificate(self) -> None:
+        while True:
+            await asyncio.to_thread(renew_if_due, self._context, _log.warning)
+            await asyncio.sleep(CHECK_INTERVAL_S)

@@ -1,0 +1,310 @@
+"""Implements `KafkaConnection` with confluent-kafka.
+
+The library's calls block and cannot be cancelled. Each client therefore has a thread, and long waits are split into
+short ones, so that the process can stop promptly. The behaviour that the comments describe was observed with Apache
+Kafka 4.4.0 and confluent-kafka 2.16.2.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from typing import Any
+
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    Consumer,
+    IsolationLevel,
+    KafkaError,
+    KafkaException,
+    Producer,
+    TopicCollection,
+    TopicPartition,
+)
+from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec, ResourceType
+from confluent_kafka.cimpl import NewTopic
+
+from souverix.client.connections import MAX_REPLY_BYTES
+from souverix.export.port import KafkaFailure, Record, Topic, TopicInfo
+from souverix.export.settings import KafkaSection
+
+#: Well above the 11 s for which the loss of a partition's leader was seen to pause a transaction. It is also how long
+#: an exporter that dies during a transaction delays `read_committed` consumers.
+TRANSACTION_TIMEOUT_S = 60.0
+
+#: Timeout for metadata requests.
+REQUEST_TIMEOUT_S = 15.0
+
+#: The longest that a call blocks its thread.
+WAIT_STEP_S = 0.2
+
+#: Part of a topic's size limit that is reserved for the framing of a batch and a record.
+FRAMING_BYTES = 1024
+
+#: The smallest `max.message.bytes` that leaves space for checkpoints, tombstones and placeholders.
+MIN_MESSAGE_BYTES = 4096
+
+_TOPIC_CONFIGS: Mapping[Topic, dict[str, str]] = {
+    **{topic: {"cleanup.policy": "compact", "segment.ms": "3600000"} for topic in Topic},
+    Topic.AUDIT: {"cleanup.policy": "delete", "retention.ms": "-1"},
+    # Kafka never compacts the newest segment, and an exporter reads this whole topic when it starts.
+    Topic.CHECKPOINTS: {"cleanup.policy": "compact", "segment.ms": "600000"},
+}
+
+_log = logging.getLogger(__name__)
+
+
+def build_client_config(settings: KafkaSection) -> dict[str, Any]:
+    """Returns the librdkafka properties for connecting to the brokers. Raises `OSError` for the password file."""
+    protocol = "SSL" if settings.tls else "PLAINTEXT"
+    config = {
+        "bootstrap.servers": ",".join(settings.brokers),
+        "client.id": "souverix-export",
+        "security.protocol": f"SASL_{protocol}" if settings.sasl else protocol,
+        "ssl.ca.location": settings.ca,
+        "ssl.certificate.location": settings.certificate,
+        "ssl.key.location": settings.key,
+        # A topic that a broker creates automatically would not be compacted.
+        "allow.auto.create.topics": "false",
+    }
+    if settings.sasl:
+        config["sasl.mechanism"] = settings.sasl.mechanism
+        config["sasl.username"] = settings.sasl.username
+        config["sasl.password"] = settings.sasl.password_file.read_text().rstrip("\r\n")
+    return {name: value for name, value in config.items() if value}
+
+
+class ConfluentConnection:
+    """A `KafkaConnection`. It connects on first use."""
+
+    def __init__(self, settings: KafkaSection, transactional_id: str) -> None:
+        self._settings = settings
+        self._transactional_id = transactional_id
+        self._names = {topic: f"{settings.topic_prefix}.{topic}" for topic in Topic}
+        self._producer: Any = None
+        self._producer_thread = ThreadPoolExecutor(1, "kafka-producer")
+        self._errors = _ConnectionErrors()
+
+    async def describe_topics(self) -> Mapping[Topic, TopicInfo]:
+        """Validates and returns the topics that exist."""
+        topics = {}
+        for topic, name in self._names.items():
+            with self._errors.translate(f"describe topic {name}"):
+                try:
+                    topics[topic] = await self._describe_topic(topic)
+                except KafkaException as error:
+                    if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+                        raise
+        return topics
+
+    async def start_writing(self) -> Mapping[Topic, TopicInfo]:
+        """Creates missing topics, fences all earlier writers with the same transactional ID, and returns the topics."""
+        # A new topic takes a moment to appear on every broker.
+        while missing := set(Topic) - set(topics := await self.describe_topics()):
+            for topic in sorted(missing):
+                await self._create_topic(topic)
+            await asyncio.sleep(WAIT_STEP_S)
+        limits = [topic_info.max_record_bytes for topic_info in topics.values()]
+        with self._errors.translate(f"initialize transactional ID {self._transactional_id}"):
+            self._producer = Producer(
+                self._build_config()
+                | {
+                    "transactional.id": self._transactional_id,
+                    "transaction.timeout.ms": int(TRANSACTION_TIMEOUT_S * 1000),
+                    # Java's partitioner, on which joins in Kafka Streams rely. The default differs.
+                    "partitioner": "murmur2_random",
+                    "compression.type": "lz4",
+                    # Brokers apply their size limit to whole batches.
+                    "batch.size": min(limits),
+                    "message.max.bytes": max(limits) + FRAMING_BYTES,
+                }
+            )
+            await self._complete(self._producer.init_transactions)
+        return topics
+
+    async def commit(self, records: Sequence[Record]) -> None:
+        """Writes records in one transaction. After a failure, either all of them or none have been committed."""
+
+        def produce() -> None:
+            self._producer.begin_transaction()
+            for topic, key, value, headers in records:
+                # If this raises an error, the transaction could still be committed, but without the record.
+                self._producer.produce(self._names[topic], value, key, headers=list(headers))
+
+        with self._errors.translate("commit a transaction"):
+            await asyncio.wrap_future(self._producer_thread.submit(produce))
+            await self._complete(self._producer.commit_transaction)
+
+    async def read(self, topic: Topic, key_prefix: str) -> AsyncIterator[tuple[str, bytes | None]]:
+        """Yields the key, without the prefix, and the value of each matching record committed before this call."""
+        name, prefix = self._names[topic], key_prefix.encode()
+        with self._errors.translate(f"read topic {name}"):
+            end_offsets = await self._fetch_end_offsets(topic)
+            consumer = Consumer(
+                self._build_config()
+                | {
+                    "group.id": self._transactional_id,  # Required, but the group is never joined.
+                    "enable.auto.commit": False,
+                    "enable.partition.eof": True,
+                    "auto.offset.reset": "earliest",
+                    "isolation.level": "read_committed",
+                    "fetch.queue.backoff.ms": 50,
+                }
+            )
+            thread = ThreadPoolExecutor(1, "kafka-consumer")
+            try:
+                consumer.assign(
+                    [TopicPartition(name, partition, OFFSET_BEGINNING) for partition in end_offsets]
+                )
+                progress_s = time.monotonic()
+                while end_offsets:
+                    messages: Any = await asyncio.wrap_future(
+                        thread.submit(consumer.consume, 1000, WAIT_STEP_S)
+                    )
+                    for message in messages:
+                        error, partition = message.error(), message.partition()
+                        if error and error.code() != KafkaError._PARTITION_EOF:
+                            raise KafkaException(error)
+                        if partition not in end_offsets:
+                            continue
+                        progress_s = time.monotonic()
+                        # Commit markers take offsets too, so only the end-of-partition event may reach the end offset.
+                        if message.offset() >= end_offsets[partition]:
+                            del end_offsets[partition]
+                        elif not error and (message.key() or b"").startswith(prefix):
+                            yield message.key().removeprefix(prefix).decode(), message.value()
+                    if time.monotonic() - progress_s > 2 * TRANSACTION_TIMEOUT_S:
+                        raise TimeoutError(
+                            f"partitions {sorted(end_offsets)} are unavailable, or are blocked by another "
+                            "producer's open transaction"
+                        )
+            finally:
+                thread.submit(consumer.close)
+                thread.shutdown(wait=False)
+
+    async def close(self) -> None:
+        """Releases the connection, and tries to abort its open transaction."""
+
+        def release() -> None:
+            if self._producer is not None:
+                with suppress(KafkaException):  # Kafka aborts the transaction when it times out.
+                    self._producer.abort_transaction(WAIT_STEP_S)
+            # The clients' destructors block.
+            self._producer = None
+            vars(self).pop("_admin", None)
+
+        released = self._producer_thread.submit(release)
+        self._producer_thread.shutdown(wait=False)
+        await asyncio.wrap_future(released)
+
+    @cached_property
+    def _admin(self) -> AdminClient:
+        return AdminClient(self._build_config())
+
+    def _build_config(self) -> dict[str, Any]:
+        # librdkafka would log every failed connection attempt. The error callback keeps the cause instead.
+        return build_client_config(self._settings) | {"error_cb": self._errors.add, "log_level": 0}
+
+    async def _describe_topic(self, topic: Topic) -> TopicInfo:
+        name = self._names[topic]
+        (description,) = await self._request(self._admin.describe_topics, TopicCollection([name]))
+        (config,) = await self._request(
+            self._admin.describe_configs, [ConfigResource(ResourceType.TOPIC, name)]
+        )
+        policy, expected = config["cleanup.policy"].value, _TOPIC_CONFIGS[topic]["cleanup.policy"]
+        if policy != expected:
+            raise KafkaFailure(
+                f"topic {name} has cleanup.policy={policy} and would lose records; set it to {expected}"
+            )
+        limit_bytes = int(config["max.message.bytes"].value)
+        if limit_bytes < MIN_MESSAGE_BYTES:
+            raise KafkaFailure(
+                f"topic {name} has max.message.bytes={limit_bytes}; set it to at least {MIN_MESSAGE_BYTES}"
+            )
+        # Brokers measure after compression, which makes incompressible data slightly larger.
+        max_record_bytes = min(limit_bytes * 99 // 100 - FRAMING_BYTES, MAX_REPLY_BYTES)
+        return TopicInfo(str(description.topic_id), len(description.partitions), max_record_bytes)
+
+    async def _create_topic(self, topic: Topic) -> None:
+        name = self._names[topic]
+        partitions = 1 if topic is Topic.CHECKPOINTS else self._settings.partitions
+        new_topic = NewTopic(name, partitions, config=_TOPIC_CONFIGS[topic])
+        with self._errors.translate(f"create topic {name}"):
+            try:
+                await self._request(self._admin.create_topics, [new_topic])
+                _log.info("created topic %s", name)
+            except KafkaException as error:
+                if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
+                    raise
+
+    async def _fetch_end_offsets(self, topic: Topic) -> dict[int, int]:
+        """Returns the end offset of each partition, including uncommitted records.
+
+        A `read_committed` consumer sees the end of a partition at another exporter's open transaction, and would miss
+        the records that this exporter committed after that transaction began.
+        """
+        partitions = range((await self._describe_topic(topic)).partitions)
+        queries = {
+            TopicPartition(self._names[topic], partition): OffsetSpec.latest()
+            for partition in partitions
+        }
+        results = await self._request(
+            self._admin.list_offsets, queries, isolation_level=IsolationLevel.READ_UNCOMMITTED
+        )
+        return {
+            partition: result.offset for partition, result in zip(partitions, results, strict=True)
+        }
+
+    async def _request(
+        self, method: Callable[..., Mapping[Any, Future[Any]]], argument: object, **options: object
+    ) -> list[Any]:
+        """Sends an admin request, and returns the result for each item of `argument`."""
+        futures = method(argument, request_timeout=REQUEST_TIMEOUT_S, **options).values()
+        while not all(future.done() for future in futures):
+            self._admin.poll(0)  # Delivers connection errors to the callback.
+            await asyncio.sleep(0.01)
+        return [future.result() for future in futures]
+
+    async def _complete(self, operation: Callable[[float], None]) -> None:
+        """Waits for a transactional operation, which continues in the background when a call times out."""
+        deadline_s = time.monotonic() + TRANSACTION_TIMEOUT_S
+        while True:
+            try:
+                return await asyncio.wrap_future(
+                    self._producer_thread.submit(operation, WAIT_STEP_S)
+                )
+            except KafkaException as error:
+                if not error.args[0].retriable() or time.monotonic() > deadline_s:
+                    raise
+
+
+class _ConnectionErrors:
+    """Explains failures. A wrong password or CA makes requests time out, and only a callback receives the cause."""
+
+    def __init__(self) -> None:
+        self._last_cause = ""
+
+    def add(self, error: KafkaError) -> None:
+        if error.code() != KafkaError._ALL_BROKERS_DOWN:
+            self._last_cause = error.str()
+
+    @contextmanager
+    def translate(self, action: str) -> Iterator[None]:
+        """Converts the errors in a block to `KafkaFailure`."""
+        try:
+            yield
+        except (OSError, BufferError, UnicodeError) as error:
+            raise KafkaFailure(f"failed to {action}: {error}") from error
+        except KafkaException as error:
+            code, cause = error.args[0].code(), error.args[0].str()
+            if code == KafkaError._FENCED:
+                cause = "another instance has started, or the transaction timed out"
+            elif code == KafkaError._TIMED_OUT and self._last_cause:
+                cause = self._last_cause
+            raise KafkaFailure(f"failed to {action}: {cause}") from error
+        self._last_cause = ""

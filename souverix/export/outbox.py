@@ -1,0 +1,91 @@
+"""Batches records and checkpoints into Kafka transactions."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from souverix.export.metrics import ExportMetrics
+from souverix.export.port import KafkaConnection, Record, Topic
+
+#: A transaction takes about as long with one record as with hundreds, so records are batched by time.
+COMMIT_INTERVAL_S = 1.0
+
+#: A batch of this size is committed early, and accepts no more records. At most two batches exist at a time.
+MAX_BATCH_BYTES = 4 * 1024 * 1024
+
+
+@dataclass(slots=True)
+class _Batch:
+    records: list[Record] = field(default_factory=list)
+    checkpoints: dict[str, object] = field(default_factory=dict)
+    as_of_s: dict[Topic, float] = field(default_factory=dict)
+    size_bytes: int = 0
+    full: asyncio.Event = field(default_factory=asyncio.Event)
+    taken: asyncio.Event = field(default_factory=asyncio.Event)
+    committed: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Outbox:
+    """A bounded buffer in front of Kafka. `source` is the exporter's identity, with which all its keys start."""
+
+    def __init__(self, kafka: KafkaConnection, source: str, metrics: ExportMetrics) -> None:
+        self._kafka = kafka
+        self._source = source
+        self._metrics = metrics
+        self._batch = _Batch()
+
+    async def put(self, records: Iterable[Record], checkpoints: Mapping[str, object]) -> None:
+        """Adds records and checkpoints (JSON values, by name) to the same transaction. Waits while the buffer is full."""
+        while self._batch.full.is_set():
+            await self._batch.taken.wait()
+        batch = self._batch
+        for record in records:
+            batch.records.append(record)
+            batch.size_bytes += record.size_bytes
+        batch.checkpoints.update(checkpoints)
+        if batch.size_bytes >= MAX_BATCH_BYTES:
+            batch.full.set()
+
+    def mark_complete(self, topic: Topic, as_of_s: float) -> None:
+        """Notes that the records added so far bring `topic` up to `as_of_s`. The lag drops when they are committed."""
+        self._batch.as_of_s[topic] = as_of_s
+
+    async def flush(self) -> None:
+        """Waits until everything added so far has been committed."""
+        await self._batch.committed.wait()
+
+    async def run(self) -> None:
+        """Commits batches until it is cancelled. Raises `KafkaFailure`."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(COMMIT_INTERVAL_S):
+                    await self._batch.full.wait()
+            batch, self._batch = self._batch, _Batch()
+            batch.taken.set()
+            if batch.records or batch.checkpoints:
+                await self._commit(batch)
+            self._metrics.as_of_s.update(batch.as_of_s)
+            batch.committed.set()
+
+    async def _commit(self, batch: _Batch) -> None:
+        checkpoints = [
+            Record(Topic.CHECKPOINTS, f"{self._source}/{name}", json.dumps(value).encode())
+            for name, value in batch.checkpoints.items()
+        ]
+        await self._kafka.commit(batch.records + checkpoints)
+        self._metrics.last_commit_s = time.monotonic()
+        for topic, count in Counter(record.topic for record in batch.records).items():
+            self._metrics.count_records(count, topic)
+
+
+async def read_checkpoints(kafka: KafkaConnection, source: str) -> dict[str, Any]:
+    """Returns an exporter's committed checkpoints by name. Raises `KafkaFailure`."""
+    values = {name: value async for name, value in kafka.read(Topic.CHECKPOINTS, f"{source}/")}
+    return {name: json.loads(value) for name, value in values.items() if value}
