@@ -126,10 +126,10 @@ class AuditService(ServicePart):
         tokens = ResumeTokens(replica.state, request, replica.log_nonce, (Lane.AUDIT,))
         with replica.changes.subscribe() as subscription:
             token, sent_offset = tokens.safe_token(), replica.state.next_offset
-            if request.resume_token:
+            if request.resume_token or request.from_oldest:
                 applied_offset = fully_applied_offset(replica.state, (Lane.AUDIT,))
                 reader = AuditReader(replica, is_domain_in_scope)
-                start_offset = tokens.decode(request.resume_token)
+                start_offset = tokens.decode(request.resume_token) if request.resume_token else 0
                 async with aclosing(reader.entries_since(start_offset)) as entries:
                     async for offset, entry in entries:
                         if entry is None or not query.matches(entry):

@@ -84,7 +84,7 @@ class OutageService(ServicePart):
         tree, has_role = self._state.authority, self._replica.authorizer.allows
         ancestors = set(tree.get_path(domain) or ()) - {domain}
         hidden_ancestors = {
-            ancestor for ancestor in ancestors if not has_role(Role.OPERATOR, caller, ancestor)
+            ancestor for ancestor in ancestors if not has_role(Role.AUDITOR, caller, ancestor)
         }
         event_ranges = {}
         for stream, stream_state in list(self._state.streams.items()):
@@ -204,7 +204,7 @@ class OutageService(ServicePart):
         if hidden_ancestors:
             yield (
                 f"inherited changes from {_format_names(hidden_ancestors)} are not shown; viewing "
-                "them requires the operator role in those domains"
+                "them requires the auditor role in those domains"
             )
         if not history.is_link_endpoint:
             yield (

@@ -53,7 +53,8 @@ def check_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:
             "its descendants",
             field="spec.role",
         )
-    required_role = max(Role(spec.role).given_by for spec in specs)
+    affects_fleet_admins = any(Role(spec.role) is Role.FLEET_ADMIN for spec in specs)
+    required_role = Role.FLEET_ADMIN if affects_fleet_admins else Role.DOMAIN_ADMIN
     if not change.has_role(required_role, domain):
         raise AccessDenied(
             f"{change.caller.principal} cannot change this role binding without the {required_role.label} role "

@@ -55,8 +55,8 @@ _LABELS_AND_HINTS = {
     "requires-online": ("Only while online", ""),
     "role": (
         "Role",
-        ("Viewers have read access. Operators also manage nodes. Domain admins also edit "
-"policies and grant access."),
+        ("Viewers have read access. Auditors also read the audit log. Operators also manage nodes. "
+"Domain admins also edit policies and grant access."),
     ),
     "tag": ("Tags", "One per line."),
     "updater": ("Added components", "One component and its updater per line, such as redis=systemd."),

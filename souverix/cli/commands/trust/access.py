@@ -107,12 +107,12 @@ group = Verbs(
 def create_binding(session: Session, name: str, **option_values: Any) -> None:
     """Grant users and groups a role in a domain and its subdomains.
 
-    The roles viewer, operator, domain-admin and fleet-admin each include the permissions of the previous role. If ID is
-    omitted, it is generated from the role and members.
+    The roles viewer, auditor, operator, domain-admin and fleet-admin each include the permissions of the previous role.
+    If ID is omitted, it is generated from the role and members.
 
     \b
     souverixctl create role-binding region-a --role operator --member user:alice --member group:noc@corp
-    souverixctl create role-binding region-a/auditors --role viewer --member 'oidc:auth0|5f3c@corp'
+    souverixctl create role-binding region-a/auditors --role auditor --member 'oidc:auth0|5f3c@corp'
     """
     if "/" not in name:
         content = "\0".join((option_values["role"], *sorted(option_values["members"]))).encode()

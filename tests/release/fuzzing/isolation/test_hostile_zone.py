@@ -331,7 +331,9 @@ class HostileZone(RuleBasedStateMachine):
             for who in (*ROLES, "friend"):
                 held = grants.for_principal(Principal(f"user:{who}"))
                 highest = self._highest.get(who, Role.DOMAIN_ADMIN)
-                assert all(each.role <= highest for each in held), f"{who}'s rights have grown"
+                assert all(highest.includes(each.role) for each in held), (
+                    f"{who}'s rights have grown"
+                )
                 # Zone A does not know the domains of zone B, so it may have its own with their names.
                 foreign = (
                     ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)

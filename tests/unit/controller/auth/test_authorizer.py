@@ -11,7 +11,7 @@ from google.protobuf import descriptor_pool, message_factory
 
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
-from controller.auth.methods import METHODS, AccessRule
+from controller.auth.methods import METHODS, READ_METHODS, AccessRule
 from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.auth.scope import ScopeRule, updated_resource
 from controller.errors.exceptions import AccessDenied
@@ -112,6 +112,14 @@ def alice(issued_by: str = "", via: tuple[str, ...] = ()) -> Caller:
     return Caller("user:alice", "test", None, via, issued_by)
 
 
+RANKED = (
+    Role.ANYBODY,
+    Role.VIEWER,
+    Role.AUDITOR,
+    Role.OPERATOR,
+    Role.DOMAIN_ADMIN,
+    Role.FLEET_ADMIN,
+)
 STANDING_ALONE = (Role.LOG_READER, Role.PORT_FORWARDER)
 
 
@@ -123,15 +131,27 @@ def test_every_method_allows_only_the_required_roles(
         federation.bind("user:alice", role, ROOT if role is Role.FLEET_ADMIN else REGION)
     for method in FOR_USERS:
         rule = METHODS[method]
-        enough = (role or Role.ANYBODY) >= rule.role
         if role in STANDING_ALONE:
             enough = rule.role in (role, Role.ANYBODY)
+        else:
+            enough = rule.role in RANKED[: RANKED.index(role or Role.ANYBODY) + 1]
         anywhere = role is Role.FLEET_ADMIN or rule.role is Role.ANYBODY
         within = rule.scope is not ScopeRule.OWN or anywhere
 
         got = allowed(federation.authorizer, method, request_of(method, ZONE), alice())
 
         assert got == (enough and within), method
+
+
+def test_auditor_can_call_no_write_except_certificate_renewal(federation: Federation) -> None:
+    federation.bind("user:alice", Role.AUDITOR, ROOT)
+    allowed_writes = {
+        method.rpartition("/")[2]
+        for method in METHODS.keys() - READ_METHODS
+        if allowed(federation.authorizer, method, request_of(method, ZONE), alice(ROOT))
+    }
+    # GetTrustBundle is open to all callers, which use it to refresh their own certificate chain.
+    assert allowed_writes == {"RenewUserCertificate", "GetTrustBundle"}
 
 
 def test_role_in_another_domain_grants_no_access(federation: Federation) -> None:

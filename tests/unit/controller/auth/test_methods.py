@@ -18,10 +18,10 @@ def test_every_method_has_a_rule() -> None:
     assert METHODS.keys() == SERVED.keys()
 
 
-def test_writes_require_a_higher_role_than_viewer() -> None:
+def test_writes_require_a_higher_role_than_auditor() -> None:
     for name, method in SERVED.items():
         if "request_id" in method.input_type.fields_by_name:
-            assert METHODS[name].role >= Role.OPERATOR, name
+            assert not Role.AUDITOR.includes(METHODS[name].role), name
 
 
 def test_request_with_a_domain_requires_the_role_in_that_domain() -> None:

@@ -208,7 +208,7 @@ async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet)
 async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitted(
     fleet: Fleet,
 ) -> None:
-    spec = {"role": "ROLE_OPERATOR", "members": ["user:olga"]}
+    spec = {"role": "ROLE_AUDITOR", "members": ["user:olga"]}
     await fleet.as_root(ZONE, "CreateRoleBinding", domain=ZONE, binding_id="olga", spec=spec)
     await fleet.as_root(ZONE, "CreateNode", node_id="n1")
     async with fleet.outage():
