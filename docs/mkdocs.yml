@@ -57,6 +57,7 @@ nav:
       - use/applications.md
       - use/rollouts.md
       - use/air-gap.md
+      - use/kafka.md
   - Security:
       - security/threat-model.md
       - security/rbac.md

@@ -42,7 +42,7 @@ class Outbox:
         self._batch = _Batch()
 
     async def put(self, records: Iterable[Record], checkpoints: Mapping[str, object]) -> None:
-        """Adds records and checkpoints (JSON values, by name) to the same transaction. Waits while the buffer is full."""
+        """Adds records and checkpoints (JSON values, by name) to one transaction. Waits while the buffer is full."""
         while self._batch.full.is_set():
             await self._batch.taken.wait()
         batch = self._batch
