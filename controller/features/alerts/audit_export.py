@@ -14,25 +14,25 @@ import random
 import ssl
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
+from controller.auth.authorizer import is_always_visible
 from controller.auth.caller import Caller
 from controller.config.receivers import AuditReceiverSection
 from controller.config.sections import ConfigError
-from controller.errors.exceptions import SlowWatcher
+from controller.errors.exceptions import ServiceError
 from controller.features.alerts.syslog import MAX_MESSAGE_BYTES, deliver, encode_frame
 from controller.features.audit.api import AuditService
+from controller.features.audit.following import AuditFollower
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.rpc.watches import ResumeTokens
 from controller.scheduling.tasks import cancel_and_wait
-from federation.events.identifiers import Lane
+from federation.errors import InvalidField
 from federation.sync.backoff import Backoff
-from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import audit_pb2
 
 _log = logging.getLogger(__name__)
@@ -114,34 +114,29 @@ class AuditExport:
 
     async def run(self, journal: Journal) -> None:
         """Sends entries until cancelled. Raises `LogError` if the log cannot be read."""
-        replica, watch_request = self._replica, audit_pb2.WatchAuditEntriesRequest()
-        record = DurableRecord(replica.log, journal, self.name)
-        tokens = ResumeTokens(replica.state, watch_request, replica.log_nonce, (Lane.AUDIT,))
-        caller = Caller(f"controller:{replica.config.controller.id}", "")
-        audit_position = receivers_pb2.AuditPosition.FromString(await record.load())
-        # Offsets are only meaningful within the same log, and a rolled-back log may end before the stored position.
-        is_same_log = audit_position.log == replica.log_nonce
-        offset = min(audit_position.next_offset, replica.state.next_offset) if is_same_log else 0
-        # Whether the stored position still has to advance past the last delivered entry.
-        is_behind = False
+        record = DurableRecord(self._replica.log, journal, self.name)
+        request = audit_pb2.WatchAuditEntriesRequest(
+            from_oldest=True, resume_token=(await record.load()).decode(errors="replace")
+        )
+        try:
+            AuditFollower(self._replica, request, is_always_visible)
+        except (InvalidField, ServiceError):
+            request.ClearField("resume_token")  # The token is from a replaced or rolled-back log.
         while True:
-            watch_request.resume_token = tokens.encode(offset)
-            with suppress(SlowWatcher):
-                watch = self._audit.watch_audit_entries(watch_request, caller)
-                async with aclosing(_batch_responses(watch)) as batches:
-                    async for batch in batches:
-                        offset = tokens.decode(batch[-1].resume_token)
-                        entries = [
-                            response.changed for response in batch if response.HasField("changed")
-                        ]
-                        if entries:
-                            await self._deliver(b"".join(map(encode_audit_entry, entries)))
-                        if entries or is_behind:
-                            position = receivers_pb2.AuditPosition(
-                                log=replica.log_nonce, next_offset=offset
-                            )
-                            await record.store(position.SerializeToString())
-                        is_behind = not batch[-1].bookmark
+            await self._follow(request, record)
+
+    async def _follow(
+        self, request: audit_pb2.WatchAuditEntriesRequest, record: DurableRecord
+    ) -> None:
+        """Delivers the entries of one watch, and saves the resume token in `request` and `record`."""
+        caller = Caller(f"controller:{self._replica.config.controller.id}", "")
+        watch = self._audit.watch_audit_entries(request, caller)
+        async with aclosing(_batch_responses(watch)) as batches:
+            async for batch in batches:
+                request.resume_token = batch[-1].resume_token
+                if entries := [response.changed for response in batch if not response.bookmark]:
+                    await self._deliver(b"".join(map(encode_audit_entry, entries)))
+                    await record.store(request.resume_token.encode())
 
     async def _deliver(self, frames: bytes) -> None:
         """Delivers a batch, retrying with backoff until it succeeds."""

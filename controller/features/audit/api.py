@@ -12,15 +12,14 @@ import grpc
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import HashUnknown, LogCorrupt
+from controller.features.audit.following import AuditFollower
 from controller.features.audit.query import AuditQuery
 from controller.features.audit.reading import (
     AuditReader,
     build_time_cursor,
     parse_cursor,
-    to_audit_entry,
 )
 from controller.features.audit.verification import LogVerification
-from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import domain_filter
@@ -28,8 +27,6 @@ from controller.rpc.services import ServicePart
 from controller.rpc.watches import (
     BOOKMARK_INTERVAL_S,
     MAX_WATCH_AGE_S,
-    ResumeTokens,
-    fully_applied_offset,
 )
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -115,68 +112,33 @@ class AuditService(ServicePart):
 
     async def watch_audit_entries(
         self, request: audit_pb2.WatchAuditEntriesRequest, caller: Caller
-    ) -> AsyncIterator[audit_pb2.WatchAuditEntriesResponse]:
-        """Streams new audit entries until the stream reaches its maximum age, honouring the resume token if set."""
+    ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse, None]:
+        """Streams audit entries and periodic bookmarks until the stream reaches its maximum age."""
         is_domain_in_scope = domain_filter(self._replica, request)
         replica = self._replica
         query = AuditQuery(
             self._state, request, replica.authorizer.build_visibility_predicate(caller)
         )
         query.require_known_name()
-        tokens = ResumeTokens(replica.state, request, replica.log_nonce, (Lane.AUDIT,))
-        with replica.changes.subscribe() as subscription:
-            token, sent_offset = tokens.safe_token(), replica.state.next_offset
-            if request.resume_token or request.from_oldest:
-                applied_offset = fully_applied_offset(replica.state, (Lane.AUDIT,))
-                reader = AuditReader(replica, is_domain_in_scope)
-                start_offset = tokens.decode(request.resume_token) if request.resume_token else 0
-                async with aclosing(reader.entries_since(start_offset)) as entries:
-                    async for offset, entry in entries:
-                        if entry is None or not query.matches(entry):
-                            await asyncio.sleep(0)
-                        else:
-                            yield audit_pb2.WatchAuditEntriesResponse(
-                                changed=entry,
-                                resume_token=tokens.encode(min(applied_offset, offset)),
-                            )
-            yield self._build_bookmark(token, sent_offset)
-            async for response in self._follow(
-                is_domain_in_scope, tokens, token, sent_offset, subscription
-            ):
-                if response.bookmark or query.matches(response.changed):
-                    yield response
-
-    async def _follow(
-        self,
-        is_domain_in_scope: Callable[[str], bool],
-        tokens: ResumeTokens,
-        token: str,
-        sent_offset: int,
-        subscription: Subscription,
-    ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse, None]:
-        """Yields entries as they are applied, with periodic bookmarks."""
+        follower = AuditFollower(replica, request, is_domain_in_scope)
         clock = asyncio.get_running_loop().time
-        deadline_s, next_bookmark_s = clock() + MAX_WATCH_AGE_S, clock() + BOOKMARK_INTERVAL_S
-        while clock() < deadline_s:
-            applied = await subscription.next(max(0.0, min(next_bookmark_s, deadline_s) - clock()))
-            if applied is not None:
-                sent_offset = applied.offset + 1
-                previous_token, token = token, tokens.safe_token(sent_offset)
-                items = [item for item in applied.audits if is_domain_in_scope(item.stream.domain)]
-                for offset_from_last, item in enumerate(items, 1 - len(items)):
-                    entry = to_audit_entry(item.stream, item.write.sequence, item.write.event())
+        deadline_s, next_bookmark_s = clock() + MAX_WATCH_AGE_S, clock()
+        with replica.changes.listen(follower.on_commit):
+            while clock() < deadline_s:
+                async with aclosing(follower.catch_up()) as entries:
+                    async for entry, token in entries:
+                        if query.matches(entry):
+                            yield audit_pb2.WatchAuditEntriesResponse(
+                                changed=entry, resume_token=token
+                            )
+                if clock() >= next_bookmark_s:
+                    next_bookmark_s = clock() + BOOKMARK_INTERVAL_S
                     yield audit_pb2.WatchAuditEntriesResponse(
-                        changed=entry, resume_token=previous_token if offset_from_last else token
+                        bookmark=True,
+                        resume_token=follower.encode_token(follower.next_offset),
+                        as_of_time=replica.freshness.find_as_of_time(follower.next_offset),
                     )
-            if clock() >= next_bookmark_s:
-                next_bookmark_s = clock() + BOOKMARK_INTERVAL_S
-                yield self._build_bookmark(token, sent_offset)
-
-    def _build_bookmark(self, token: str, sent_offset: int) -> audit_pb2.WatchAuditEntriesResponse:
-        as_of_time = self._replica.freshness.find_as_of_time(sent_offset)
-        return audit_pb2.WatchAuditEntriesResponse(
-            bookmark=True, resume_token=token, as_of_time=as_of_time
-        )
+                await follower.wait(min(next_bookmark_s, deadline_s))
 
     async def verify_audit(
         self, request: audit_pb2.VerifyAuditRequest, caller: Caller

@@ -8,8 +8,7 @@ the log, pagination neither repeats nor skips entries. Watches deliver entries i
 from __future__ import annotations
 
 import heapq
-from bisect import bisect_left
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable
 from typing import NamedTuple
 
 from controller.fleet.audit.names import canonical_name
@@ -20,7 +19,6 @@ from controller.rpc.paging import build_invalid_token_error
 from federation.events.clock import hlc_to_ms, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.streams import StreamState
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
 
@@ -83,16 +81,44 @@ def to_audit_entry(stream: StreamId, sequence: int, event: event_pb2.Event) -> a
     return entry
 
 
-#: An audit entry, or None for an event that this version cannot decode.
+#: An audit entry, or None for an event that was discarded or that this version cannot decode.
 OptionalEntry = audit_pb2.AuditEntry | None
 
 
-class AuditReader:
+class AuditLog:
+    """Reads single audit entries from the event log. Only the events of the last commit read are kept in memory."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.commits_read = 0
+        self._replica = replica
+        self._commit_events: dict[tuple[StreamId, int], bytes] = {}
+
+    async def read_entry(self, stream: StreamId, sequence: int) -> tuple[int, OptionalEntry]:
+        """Returns an event's HLC timestamp and audit entry. Raises `LogError`."""
+        event = event_pb2.Event.FromString(await self._read_event(stream, sequence))
+        if not event.HasField("audit") or self._replica.state.streams[stream].has_skipped(sequence):
+            return event.stamp, None
+        return event.stamp, to_audit_entry(stream, sequence, event)
+
+    async def _read_event(self, stream: StreamId, sequence: int) -> bytes:
+        if (stream, sequence) not in self._commit_events:
+            offset = self._replica.state.streams[stream].index.require_offset(sequence)
+            commit = (await self._replica.read_commits(offset, 1))[0]
+            self.commits_read += 1
+            self._commit_events = {
+                (run_stream, run_sequence): event
+                for run in commit.runs
+                if (run_stream := stream_from_message(run.stream)).lane is Lane.AUDIT
+                for run_sequence, event in enumerate(run.events, run.first_sequence)
+            }
+        return self._commit_events.get((stream, sequence), b"")
+
+
+class AuditReader(AuditLog):
     """Reads the audit streams of the domains selected by `covers`. Methods raise `LogError` if a log read fails."""
 
     def __init__(self, replica: Replica, covers_domain: Callable[[str], bool]) -> None:
-        self.commits_read = 0
-        self._replica = replica
+        super().__init__(replica)
         self._streams = {
             stream: stream_state
             for stream, stream_state in replica.state.streams.items()
@@ -100,7 +126,6 @@ class AuditReader:
         }
         self._recent_entries = reversed(list(replica.state.audits))
         self._raw_events: dict[tuple[StreamId, int], bytes] = {}
-        self._commit: event_pb2.Commit | None = None
 
     async def newest_first(
         self, after: AuditCursor | None
@@ -131,17 +156,6 @@ class AuditReader:
                 if after is None or cursor.sort_key > after.sort_key:
                     heapq.heappush(entries, (cursor.sort_key, cursor, entry))
 
-    async def entries_since(self, offset: int) -> AsyncGenerator[tuple[int, OptionalEntry], None]:
-        """Yields (commit offset, entry) for each applied entry received at or after `offset`, in log order."""
-        for commit_offset, stream, sequence in heapq.merge(
-            *(
-                _received_since(stream, stream_state, offset)
-                for stream, stream_state in self._streams.items()
-            )
-        ):
-            _, entry = await self._read_entry(stream, sequence)
-            yield commit_offset, entry
-
     async def _read_run(
         self, stream: StreamId, run: int
     ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
@@ -151,7 +165,7 @@ class AuditReader:
         for sequence in range(
             first_sequence, min(stream_state.index.last_sequence(run), stream_state.applied) + 1
         ):
-            hlc_timestamp, entry = await self._read_entry(stream, sequence)
+            hlc_timestamp, entry = await self.read_entry(stream, sequence)
             yield (
                 AuditCursor(
                     stream_state.index.clamp_timestamp(run, hlc_timestamp), stream, sequence
@@ -159,14 +173,8 @@ class AuditReader:
                 entry,
             )
 
-    async def _read_entry(self, stream: StreamId, sequence: int) -> tuple[int, OptionalEntry]:
-        """Loads an event and returns its HLC timestamp and audit entry."""
-        raw_event = self._find_cached(stream, sequence) or await self._read_from_log(
-            stream, sequence
-        )
-        event = event_pb2.Event.FromString(raw_event)
-        is_audit_event = event.WhichOneof("body") == "audit"
-        return event.stamp, to_audit_entry(stream, sequence, event) if is_audit_event else None
+    async def _read_event(self, stream: StreamId, sequence: int) -> bytes:
+        return self._find_cached(stream, sequence) or await super()._read_event(stream, sequence)
 
     def _find_cached(self, stream: StreamId, sequence: int) -> bytes | None:
         while (stream, sequence) not in self._raw_events:
@@ -175,26 +183,3 @@ class AuditReader:
                 return None
             self._raw_events[item.stream, item.sequence] = item.raw
         return self._raw_events[stream, sequence]
-
-    async def _read_from_log(self, stream: StreamId, sequence: int) -> bytes:
-        offset = self._streams[stream].index.require_offset(sequence)
-        if self._commit is None or self._commit.offset != offset:
-            self._commit = (await self._replica.read_commits(offset, 1))[0]
-            self.commits_read += 1
-        for run in self._commit.runs:
-            index = sequence - run.first_sequence
-            if 0 <= index < len(run.events) and stream_from_message(run.stream) == stream:
-                return run.events[index]
-        return b""
-
-
-def _received_since(
-    stream: StreamId, stream_state: StreamState, offset: int
-) -> Iterator[tuple[int, StreamId, int]]:
-    """Yields (commit offset, stream, sequence) for a stream's applied events received at or after `offset`."""
-    sequences = range(1, stream_state.applied + 1)
-    first_index = bisect_left(sequences, offset, key=stream_state.index.require_offset)
-    return (
-        (stream_state.index.require_offset(sequence), stream, sequence)
-        for sequence in sequences[first_index:]
-    )

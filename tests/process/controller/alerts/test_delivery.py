@@ -20,10 +20,11 @@ from controller.features.alerts.webhooks import Webhook, read_secrets
 from controller.features.attention.feed import AttentionFeed
 from controller.fleet.attention.signals import Signals
 from controller.fleet.audit.entries import write_audit
+from controller.replica.durable_record import DurableRecord
+from controller.rpc.paging import decode_token, encode_token
 from controller.scheduling.tasks import cancel_and_wait
 from federation.sync.backoff import Backoff
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import receivers_pb2
 from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, connectivity_pb2
 from tests.certificates import CertificateTree
@@ -209,7 +210,7 @@ def numbers(siem: SyslogReceiver) -> list[int]:
 async def position(root: Controller) -> int:
     """The stored position of the receiver in the log."""
     record = await root.replica.log.get_record(AuditExport.name)
-    return receivers_pb2.AuditPosition.FromString(record).next_offset
+    return int(decode_token(record.decode(), "record", str)[1].partition("/")[0]) if record else 0
 
 
 def exporting(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditExport:
@@ -242,6 +243,15 @@ async def test_no_audit_entry_is_lost_across_an_outage_and_a_failover(
             await audit(root, 7)
             await until(lambda: numbers(siem)[-1] == 7)
         assert len(siem.entries()) == seen + 1, "what the receiver has is not sent again"
+
+
+async def test_a_position_in_another_log_restarts_the_export(root: Controller) -> None:
+    await audit(root, 1, 2)
+    record = DurableRecord(root.replica.log, root.replica.journal(), AuditExport.name)
+    await record.store(encode_token("another log", "9/9/0").encode())
+    with SyslogReceiver() as siem:
+        async with running(root, exporting(root, siem)):
+            await until(lambda: numbers(siem) == [1, 2])
 
 
 async def test_entries_are_resent_if_the_receiver_crashes_before_reading_them(

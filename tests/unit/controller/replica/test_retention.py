@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import nullcontext
+import shutil
+from contextlib import aclosing, nullcontext
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -16,18 +18,22 @@ from controller.eventlog.archive.directory import file_name
 from controller.eventlog.errors import HashUnknown, LogCorrupt, LogUnavailable
 from controller.eventlog.port import Head
 from controller.eventlog.witness import Continuity, Witness, check_continuity
+from controller.features.audit.api import AuditService
+from controller.fleet.audit.entries import write_audit
 from controller.replica import pruning_worker, retention
 from controller.replica.pruning_worker import PruningJob, run_job
 from controller.replica.retention import ArchivePruner
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
-from souverix.v1 import authority_pb2, node_pb2
+from souverix.v1 import audit_pb2, authority_pb2, node_pb2
+from tests.unit.controller.harness import as_caller
 from tests.unit.controller.replica.archive_steps import (
     DAY_MS,
     archived,
     few_at_once,
     kept,
+    report,
 )
 from tests.unit.controller.replica.compacting import (
     SEGMENT_BYTES,
@@ -92,6 +98,36 @@ async def test_replica_that_lost_its_store_replays_a_pruned_log(
         assert again.replica.continuity.applied_head == await again.log.head()
     finally:
         await again.stop()
+
+
+async def test_audit_watch_reads_pruned_segments_on_the_leader_and_a_standby(
+    leader: Compacting, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.eventlog.recent_commits.MAX_RECENT_COMMITS", 1)
+    for _ in range(15):
+        await leader.replica.journal().submit(
+            lambda proposal: write_audit(
+                proposal, audit_pb2.AuditRecord(action="test"), domain="zone"
+            )
+        )
+        await report(leader, 3)
+    await archived(leader, 100)
+    assert await kept(leader).prune_next(wall_clock_ms() + 500 * DAY_MS)
+    shutil.copytree(leader.log.directory.path, tmp_path / "r2" / "archive")
+    standby = Compacting(tmp_path, "r2")
+    try:
+        await asyncio.wait_for(standby.replica.wait_until_replayed(), DEADLINE_S)
+        assert not standby.replica.is_leader
+        request = audit_pb2.WatchAuditEntriesRequest(from_oldest=True)
+        for sequence, host in zip(range(1, 16), cycle((leader, standby))):
+            async with aclosing(
+                AuditService(host.replica).watch_audit_entries(request, as_caller())
+            ) as watch:
+                response = await anext(watch)
+            assert response.changed.sequence == sequence
+            request.resume_token = response.resume_token
+    finally:
+        await standby.stop()
 
 
 def on_hold(at: Compacting, domain: str) -> ArchivePruner:

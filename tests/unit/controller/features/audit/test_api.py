@@ -236,9 +236,8 @@ async def test_a_follower_that_reconnects_misses_nothing(
         await audit(zone, 10 + number, "edge-zone-a1")
     assert await follow(request, 2) == ["nodes/n0", "nodes/n1"]
     await top.receive_from(zone)
-    # Of a commit that was hung up in, all comes again.
-    rest = await follow(request, 9)
-    assert sorted(rest) == sorted(f"nodes/n{number}" for number in (1, 2, 3, 4, *range(10, 15)))
+    rest = await follow(request, 8)
+    assert sorted(rest) == sorted(f"nodes/n{number}" for number in (2, 3, 4, *range(10, 15)))
 
     live = audit_pb2.WatchAuditEntriesRequest()
     async with aclosing(top.api.watch_audit_entries(live, as_caller())) as watch:
