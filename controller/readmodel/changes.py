@@ -45,6 +45,11 @@ class Subscription:
         except TimeoutError:
             return None
 
+    def drain(self) -> Iterator[AppliedCommit]:
+        """Yields the commits that are already queued. Yields none after an overflow, which `next` reports."""
+        while not (self._dropped or self._queue.empty()):
+            yield self._queue.get_nowait()
+
     def _raise_if_dropped(self) -> None:
         if self._dropped:
             raise SlowWatcher(

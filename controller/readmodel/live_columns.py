@@ -400,6 +400,22 @@ class LiveColumns:
         )
         self._read(subject for subject in subjects if subject in self._dirty_subjects)
 
+    def refresh_rows(self, subjects: Sequence[str]) -> dict[str, int]:
+        """Refreshes any of the given nodes that are out of date, and returns the row of every node that has one."""
+        self._mark_dirty_domains()
+        self.columns.mark_expired(self._now_ms())
+        if self._unread_subjects is not None or not self._started:
+            self._read(subjects)
+        self.update_now(subjects)
+        rows = {
+            subject: row
+            for subject in subjects
+            if (row := self.columns.ids.find_row(subject.partition("/")[2])) is not None
+        }
+        stale = self.columns.column("stale")
+        self._notify_watchers(self._read(subject for subject, row in rows.items() if stale[row]))
+        return rows
+
     def refresh_slice(self, limit: int) -> bool:
         """Runs one slice of refresh work, costing about `2 * limit` full reads. Returns whether work remains.
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Container, Iterable
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Any, Generic, Protocol, TypeVar
 
 import grpc
@@ -47,8 +48,11 @@ BOOKMARK_INTERVAL_S = 10.0
 #: Polling interval for changes that are not caused by a commit.
 POLL_INTERVAL_S = 1.0
 
-#: Number of items to examine before yielding to the event loop. A node takes about a millisecond.
-ITEMS_PER_SLICE = 16
+#: Number of items to examine before yielding to the event loop. A node takes about half a millisecond.
+ITEMS_PER_SLICE = 32
+
+#: A lagging watch merges queued commits until they cover this many items, and then sends each item once.
+MAX_COALESCED_ITEMS = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,7 @@ class Watch(Generic[R]):
     """A watch on a replica's state.
 
     `poll`, if given, is called every second and returns the items that may have changed without a commit.
+    `prepare`, if given, receives each batch of items before they are shown, so that the view can build them together.
     """
 
     def __init__(
@@ -105,8 +110,10 @@ class Watch(Generic[R]):
         view: WatchView[R],
         request: Message,
         poll: Callable[[], Awaitable[Iterable[str]]] | None = None,
+        prepare: Callable[[list[str]], None] = lambda _: None,
     ) -> None:
         self._poll = poll
+        self._prepare = prepare
         self._state = replica.state
         self._changes = replica.changes
         self._freshness = replica.freshness
@@ -139,9 +146,7 @@ class Watch(Generic[R]):
                 raise _build_domain_retired_error()
             else:
                 self._resumed = True
-                async for item in self._iter_in_slices(self._view.items()):
-                    if not any(self._is_newer(key, resume_offset) for key in self._view.keys(item)):
-                        continue
+                async for item in self._iter_in_slices(self._view.items(), resume_offset):
                     event = self._build_event(item, resume_token)
                     if event is not None:
                         yield event
@@ -165,15 +170,13 @@ class Watch(Generic[R]):
                 yield self._build_bookmark(token)
                 raise
             if applied_commit is not None:
-                if applied_commit.select_keys(RETIREMENT):
-                    raise _build_domain_retired_error()
-                touched_items = dict.fromkeys(self._view.touched(applied_commit))
+                touched_items, next_offset = self._coalesce(applied_commit, subscription)
                 async for item in self._iter_in_slices(touched_items):
                     event = self._build_event(item, token)
                     if event is not None:
                         yield event
-                token = self._tokens.safe_token(applied_commit.offset + 1)
-                self._sent_offset = applied_commit.offset + 1
+                token = self._tokens.safe_token(next_offset)
+                self._sent_offset = next_offset
             if self._poll is not None and now() >= next_poll_s:
                 async for item in self._iter_in_slices(await self._poll()):
                     event = self._build_event(item, token)
@@ -185,6 +188,19 @@ class Watch(Generic[R]):
                 next_bookmark_s = now() + BOOKMARK_INTERVAL_S
                 yield self._build_bookmark(token)
         yield self._build_bookmark(token)
+
+    def _coalesce(
+        self, first_commit: AppliedCommit, subscription: Subscription
+    ) -> tuple[Iterable[str], int]:
+        """Returns the distinct items that a commit and its queued successors changed, and the next offset."""
+        items: dict[str, None] = {}
+        for commit in chain([first_commit], subscription.drain()):
+            if commit.select_keys(RETIREMENT):
+                raise _build_domain_retired_error()
+            items.update(dict.fromkeys(self._view.touched(commit)))
+            if len(items) >= MAX_COALESCED_ITEMS:
+                break
+        return items, commit.offset + 1
 
     def _build_bookmark(self, token: str) -> WatchEvent[R]:
         return WatchEvent(token, as_of_time=self._freshness.find_as_of_time(self._sent_offset))
@@ -201,13 +217,27 @@ class Watch(Generic[R]):
         self._hidden_items.add(item)
         return WatchEvent(token, item) if was_sent else None
 
-    async def _iter_in_slices(self, items: Iterable[str]) -> AsyncGenerator[str, None]:
-        """Yields items, pausing regularly. A watch whose filter matches nothing would otherwise never suspend."""
-        for item in list(items):
-            self._examined_count += 1
-            if self._examined_count % ITEMS_PER_SLICE == 0:
+    async def _iter_in_slices(
+        self, items: Iterable[str], since_offset: int | None = None
+    ) -> AsyncGenerator[str, None]:
+        """Prepares and yields items, or only those that may have changed at or after `since_offset`.
+
+        Pauses regularly, because a watch whose filter matches nothing would otherwise never suspend.
+        """
+        remaining = iter(list(items))
+        while batch := list(islice(remaining, ITEMS_PER_SLICE)):
+            self._examined_count += len(batch)
+            if self._examined_count > ITEMS_PER_SLICE:
+                self._examined_count = len(batch)
                 await asyncio.sleep(0)
-            yield item
+            if since_offset is not None:
+                batch = [item for item in batch if self._has_changed(item, since_offset)]
+            self._prepare(batch)
+            for item in batch:
+                yield item
+
+    def _has_changed(self, item: str, offset: int) -> bool:
+        return any(self._is_newer(key, offset) for key in self._view.keys(item))
 
     def _is_newer(self, key: Key, offset: int) -> bool:
         """Returns whether a key may have changed at or after `offset`.

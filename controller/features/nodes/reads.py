@@ -6,7 +6,8 @@ See `writes`, `batches` and `lifecycle` for node writes, and `history` for a nod
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Sequence
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -67,6 +68,7 @@ from controller.fleet.twin.node import (
 from controller.fleet.twin.supply_chain import fill_artifacts
 from controller.fleet.twin.updates import fill_last_known_good, fill_update_history
 from controller.readmodel.column_types import NEVER
+from controller.readmodel.columns import Rows
 from controller.readmodel.drift_cache import UNKNOWN_FIELDS
 from controller.readmodel.filter import Mask, all_of, compile_filter
 from controller.readmodel.live_columns import ViewFreshness
@@ -88,6 +90,7 @@ from controller.rpc.watches import Watch, to_watch_response
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
+from federation.state.scan import StateScan
 from souverix.v1 import drift_pb2, node_pb2, reads_pb2
 
 #: A function that fills an empty Node message from the node's records, like `fill_node`.
@@ -203,7 +206,7 @@ class NodeReads(ServicePart):
         replica, query = self._replica, NodeQuery(self._replica, request)
         await replica.nodes.catch_up()
         view = _NodeView(replica, query, resumes=bool(request.resume_token))
-        watch = Watch(replica, view, request)
+        watch = Watch(replica, view, request, prepare=view.prepare)
         sent_digests: dict[str, int] = {}
         async for watch_event in watch.events(request.resume_token):
             reply = to_watch_response(watch_event, node_pb2.WatchNodesResponse)
@@ -315,9 +318,9 @@ class NodeSelector:
             mask |= self.members.mask(snapshot.columns)
         return mask & self._filter(snapshot, ALL_ROWS)
 
-    def matches(self, snapshot: Snapshot, row: int) -> bool:
-        """Returns whether the node in `row` matches the filter, regardless of its domain."""
-        return bool(self._filter(snapshot, np.array([row]))[0])
+    def matches(self, snapshot: Snapshot, rows: Rows) -> Mask:
+        """Returns whether each node in `rows` matches the filter, regardless of its domain."""
+        return self._filter(snapshot, rows)
 
 
 class NodeQuery(NodeSelector):
@@ -423,8 +426,7 @@ class _NodePage:
                 if self.is_basic_view:
                     reduce_to_basic_view(node)
                 else:
-                    node.trust.MergeFrom(build_trust_message(trust_flags[index]))
-                    node.trust.key_storage = summary.key_storage  # type: ignore[assignment]
+                    _fill_trust_from_summary(node, summary, trust_flags[index])
             else:
                 continue
             apply_read_mask_in_place(self._read_mask, node)
@@ -446,6 +448,8 @@ class _NodeView:
         self._state = replica.state
         self._query = query
         self._is_resumed = resumes
+        #: The rest of the current batch. None stands for a node that does not match the filter.
+        self._prepared: dict[str, node_pb2.Node | None] = {}
 
     def items(self) -> Iterable[str]:
         """Returns the sorted names of the nodes that may match. For a resumed watch, these are all current and former
@@ -494,22 +498,42 @@ class _NodeView:
             for ancestor in self._state.authority.get_path(domain) or (domain,):
                 yield from policy_keys(self._state, ancestor)
 
+    def prepare(self, items: Sequence[str]) -> None:
+        """Builds the nodes that are about to be shown. The read model is much faster for a batch than node by node."""
+        scan, nodes = StateScan(self._state, items), self._replica.nodes
+        locations = {
+            item: location
+            for item in items
+            if (location := find_node(scan, item)) is not None
+            and self._query.covers_domain(location.placement.domain)
+        }
+        if not locations:
+            return
+        self._prepared.update(dict.fromkeys(locations))
+        rows_by_item = nodes.refresh_rows(list(locations))
+        rows = np.array(list(rows_by_item.values()), np.int64)
+        freshness = get_current_freshness(self._replica)
+        domains = {location.placement.domain for location in locations.values()}
+        snapshot = take_node_snapshot(self._replica, freshness, list(domains))
+        matches = self._query.matches(snapshot, rows)
+        if not matches.any():
+            return
+        for item, (summary, _), concerns in zip(
+            compress(rows_by_item, matches),
+            nodes.columns.summaries(rows[matches]),
+            snapshot.trust_concerns(rows[matches]).tolist(),
+            strict=True,
+        ):
+            if summary is not None:
+                node = self._prepared[item] = compose_node(scan, locations[item], freshness)
+                self._query.fill_from_summary(node, summary, freshness)
+                _fill_trust_from_summary(node, summary, concerns)
+
     def show(self, item: str) -> node_pb2.Node | None:
         """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""
-        location = find_node(self._state, item)
-        if location is None or not self._query.covers_domain(location.placement.domain):
-            return None
-        nodes = self._replica.nodes
-        row = nodes.read_now(item)
-        freshness = get_current_freshness(self._replica)
-        snapshot = take_node_snapshot(self._replica, freshness, [location.placement.domain])
-        summary = nodes.columns.summary(row) if row is not None else None
-        if row is None or summary is None or not self._query.matches(snapshot, row):
-            return None
-        node = compose_node(self._state, location, freshness)
-        self._query.fill_from_summary(node, summary, freshness)
-        fill_trust(node, self._state, freshness)
-        return node
+        if item not in self._prepared:
+            self.prepare([item])
+        return self._prepared.pop(item, None)
 
     def explain_removal(
         self, reply: node_pb2.WatchNodesResponse, is_visible: DomainVisibility
@@ -534,6 +558,11 @@ def fill_read_model_lag(field: reads_pb2.ReadModelFreshness, read_model_lag: Vie
 def take_node_snapshot(replica: Replica, freshness: Freshness, domains: list[str]) -> Snapshot:
     """Returns a current snapshot of the node read model, for queries about `domains`."""
     return Snapshot(replica.nodes.columns, freshness.now_ms, freshness.unreachable_domains(domains))
+
+
+def _fill_trust_from_summary(node: node_pb2.Node, summary: NodeSummary, concerns: int) -> None:
+    node.trust.MergeFrom(build_trust_message(concerns))
+    node.trust.key_storage = summary.key_storage  # type: ignore[assignment]
 
 
 def _needs_drift(mask: Any) -> bool:

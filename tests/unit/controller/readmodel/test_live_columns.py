@@ -72,6 +72,28 @@ def test_live_columns_match_a_rebuild_from_the_log(
     check_totals(followed.live.columns)
 
 
+@examples(percent=10)
+@given(seed=st.integers(0, 10_000))
+def test_refreshed_rows_match_a_full_read_and_are_not_read_again(seed: int) -> None:
+    followed = Followed(seed)
+    live = followed.live
+    live.start()
+    followed.settle()
+    refreshed_rows: list[int] = []
+    for _ in range(60):
+        followed.step()
+        subjects = list(followed.fleet.homes)
+        live.refresh_rows(subjects)
+        with live.listen(lambda rows, _: refreshed_rows.extend(rows)):
+            live.refresh_rows(subjects)
+        before = contents(live.columns)
+        for subject in subjects:
+            live.read_now(subject)
+
+        assert contents(live.columns) == before
+        assert not refreshed_rows
+
+
 def test_policy_change_rereads_its_subtree_and_reports_changed_nodes() -> None:
     followed = Followed(seed=3, nodes=20)
     followed.live.start()

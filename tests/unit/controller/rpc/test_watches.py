@@ -92,6 +92,21 @@ async def test_commit_during_the_initial_state_is_not_missed() -> None:
     ]
 
 
+async def test_item_that_several_queued_commits_changed_is_sent_once() -> None:
+    root, changes = root_controller(), Changes()
+    steps = watch(root, changes).events("", 60.0)
+    await anext(steps)
+
+    for node, region in (("a", "north"), ("a", "south"), ("b", "east")):
+        put(root, changes, node, region)
+    first, second = await anext(steps), await anext(steps)
+    await steps.aclose()
+    resumed = await collect(watch(root, changes), first.token)
+
+    assert (first.resource, second.resource) == ("south", "east")
+    assert "east" in [step.resource for step in resumed]
+
+
 async def test_no_removal_is_sent_for_an_item_that_was_never_sent() -> None:
     root, changes = root_controller(), Changes()
     steps = watch(root, changes).events("", 60.0)
