@@ -78,6 +78,7 @@ nav:
           - reference/commands/souverix-controller.md
           - reference/commands/souverix-node.md
           - reference/commands/souverix-console.md
+          - reference/commands/souverix-export.md
           - reference/commands/souverix-fleetsim.md
       - API: reference/api/README.md
       - reference/settings.md

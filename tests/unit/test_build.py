@@ -82,6 +82,7 @@ def test_the_commands_are_installed() -> None:
     assert commands["souverix-fleetsim"] == "souverix.fleetsim.main:main"
     assert commands["souverixctl"] == "souverix.cli.main:main"
     assert commands["souverix-console"] == "souverix.console.main:main"
+    assert commands["souverix-export"] == "souverix.export.main:main"
 
 
 def test_generated_packages_are_importable(tmp_path: Path) -> None:

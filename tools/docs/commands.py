@@ -9,6 +9,7 @@ import click
 import controller.main
 import souverix.cli.program
 import souverix.console.main
+import souverix.export.main
 import souverix.fleetsim.main
 import souverix.node.main
 from tools.docs.markdown import escape, table
@@ -18,6 +19,7 @@ PROGRAMS: dict[str, click.Command] = {
     "souverix-controller": controller.main.main,
     "souverix-node": souverix.node.main.main,
     "souverix-console": souverix.console.main.main,
+    "souverix-export": souverix.export.main.main,
     "souverix-fleetsim": souverix.fleetsim.main.main,
 }
 

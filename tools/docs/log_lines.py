@@ -37,6 +37,7 @@ PROGRAMS = {
         "Each line has the form `time level event key=value …`.",
     ),
     "Console": (("souverix/console",), "Each line is plain text."),
+    "Kafka exporter": (("souverix/export",), "Each line has the form `time level message`."),
 }
 
 #: Method of a logger -> level. The most severe level is listed first.

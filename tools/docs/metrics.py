@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from controller.telemetry import catalogue
+from souverix.export import metrics
 from souverix.node import telemetry
 from souverix.telemetry.port import Metric
 from tools.docs.markdown import escape, table
@@ -14,7 +15,7 @@ See [Monitoring](../operate/monitoring.md) for how to enable metrics. In Prometh
 unit is appended, as in `souverix_log_commit_duration_seconds`. Counters also have the suffix `_total`.
 """
 
-PROGRAMS = {"Controller": catalogue, "Agent and relay": telemetry}
+PROGRAMS = {"Controller": catalogue, "Agent and relay": telemetry, "Kafka exporter": metrics}
 
 
 def page() -> str:

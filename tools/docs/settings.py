@@ -14,6 +14,7 @@ import click
 
 from controller.config.sections import ControllerConfig
 from souverix.console.settings import ConsoleSettings
+from souverix.export.settings import ExportSettings
 from souverix.node.main import relay
 from souverix.node.settings import Settings
 from souverix.settings.declaration import TYPE_NAMES, split_annotation
@@ -39,6 +40,7 @@ def page() -> str:
             *_section("## Controller", "", ControllerConfig),
             *_section("## Agent and relay", "", Settings, options=options),
             *_section("## Shared console", "", ConsoleSettings),
+            *_section("## Kafka exporter", "", ExportSettings),
         ]
     )
 

@@ -128,6 +128,16 @@ def test_console_can_access_only_its_own_key(compose: Compose) -> None:
     assert compose("exec", "-T", "console", *search).split() == ["/etc/souverix/console.key"]
 
 
+def test_exporter_loads_its_kafka_client_and_owns_its_directory(machine: Machine) -> None:
+    script = """
+        souverix-export --help
+        /opt/souverix/ctl/bin/python -c 'import confluent_kafka; confluent_kafka.Producer({})'
+        test -O /var/lib/souverix-export
+    """
+    options = ("--rm", "--network=none", "--read-only", "--cap-drop=all", "--no-healthcheck")
+    machine.run("podman", "run", *options, "localhost/souverix", "sh", "-ec", script)
+
+
 @pytest.mark.usefixtures("compose")  # it has made keys
 def test_chart_pod_serves_and_creates_backups_under_any_user_id(
     machine: Machine, shared: Path

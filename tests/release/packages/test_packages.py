@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import platform
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,7 +19,13 @@ from tests.processes import free_port
 from tests.remote_hosts import BUILT, built_packages
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-NAMES = ("souverix-console", "souverix-controller", "souverix-node", "souverixctl")
+NAMES = (
+    "souverix-console",
+    "souverix-controller",
+    "souverix-export",
+    "souverix-node",
+    "souverixctl",
+)
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -103,6 +110,34 @@ echo "ENROLL_OPTIONS=--tpm $(souverixctl get join-command global | grep -o -- '-
     > /etc/souverix/enrollment.env
 systemctl start souverix-node souverix-enroll
 """
+
+#: Starts a controller, and issues the exporter's certificate.
+ENROLL_EXPORTER = r"""
+set -eux
+cd /root
+souverix-controller init global --trust-domain fleet.example --host 127.0.0.1 --port "$0" --enrollment-port "$1" \
+    --admin alice > alice.token
+souverixctl auth join --from-file alice.token
+souverixctl create role-binding global --role auditor --member user:exporter
+souverixctl create token global --user exporter --out exporter.token
+SOUVERIX_CONTEXTS=/var/lib/souverix-export/contexts.toml runuser -u souverix-export -- \
+    souverixctl --context tls auth join --from-file - < exporter.token
+"""
+
+EXPORTER = """\
+domain = "global"
+[controller]
+addresses = ["127.0.0.1:{controller_port}"]
+tls = "/var/lib/souverix-export/tls"
+server_name = "global.fleet.example"
+[kafka]
+brokers = ["localhost:{broker_port}"]
+tls = false
+[telemetry]
+prometheus_address = "127.0.0.1:{metrics_port}"
+"""
+
+IMPORT_KAFKA_CLIENT = ("/opt/souverix/ctl/bin/python", "-c", "import confluent_kafka")
 
 DEBIAN_CA = "/etc/ssl/certs/ca-certificates.crt"
 RED_HAT_CA = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
@@ -268,6 +303,7 @@ def test_packages_run_on_minimal_debian_with_only_their_dependencies(
         for environment in ("controller", "ctl", "node"):
             machine.run(f"/opt/souverix/{environment}/bin/python", "-c", CHECK_PYTHON, DEBIAN_CA)
         machine.run("souverix-console", "--help")
+        machine.run(*IMPORT_KAFKA_CLIENT)
         start_fleet(machine)
         wait_until(lambda: is_healthy(machine), "the agent has reached its controller")
         assert "edge-7" in ctl(machine, "get", "nodes")
@@ -329,7 +365,7 @@ def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared:
 
 def test_lintian_finds_nothing(shared: Path) -> None:
     # The others are made in the same way, and have so many files that lintian needs minutes.
-    packages = [shared / "souverix-node.deb", shared / "souverix-console.deb"]
+    packages = [shared / f"souverix-{name}.deb" for name in ("console", "export", "node")]
     ran = subprocess.run(
         ["lintian", "--allow-root", "--fail-on", "error,warning", *packages],
         capture_output=True, text=True, check=False,
@@ -354,3 +390,39 @@ def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(
     machine.run("systemctl", "stop", "souverix-node")
     assert secret in machine.run("cat", document)
     assert machine.call("grep", "--recursive", secret, "/var/lib/souverix-node").returncode == 1
+
+
+def test_exporter_contacts_kafka_from_its_sandbox_and_can_read_only_its_own_key(
+    machine: Machine, shared: Path
+) -> None:
+    install(machine, [shared / "souverix-controller.deb", shared / "souverixctl.deb"])
+    assert "No module named 'confluent_kafka'" in machine.call(*IMPORT_KAFKA_CLIENT).stdout
+    install(machine, [shared / "souverix-export.deb"])
+    port = free_port()
+    machine.run("bash", "-c", ENROLL_EXPORTER, str(port), str(free_port()))
+
+    with socket.create_server(("127.0.0.1", 0)) as broker:
+        settings = EXPORTER.format(
+            controller_port=port, broker_port=broker.getsockname()[1], metrics_port=free_port()
+        )
+        machine.write("/etc/souverix/export.toml", settings)
+        machine.run("systemctl", "start", "souverix-export")
+        broker.settimeout(3 * DEADLINE_S)
+        try:
+            connection, _ = broker.accept()
+        except TimeoutError:
+            pytest.fail(machine.run("journalctl", "--unit=souverix-export"))
+        with connection:
+            # A client's first request, ApiVersions, contains the name of its library.
+            assert b"confluent-kafka-python" in connection.recv(1024)
+
+    pid = machine.run(
+        "systemctl", "show", "--property=MainPID", "--value", "souverix-export"
+    ).strip()
+    user = machine.run("stat", "--format=%U", f"/proc/{pid}").strip()
+    as_exporter = ("nsenter", "--mount", f"--target={pid}", "runuser", "-u", user, "--")
+    search = "grep -rls 'PRIVATE KEY' /etc/souverix /var/lib/souverix*"
+    identity = "/var/lib/souverix-export/tls/identity.pem"
+    assert machine.call(*as_exporter, "sh", "-c", search).stdout.split() == [identity]
+    # Certificate renewal replaces the file.
+    machine.run(*as_exporter, "cp", identity, f"{identity}.new")
