@@ -74,8 +74,7 @@ class Lease:
     @property
     def valid(self) -> bool:
         """Whether the lease is guaranteed to be valid. A lost lease never becomes valid again."""
-        if not self._remaining_s():
-            self._lost.set()
+        self._check_expiry()
         return not self._lost.is_set()
 
     def keep_alive(self) -> None:
@@ -127,12 +126,14 @@ class Lease:
     async def _ping(self, attempt_s: float) -> None:
         """Send one keep-alive. Raises EtcdError if it fails or gets no response within `attempt_s` seconds.
 
-        A response that arrives after the timeout still extends the lease.
+        A response that arrives after the timeout still extends the lease, or reports its loss.
         """
         member = await self._connection.get_member(time.monotonic() + attempt_s)
         metadata = self._connection.metadata
         outcome = self._send(member, metadata)
-        await asyncio.wait([asyncio.wrap_future(outcome)], timeout=attempt_s)
+        finished = asyncio.wrap_future(outcome)
+        finished.add_done_callback(lambda _: self._check_expiry())
+        await asyncio.wait([finished], timeout=attempt_s)
         # Check the thread's own future, because a busy event loop learns of the result late.
         failure = (
             outcome.result()
@@ -188,6 +189,10 @@ class Lease:
             return None
 
         return self._threads.submit(receive)
+
+    def _check_expiry(self) -> None:
+        if not self._remaining_s():
+            self._lost.set()
 
     def _remaining_s(self) -> float:
         with self._expiry_lock:

@@ -1,4 +1,4 @@
-"""Tests a lease whose auth token has expired. `tests/process/test_etcd_lease.py` covers the keep-alive RPC."""
+"""Tests expired auth tokens and late replies. `tests/process/test_etcd_lease.py` covers the keep-alive RPC."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from controller.eventlog.etcd import lease as lease_module
 from controller.eventlog.etcd.connection import EtcdConnection
 from controller.eventlog.etcd.errors import EtcdError, TokenStale
 from controller.eventlog.etcd.lease import Lease
+from souverix.etcdrpc import etcdrpc_pb2
 from tests.clock import Clock
 
 TTL_S = 6
@@ -51,3 +52,30 @@ async def test_hung_login_does_not_delay_the_loss_notification(clock: Clock, lea
     lost = asyncio.create_task(lease.lost())
     await clock.advance(seconds=TTL_S + 0.1)
     assert lost.done()
+
+
+async def test_late_reply_with_zero_ttl_reports_the_loss_immediately(
+    clock: Clock, connection: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    late, retry = Future[None](), Future[None]()
+    retry.set_result(None)
+    submit = Mock(side_effect=[late, retry])
+    monkeypatch.setattr(lease_module, "ThreadPoolExecutor", lambda *_: Mock(submit=submit))
+    connection.get_member.return_value = member = Mock()
+    member.blocking_lease.LeaseKeepAlive.return_value = Mock(
+        __next__=lambda _: etcdrpc_pb2.LeaseKeepAliveResponse(TTL=0)
+    )
+    monkeypatch.setattr(lease_module, "now_s", asyncio.get_running_loop().time)
+    lease = Lease(connection, 7, TTL_S, lease_module.now_s())
+    lease.keep_alive()
+    lost = asyncio.create_task(lease.lost())
+    await clock.advance(seconds=TTL_S / 3 + 0.1)
+    assert submit.call_count == 2
+    assert not lost.done()
+
+    [receive_late_reply] = submit.call_args_list[0].args
+    late.set_result(receive_late_reply())
+    await clock.advance(seconds=0.001)
+
+    assert lost.done()
+    await lease.abandon()
