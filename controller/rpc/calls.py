@@ -31,6 +31,7 @@ from controller.errors.exceptions import AccessDenied, JournalClosed, JournalErr
 from controller.errors.status import abort, error_to_status
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
+from controller.fleet.enrollment.tokens import redact_tokens
 from controller.replica.replica import Replica
 from controller.rpc.current_reads import ReadFreshnessChecker
 from controller.rpc.request_fields import check_times, names_to_ids, reject_unknown_fields
@@ -279,9 +280,9 @@ class RejectionAudit:
         record = caller.audit_record(
             method,
             request,
-            resource=(resource or metadata.get("domain", ""))[:MAX_TEXT_LENGTH],
+            resource=redact_tokens((resource or metadata.get("domain", ""))[:MAX_TEXT_LENGTH]),
             reason=str(error.reason),
-            message=str(error)[:MAX_TEXT_LENGTH],
+            message=redact_tokens(str(error)[:MAX_TEXT_LENGTH]),
             suppressed_count=self._suppressed_count,
         )
         record.outcome = (

@@ -21,6 +21,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.replica.replica import Replica
 from controller.rpc.calls import RejectionAudit, get_caller, rpc_type_name
+from controller.rpc.redaction import redact_watch
 from controller.rpc.request_fields import check_times, reject_unknown_fields
 from controller.rpc.token_anchors import TokenAnchors
 from federation.errors import FederationError
@@ -62,7 +63,7 @@ class Services:
             self._methods[f"/{service.full_name}/{method.name}"] = (method, handler)
             serve: Any = handler
             if "resume_token" in method.input_type.fields_by_name:
-                serve = partial(self._anchors.watch, serve)
+                serve = partial(self._anchors.watch, partial(redact_watch, serve))
             handlers[method.name] = _rpc_handler(method, serve)
         for server in to:
             server.add_generic_rpc_handlers(

@@ -38,6 +38,10 @@ P256_BYTES: Final = 65
 
 PREFIX: Final = "souverix-secret:"
 
+#: Starts the placeholder that replaces an encrypted value in watch responses. The secret's ID follows.
+REDACTED_PREFIX: Final = f"{PREFIX}redacted:"
+
+_CIPHERTEXT: Final = re.compile(rf"(?!{REDACTED_PREFIX}){PREFIX}[\w./-]+:[\w=-]+", re.ASCII)
 _KEY_NAME: Final = re.compile(rf"{PREFIX}([\w.-]{{1,63}}/[0-9a-f]{{16}}/[0-9a-f]{{16}}):", re.ASCII)
 
 #: Plaintext is padded with spaces to a multiple of this size, to hide the length of a password.
@@ -76,6 +80,11 @@ def encryption_key_id(key: PublicKey) -> str:
 def compute_secret_id(text: str) -> str:
     """Returns an encrypted value's ID, which is the first 32 hex digits of its SHA-256."""
     return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def redact_ciphertexts(text: str) -> str:
+    """Replaces each encrypted value in `text` with a placeholder that contains the value's ID."""
+    return _CIPHERTEXT.sub(lambda match: REDACTED_PREFIX + compute_secret_id(match[0]), text)
 
 
 def parse_key_name(text: str) -> str:

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import re
+
+import grpc
 import pytest
 
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import (
+    audit_pb2,
+    conflict_pb2,
     drift_pb2,
+    enrollment_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
 )
 from tests.components import app_of, app_state
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.node_config import config_file, config_of
 from tests.fleet.runtime import Host
+from tests.fleet.snapshots import read_snapshot
 from tests.process.secret_search import files_with, shows
+from tools.lab.stubs import Stub
 
 TOKEN, PASSWORD, REPLACEMENT = (
     "one for all of them",
@@ -208,3 +219,53 @@ def test_a_restored_zone_serves_new_nodes_and_new_node_keys(fleet: Fleet, zone: 
     assert config_of(node) == config_of(late) | {"key": "new"}
     for secret in (TOKEN, PASSWORD):
         assert_only_on(fleet, secret, node, relay, late)
+
+
+def test_watches_contain_no_secret_ciphertext_or_token(fleet: Fleet, zone: Controller) -> None:
+    root = fleet.root
+    fleet.add_node("edge-1", zone)
+    api = Stub(root.channel(fleet.add_user("ada", "auditor")))
+    apply_policies(fleet)
+    fleet.partition(zone)
+    fleet.advance(seconds=60)
+    for controller in (root, zone):
+        controller.ctl("set desired-state edge-1 --secret app:pin=-", stdin=REPLACEMENT)
+    fleet.heal(zone)
+    fleet.advance(seconds=60)
+    token = root.create_token("--node", "edge-2")
+    with pytest.raises(grpc.RpcError):  # A user pastes the whole token instead of its ID.
+        root.api.RevokeJoinToken(
+            enrollment_pb2.RevokeJoinTokenRequest(name=f"domains/global/join-tokens/{token}")
+        )
+
+    policies = read_snapshot(api.WatchPolicies(policy_pb2.WatchPoliciesRequest()))
+    snapshots = {
+        "nodes": read_snapshot(api.WatchNodes(node_pb2.WatchNodesRequest())),
+        "policies": policies,
+        "rollouts": read_snapshot(api.WatchRollouts(rollout_pb2.WatchRolloutsRequest())),
+        "conflicts": read_snapshot(api.WatchConflicts(conflict_pb2.WatchConflictsRequest())),
+        "audit": read_snapshot(
+            api.WatchAuditEntries(audit_pb2.WatchAuditEntriesRequest(from_oldest=True))
+        ),
+    }
+
+    def find(pattern: str) -> set[str]:
+        return {kind for kind, resources in snapshots.items() if re.search(pattern, str(resources))}
+
+    assert all(snapshots.values())
+    secrets = (
+        TOKEN,
+        PASSWORD,
+        REPLACEMENT,
+        token.split(".")[2][:16],
+        "PRIVATE KEY",
+        "souverix-secret:(?!redacted:)",
+    )
+    assert not re.findall(f".*(?:{'|'.join(secrets)}).*", str(snapshots))
+    assert find('souverix-secret:redacted:[0-9a-f]{32}"') == {"nodes", "policies", "conflicts"}
+    assert find("RevokeJoinToken") == {"audit"}
+    with pytest.raises(grpc.RpcError) as rejection:
+        root.api.CreatePolicy(
+            policy_pb2.CreatePolicyRequest(domain="global", policy_id="copy", spec=policies[0].spec)
+        )
+    assert "placeholder from a watch" in str(rejection.value.details())

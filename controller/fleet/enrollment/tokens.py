@@ -43,6 +43,9 @@ FIRST_FILE = "first-token.bin"
 
 _TOKEN_PATTERN = re.compile(r"([a-z0-9-]{1,63})\.([a-z0-9-]{1,63})\.([0-9a-f]{64})")
 
+#: Also matches a token that an error message has truncated.
+_QUOTED_SECRET = re.compile(r"(\.[a-z0-9-]{1,63}\.)[0-9a-f]{16,}")
+
 Record = facts_pb2.JoinTokenRecord
 
 
@@ -67,6 +70,11 @@ def format_token(domain: str, token_id: str, secret: bytes) -> str:
 def hash_secret(secret: bytes) -> bytes:
     """Returns the hash that the log stores in place of a token's secret."""
     return hashlib.sha256(secret).digest()
+
+
+def redact_tokens(text: str) -> str:
+    """Hides the secret of each token in `text`, such as a token that a user has pasted in place of its ID."""
+    return _QUOTED_SECRET.sub(r"\1(hidden)", text)
 
 
 def parse_token(text: str) -> PresentedToken:

@@ -11,6 +11,7 @@ from federation.errors import InvalidWrite
 from souverix.trust.documents import struct_to_document
 from souverix.trust.secret_values import (
     PREFIX,
+    REDACTED_PREFIX,
     SecretPath,
     iter_secrets,
     parse_key_domain,
@@ -33,6 +34,17 @@ def check_domains(change: RecordChange) -> None:
             raise InvalidWrite(
                 f"secret {'.'.join(field_path)[:80]} is encrypted for domain {domain}; set the secret "
                 f"again for domain {target_domain}",
+                field="configuration",
+            )
+
+
+def check_not_redacted(change: RecordChange) -> None:
+    """Raises `InvalidWrite` if the change would store a watch's placeholder instead of a secret."""
+    for field_path, value in sorted(_collect_secrets(change.new)):
+        if value.startswith(REDACTED_PREFIX):
+            raise InvalidWrite(
+                f"secret {'.'.join(field_path)[:80]} is a placeholder from a watch; get the resource to "
+                "obtain the encrypted value",
                 field="configuration",
             )
 

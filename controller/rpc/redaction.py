@@ -1,0 +1,50 @@
+"""Removes encrypted secrets from watch responses.
+
+Watches feed external systems that keep data indefinitely, where a ciphertext could outlive the secrecy of its key. Get
+and list responses keep their ciphertexts, because clients edit those resources and write them back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
+from typing import Any
+
+from google.protobuf.message import Message
+
+from controller.auth.caller import Caller
+from souverix.trust.secret_values import PREFIX, redact_ciphertexts
+
+_ENCODED_PREFIX = PREFIX.encode()
+
+
+async def redact_watch(
+    handler: Callable[[Any, Caller], AsyncGenerator[Message, None]], request: Any, caller: Caller
+) -> AsyncGenerator[Message, None]:
+    """Wraps a watch handler, replacing every ciphertext in its responses with a placeholder."""
+    async with aclosing(handler(request, caller)) as responses:
+        async for response in responses:
+            _redact(response)
+            yield response
+
+
+def _redact(message: Message) -> None:
+    if _ENCODED_PREFIX not in message.SerializeToString():
+        return
+    for field, value in message.ListFields():
+        if field.is_repeated:
+            _redact_items(value)
+        elif isinstance(value, Message):
+            _redact(value)
+        elif isinstance(value, str):
+            setattr(message, field.name, redact_ciphertexts(value))
+
+
+def _redact_items(items: Any) -> None:
+    keys = list(items) if isinstance(items, Mapping) else range(len(items))
+    for key in keys:
+        item = items[key]
+        if isinstance(item, Message):
+            _redact(item)
+        elif isinstance(item, str):
+            items[key] = redact_ciphertexts(item)
