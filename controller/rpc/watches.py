@@ -14,7 +14,7 @@ restore.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Container, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, Generic, Protocol, TypeVar
@@ -28,7 +28,7 @@ from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
 from controller.rpc.paging import decode_token, encode_token, query_digest
 from federation.events.aspects import RETIREMENT
-from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.identifiers import Key, StreamId
 from federation.state.applied import AppliedCommit
 from federation.state.retirement import retirement_key
 from federation.state.state import FederationState
@@ -270,20 +270,13 @@ def build_token_expired_error(cause: str) -> ServiceError:
 class ResumeTokens:
     """Encodes and decodes a watch's resume tokens: log offsets bound to the log's nonce and the query."""
 
-    def __init__(
-        self,
-        state: FederationState,
-        request: Message,
-        log_nonce: bytes,
-        lanes: Collection[Lane] = tuple(Lane),
-    ) -> None:
+    def __init__(self, state: FederationState, request: Message, log_nonce: bytes) -> None:
         self._state = state
         self._query = query_digest(request, scope=log_nonce)
-        self._lanes = lanes
 
     def safe_token(self, offset: int | None = None) -> str:
         """Returns a token for `offset` (default: the end of the log), capped at the first event not yet applied."""
-        applied_offset = fully_applied_offset(self._state, self._lanes)
+        applied_offset = fully_applied_offset(self._state)
         return self.encode(applied_offset if offset is None else min(applied_offset, offset))
 
     def encode(self, offset: int) -> str:
@@ -310,8 +303,8 @@ def resume_position(
     return position
 
 
-def fully_applied_offset(state: FederationState, lanes: Collection[Lane] = tuple(Lane)) -> int:
-    """Returns the offset before which all events in `lanes` have been applied.
+def fully_applied_offset(state: FederationState) -> int:
+    """Returns the offset before which all events have been applied.
 
     Quarantined streams and the streams of retired domains are ignored.
     """
@@ -319,11 +312,7 @@ def fully_applied_offset(state: FederationState, lanes: Collection[Lane] = tuple
     for stream in state.blocked:
         stream_state = state.streams[stream]
         has_pending_events = stream_state.waiting and not stream_state.quarantine_reason
-        if (
-            has_pending_events
-            and stream.lane in lanes
-            and stream.domain not in state.authority.retired
-        ):
+        if has_pending_events and stream.domain not in state.authority.retired:
             first_pending = stream_state.index.find_offset(stream_state.applied + 1)
             if first_pending is not None and first_pending < offset:
                 offset = first_pending
