@@ -45,11 +45,6 @@ class Subscription:
         except TimeoutError:
             return None
 
-    def drain(self) -> Iterator[AppliedCommit]:
-        """Yields the commits that are already queued. Yields none after an overflow, which `next` reports."""
-        while not (self._dropped or self._queue.empty()):
-            yield self._queue.get_nowait()
-
     def _raise_if_dropped(self) -> None:
         if self._dropped:
             raise SlowWatcher(
@@ -62,7 +57,7 @@ class Changes:
 
     def __init__(self) -> None:
         self._subscriptions: set[Subscription] = set()
-        self._computed_subscriptions: set[Subscription] = set()
+        self._computed_listeners: set[Callable[[AppliedCommit], None]] = set()
         #: Listeners run in registration order, so a listener may depend on earlier listeners.
         self._listeners: dict[Callable[[AppliedCommit], None], None] = {}
 
@@ -74,34 +69,34 @@ class Changes:
             subscription.offer(applied_commit)
 
     def publish_recomputed(self, applied_commit: AppliedCommit) -> None:
-        """Publishes keys whose computed value changed without a commit, to the subscriptions that opted in."""
-        for subscription in self._computed_subscriptions:
-            subscription.offer(applied_commit)
+        """Publishes keys whose computed value changed without a commit, to the listeners that opted in."""
+        for listener in self._computed_listeners:
+            listener(applied_commit)
 
     @contextmanager
-    def listen(self, listener: Callable[[AppliedCommit], None]) -> Iterator[None]:
+    def listen(
+        self, listener: Callable[[AppliedCommit], None], *, include_computed: bool = False
+    ) -> Iterator[None]:
         """Calls `listener` for every commit until the block exits.
 
-        The listener must be fast, must not raise, and must not add or remove listeners.
+        The listener must be fast, must not raise, and must not add or remove listeners. If `include_computed` is set,
+        it also receives changes to computed values, such as drift.
         """
         self._listeners[listener] = None
+        if include_computed:
+            self._computed_listeners.add(listener)
         try:
             yield
         finally:
             self._listeners.pop(listener, None)
+            self._computed_listeners.discard(listener)
 
     @contextmanager
-    def subscribe(self, *, include_computed: bool = False) -> Iterator[Subscription]:
-        """Subscribes to all commits until the block exits.
-
-        If `include_computed` is set, the subscription also receives changes to computed values, such as drift.
-        """
+    def subscribe(self) -> Iterator[Subscription]:
+        """Subscribes to all commits until the block exits."""
         subscription = Subscription()
         self._subscriptions.add(subscription)
-        if include_computed:
-            self._computed_subscriptions.add(subscription)
         try:
             yield subscription
         finally:
             self._subscriptions.discard(subscription)
-            self._computed_subscriptions.discard(subscription)

@@ -150,6 +150,8 @@ class LiveColumns:
         self.graph = GraphIndex(state, changes)
         #: Whether the initial load has completed.
         self.has_caught_up = False
+        #: The offset of the first commit, such as a policy change, for which rows may still have to be recomputed.
+        self.stale_offset: int | None = None
         self._state = state
         self._changes = changes
         self._summariser = Summarizer(state)
@@ -413,7 +415,7 @@ class LiveColumns:
             if (row := self.columns.ids.find_row(subject.partition("/")[2])) is not None
         }
         stale = self.columns.column("stale")
-        self._notify_watchers(self._read(subject for subject, row in rows.items() if stale[row]))
+        self._read(subject for subject, row in rows.items() if stale[row])
         return rows
 
     def refresh_slice(self, limit: int) -> bool:
@@ -437,11 +439,12 @@ class LiveColumns:
         self._read(nodes_to_read)
         stale = self._select_stale_rows(READ, max(1, limit - len(nodes_to_read)))
         if len(stale):
-            self._notify_watchers(self._read(self.columns.subjects(stale)))
+            self._read(self.columns.subjects(stale))
         is_full = len(nodes_to_read) + len(stale) >= limit
-        return (
-            self._refresh_drift(1 if is_full else limit) or is_full or bool(self._partial_updates)
-        )
+        has_compared = self._refresh_drift(1 if is_full else limit)
+        if self.stale_offset is not None and not self.has_stale_rows():
+            self.stale_offset = None
+        return has_compared or is_full or bool(self._partial_updates)
 
     def _select_stale_rows(self, staleness: int, limit: int) -> npt.NDArray[np.int64]:
         """Returns up to `limit` stale rows of one kind, in round-robin order."""
@@ -505,7 +508,7 @@ class LiveColumns:
             return StateScan(self._state)  # Skip prefetching, so that only unreadable nodes fail.
 
     def _notify_watchers(self, changed_subjects: list[str]) -> None:
-        """Notifies watchers about nodes whose computed values changed although their own records did not."""
+        """Notifies watchers about nodes whose computed values changed, which can happen without a write to the node."""
         if changed_subjects:
             drift_aspect = aspect_by_name("drift")  # A synthetic aspect that no event writes.
             keys = [Key("", subject, drift_aspect) for subject in changed_subjects]
@@ -542,6 +545,7 @@ class LiveColumns:
                 self._absent_subjects.pop(subject, None)
                 rows.append(row)
         self._notify_listeners(np.array(rows, np.int64), NodeChange.FACTS)
+        self._notify_watchers(changed_subjects)
         return changed_subjects
 
     def _subjects(self) -> Iterator[str]:
@@ -580,6 +584,8 @@ class LiveColumns:
             for subject in applied_commit.find_changed_nodes(aspect):
                 if partial_updates.setdefault(subject, change) is not change:
                     partial_updates[subject] |= change
+        if self.stale_offset is None and applied_commit.non_node_keys():
+            self.stale_offset = applied_commit.offset
         release_domains = set()
         for key in applied_commit.non_node_keys():
             subject = key.subject

@@ -7,7 +7,7 @@ for how to add a resource kind.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
 from google.protobuf.message import Message
@@ -25,11 +25,12 @@ from controller.fleet.twin.fields import check_id, check_labels, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
+from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
 from controller.rpc.rules.table import RULES
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import Handler, ServicePart
-from controller.rpc.watches import Watch, to_watch_response
+from controller.rpc.watches import SharedInputs, Watch, to_watch_response
 from controller.rpc.writes import write
 from federation.errors import AlreadyExists, InvalidField
 from federation.events.aspects import EXISTENCE
@@ -44,6 +45,8 @@ class ResourceMethods(ServicePart, Generic[M]):
     """The standard API methods for one resource kind."""
 
     kind: ClassVar[ResourceKind[Any]]
+    #: The collections whose records affect the computed fields. See `find_dependents`.
+    input_collections: ClassVar[tuple[str, ...]] = ()
 
     @property
     def needs_authority(self) -> bool:
@@ -82,13 +85,9 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Returns the sorted names of all resources that may match a list or watch request."""
         return self.kind.list_names(self._state, scope.domains())
 
-    def subject_for_key(self, key: Key) -> str:
-        """Returns the resource that watchers must be notified about when `key` changes."""
-        return key.subject
-
-    def keys(self, domain: str, subject: str) -> Sequence[Key]:
-        """Returns the keys under which a resource is stored. A resumed watch checks them for changes."""
-        return self.kind.keys(domain, subject)
+    def find_dependents(self, keys: Sequence[Key]) -> Iterable[tuple[str, str]]:
+        """Returns the domain and subject of each resource whose computed fields depend on any of `keys`."""
+        return ()
 
     # The standard methods.
 
@@ -160,7 +159,8 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Yields all resources, then every change."""
         view, replica = _ResourceView(self, self._replica, request), self._replica
         response_type = type(create_response(request))
-        watch = Watch(replica, view, request)
+        inputs = SharedInputs(self.input_collections, view.find_dependents)
+        watch = Watch(replica, view, request, shared_inputs=inputs)
         async for event in watch.events(request.resume_token):
             yield to_watch_response(event, response_type)
 
@@ -276,14 +276,20 @@ class _ResourceView(Generic[M]):
     def touched(self, applied_commit: AppliedCommit) -> Iterator[str]:
         """Yields the resources that a commit changed."""
         kind = self._methods.kind
-        for key in applied_commit.keys:
-            subject = self._methods.subject_for_key(key)
-            if subject.startswith(f"{kind.collection}/") and self._scope.covers(key.domain):
-                yield kind.name(key.domain, subject)
+        for domain, subject, _ in applied_commit.non_node_keys():
+            if subject.startswith(f"{kind.collection}/") and self._scope.covers(domain):
+                yield kind.name(domain, subject)
+        yield from self.find_dependents(applied_commit.non_node_keys())
 
-    def keys(self, item: str) -> Sequence[Key]:
-        """Returns the keys under which a resource is stored."""
-        return self._methods.keys(*_split_name(item))
+    def find_dependents(self, keys: Sequence[Key]) -> Iterator[str]:
+        """Yields the resources whose computed fields depend on any of `keys`."""
+        for domain, subject in self._methods.find_dependents(keys):
+            if self._scope.covers(domain):
+                yield self._methods.kind.name(domain, subject)
+
+    def has_changed(self, item: str, missed: MissedWrites) -> bool:
+        """Returns whether a resource's own records changed."""
+        return any(map(missed.includes, self._methods.kind.keys(*_split_name(item))))
 
     def show(self, item: str) -> M | None:
         """Returns the resource, or None if it does not exist or does not match."""

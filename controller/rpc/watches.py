@@ -8,30 +8,34 @@ For example, commit 12 changes nodes A and B, and the client disconnects after r
 
 Tokens are bound to the log and the query. A token from another log, or beyond the end of this replica's log, fails with
 OUT_OF_RANGE, and the client must restart the watch without a token. `token_anchors.py` detects tokens from before a
-restore.
+restore. Tokens also expire on the rare events that change items without writing to them (`_count_invalidations`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Container, Iterable
 from dataclasses import dataclass
-from itertools import chain, islice
-from typing import Any, Generic, Protocol, TypeVar
+from itertools import islice
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import grpc
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.errors.exceptions import ServiceError, SlowWatcher
-from controller.readmodel.changes import Subscription
+from controller.errors.exceptions import ServiceError
 from controller.replica.replica import Replica
+from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import decode_token, encode_token, query_digest
-from federation.events.aspects import RETIREMENT
-from federation.events.identifiers import Key, StreamId
+from controller.rpc.watch_backlog import Backlog, Position
+from controller.scheduling.sliced_scan import iter_in_slices
+from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from federation.state.retirement import retirement_key
 from federation.state.state import FederationState
+
+_logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -50,9 +54,6 @@ POLL_INTERVAL_S = 1.0
 
 #: Number of items to examine before yielding to the event loop. A node takes about half a millisecond.
 ITEMS_PER_SLICE = 32
-
-#: A lagging watch merges queued commits until they cover this many items, and then sends each item once.
-MAX_COALESCED_ITEMS = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,20 +89,35 @@ class WatchView(Protocol[Resource_co]):
         """Returns all items that may be visible now, in display order."""
 
     def touched(self, applied_commit: AppliedCommit) -> Iterable[str]:
-        """Returns the items that a commit may have changed."""
+        """Returns the items that a commit may have changed. Runs on the write path, so it must be fast."""
 
-    def keys(self, item: str) -> Iterable[Key]:
-        """Returns the keys that make up an item."""
+    def has_changed(self, item: str, missed: MissedWrites) -> bool:
+        """Returns whether an item's own records changed while the client was disconnected."""
 
     def show(self, item: str) -> Resource_co | None:
         """Returns the current state of the item, or None if it is not visible."""
 
 
+class SharedInputs(NamedTuple):
+    """Describes the records that items depend on, other than their own. A resumed watch checks them only once."""
+
+    #: The collections that contain the records, such as "policies".
+    collections: Collection[str]
+    #: Returns the items that depend on any of the given keys.
+    find_dependents: Callable[[list[Key]], Iterable[str]]
+
+
 class Watch(Generic[R]):
     """A watch on a replica's state.
 
-    `poll`, if given, is called every second and returns the items that may have changed without a commit.
-    `prepare`, if given, receives each batch of items before they are shown, so that the view can build them together.
+    Args:
+        replica: The replica to watch.
+        view: The contents of the watch.
+        request: The query, to which resume tokens are bound.
+        poll: Called every second, and returns the items that may have changed without a commit.
+        prepare: Receives each batch of items before they are shown, so that the view can build them together.
+        shared_inputs: The records that affect several items.
+        include_computed: Whether to follow the node values that are recomputed after a commit, such as drift.
     """
 
     def __init__(
@@ -110,16 +126,26 @@ class Watch(Generic[R]):
         view: WatchView[R],
         request: Message,
         poll: Callable[[], Awaitable[Iterable[str]]] | None = None,
+        *,
         prepare: Callable[[list[str]], None] = lambda _: None,
+        shared_inputs: SharedInputs | None = None,
+        include_computed: bool = False,
     ) -> None:
+        self._replica = replica
+        self._state = replica.state
+        self._view = view
         self._poll = poll
         self._prepare = prepare
-        self._state = replica.state
-        self._changes = replica.changes
-        self._freshness = replica.freshness
-        self._sent_offset = 0
-        self._view = view
-        self._tokens = ResumeTokens(replica.state, request, replica.log_nonce)
+        self._shared_inputs = shared_inputs or SharedInputs((), lambda _: ())
+        self._include_computed = include_computed
+        self._invalidations = _count_invalidations(replica.state)
+        self._tokens = ResumeTokens(
+            replica.state, request, b"%b/%d" % (replica.log_nonce, self._invalidations)
+        )
+        self._start_offset = replica.state.next_offset
+        self._backlog = Backlog(self._find_head())
+        self._wake_event = asyncio.Event()
+        self._failure: Exception | None = None
         self._sent_items: set[str] = set()
         self._hidden_items: set[str] = set()
         self._resumed = False
@@ -128,82 +154,99 @@ class Watch(Generic[R]):
     async def events(
         self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
     ) -> AsyncGenerator[WatchEvent[R], None]:
-        """Yields watch events for up to `max_age_s`. Raises `InvalidWrite`, `ServiceError` or `SlowWatcher`."""
-        with self._changes.subscribe(include_computed=True) as subscription:
-            resume_offset = self._tokens.decode(resume_token) if resume_token else None
-            token = self._tokens.safe_token()
-            self._sent_offset = self._state.next_offset
-            if resume_offset is None:
-                async for item in self._iter_in_slices(self._view.items()):
-                    resource = self._view.show(item)
-                    if resource is not None:
-                        self._sent_items.add(item)
-                        yield WatchEvent("", item, resource)
-            elif any(
-                self._is_newer(retirement_key(domain), resume_offset)
-                for domain in self._state.authority.retired
-            ):
-                raise _build_domain_retired_error()
-            else:
-                self._resumed = True
-                async for item in self._iter_in_slices(self._view.items(), resume_offset):
-                    event = self._build_event(item, resume_token)
-                    if event is not None:
-                        yield event
-            yield self._build_bookmark(token)
-            async for event in self._follow(subscription, token, max_age_s):
-                yield event
+        """Yields the initial state or the missed changes, and then follows the log for `max_age_s`.
 
-    async def _follow(
-        self, subscription: Subscription, token: str, max_age_s: float
-    ) -> AsyncGenerator[WatchEvent[R], None]:
+        Raises `InvalidWrite` or `ServiceError`.
+        """
+        self._resumed = bool(resume_token)
+        with self._replica.changes.listen(self._on_commit, include_computed=self._include_computed):
+            initial_events = (
+                self._build_missed_events(resume_token)
+                if resume_token
+                else self._build_events(self._view.items(), "")
+            )
+            async for event in initial_events:
+                yield event
+            yield self._build_bookmark()
+            async for event in self._follow(max_age_s):
+                yield event
+            yield self._build_bookmark()
+
+    async def _build_missed_events(self, token: str) -> AsyncGenerator[WatchEvent[R], None]:
+        missed = await MissedWrites.find(self._replica, self._tokens.decode(token))
+        collections, find_dependents = self._shared_inputs
+        dependents = set(find_dependents(await missed.find_keys(collections)))
+        batch: list[str] = []
+        async for item in iter_in_slices(list(self._view.items())):
+            if item in dependents or self._view.has_changed(item, missed):
+                batch.append(item)
+            if len(batch) == ITEMS_PER_SLICE:
+                async for event in self._build_events(batch, token):
+                    yield event
+                batch.clear()
+        async for event in self._build_events(batch, token):
+            yield event
+
+    async def _follow(self, max_age_s: float) -> AsyncGenerator[WatchEvent[R], None]:
         now = asyncio.get_running_loop().time
         deadline_s = now() + max_age_s
         next_bookmark_s = now() + BOOKMARK_INTERVAL_S
         next_poll_s = now() if self._poll is not None else deadline_s
         while now() < deadline_s:
-            try:
-                applied_commit = await subscription.next(
-                    max(0.0, min(next_bookmark_s, next_poll_s, deadline_s) - now())
-                )
-            except SlowWatcher:
-                yield self._build_bookmark(token)
-                raise
-            if applied_commit is not None:
-                touched_items, next_offset = self._coalesce(applied_commit, subscription)
-                async for item in self._iter_in_slices(touched_items):
-                    event = self._build_event(item, token)
-                    if event is not None:
-                        yield event
-                token = self._tokens.safe_token(next_offset)
-                self._sent_offset = next_offset
+            if not (self._backlog or self._failure):
+                await self._wait_for_changes(min(next_bookmark_s, next_poll_s, deadline_s))
+            self._raise_if_failed()
+            token = self._tokens.encode(self._backlog.find_position().resume_offset)
+            async for event in self._build_events(self._backlog.take(ITEMS_PER_SLICE), token):
+                yield event
             if self._poll is not None and now() >= next_poll_s:
-                async for item in self._iter_in_slices(await self._poll()):
-                    event = self._build_event(item, token)
-                    if event is not None:
-                        yield event
-                        next_bookmark_s = now()  # A bookmark marks the end of the polled changes.
+                async for event in self._build_events(await self._poll(), token):
+                    yield event
+                    next_bookmark_s = now()  # A bookmark marks the end of the polled changes.
                 next_poll_s = now() + POLL_INTERVAL_S
             if now() >= next_bookmark_s:
                 next_bookmark_s = now() + BOOKMARK_INTERVAL_S
-                yield self._build_bookmark(token)
-        yield self._build_bookmark(token)
+                yield self._build_bookmark()
 
-    def _coalesce(
-        self, first_commit: AppliedCommit, subscription: Subscription
-    ) -> tuple[Iterable[str], int]:
-        """Returns the distinct items that a commit and its queued successors changed, and the next offset."""
-        items: dict[str, None] = {}
-        for commit in chain([first_commit], subscription.drain()):
-            if commit.select_keys(RETIREMENT):
-                raise _build_domain_retired_error()
-            items.update(dict.fromkeys(self._view.touched(commit)))
-            if len(items) >= MAX_COALESCED_ITEMS:
-                break
-        return items, commit.offset + 1
+    async def _wait_for_changes(self, deadline_s: float) -> None:
+        self._wake_event.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline_s):
+                await self._wake_event.wait()
 
-    def _build_bookmark(self, token: str) -> WatchEvent[R]:
-        return WatchEvent(token, as_of_time=self._freshness.find_as_of_time(self._sent_offset))
+    def _on_commit(self, applied_commit: AppliedCommit) -> None:
+        try:
+            self._backlog.add(self._view.touched(applied_commit))
+        except Exception as error:  # Only this watch may fail, not the commit.
+            _logger.exception("failed to find the watched items that a commit changed")
+            self._failure = error
+        if _count_invalidations(self._state) != self._invalidations:
+            self._failure = build_token_expired_error(
+                "a domain was retired, or the validity of past events changed"
+            )
+        self._backlog.head = self._find_head()
+        if self._failure or self._backlog:
+            self._wake_event.set()
+
+    def _find_head(self) -> Position:
+        """Returns the position of a watch that has nothing left to send."""
+        resume_offset = fully_applied_offset(self._state)
+        if (
+            self._include_computed
+            and (stale_offset := self._replica.nodes.stale_offset) is not None
+        ):
+            # The first messages of this watch covered the effects of all commits before its start.
+            resume_offset = min(resume_offset, max(stale_offset, self._start_offset))
+        return Position(self._state.next_offset, resume_offset)
+
+    def _build_bookmark(self) -> WatchEvent[R]:
+        self._raise_if_failed()
+        self._backlog.head = self._find_head()
+        position = self._backlog.find_position()
+        return WatchEvent(
+            self._tokens.encode(position.resume_offset),
+            as_of_time=self._replica.freshness.find_as_of_time(position.next_offset),
+        )
 
     def _build_event(self, item: str, token: str) -> WatchEvent[R] | None:
         resource = self._view.show(item)
@@ -214,51 +257,46 @@ class Watch(Generic[R]):
         # A resumed watch does not know which items the client has, so it reports each invisible item as removed once.
         was_sent = item in self._sent_items or (self._resumed and item not in self._hidden_items)
         self._sent_items.discard(item)
-        self._hidden_items.add(item)
+        if self._resumed:
+            self._hidden_items.add(item)
         return WatchEvent(token, item) if was_sent else None
 
-    async def _iter_in_slices(
-        self, items: Iterable[str], since_offset: int | None = None
-    ) -> AsyncGenerator[str, None]:
-        """Prepares and yields items, or only those that may have changed at or after `since_offset`.
-
-        Pauses regularly, because a watch whose filter matches nothing would otherwise never suspend.
-        """
+    async def _build_events(
+        self, items: Iterable[str], token: str
+    ) -> AsyncGenerator[WatchEvent[R], None]:
+        """Yields the items' events, pausing regularly. A watch that matches nothing would otherwise never suspend."""
         remaining = iter(list(items))
         while batch := list(islice(remaining, ITEMS_PER_SLICE)):
             self._examined_count += len(batch)
             if self._examined_count > ITEMS_PER_SLICE:
                 self._examined_count = len(batch)
                 await asyncio.sleep(0)
-            if since_offset is not None:
-                batch = [item for item in batch if self._has_changed(item, since_offset)]
+            self._raise_if_failed()
             self._prepare(batch)
+            # This must happen before the next suspension, because the prepared items do not reflect later commits.
+            self._backlog.discard(batch)
             for item in batch:
-                yield item
+                if event := self._build_event(item, token):
+                    yield event
 
-    def _has_changed(self, item: str, offset: int) -> bool:
-        return any(self._is_newer(key, offset) for key in self._view.keys(item))
-
-    def _is_newer(self, key: Key, offset: int) -> bool:
-        """Returns whether a key may have changed at or after `offset`.
-
-        Always True for a key with concurrent values, because a clock skew correction can change which value wins.
-        """
-        siblings = self._state.siblings(key)
-        if len(siblings) > 1:
-            return True
-        lane = key.aspect.lane
-        for write in siblings:
-            stream = self._state.streams.get(StreamId(key.domain, write.origin, lane))
-            write_offset = stream.index.find_offset(write.sequence) if stream is not None else None
-            if write_offset is None or write_offset >= offset:
-                return True
-        return False
+    def _raise_if_failed(self) -> None:
+        if self._failure:
+            raise self._failure
 
 
-def _build_domain_retired_error() -> ServiceError:
-    """Returns the error that forces a relist. Retiring a domain removes its items without individual writes."""
-    return build_token_expired_error("a domain was retired and its resources were removed")
+def _count_invalidations(state: FederationState) -> int:
+    """Counts the events that can remove or reveal items without writing to them. All replicas get the same result.
+
+    These are domain retirements, stream revocations, signing key rotations, quarantine decisions and fork repairs.
+    """
+    found = state.validity.discovered
+    groups: tuple[Collection[object], ...] = (
+        state.authority.retirements,
+        found.contradicted,
+        found.truncations,
+        *found.records.values(),
+    )
+    return sum(map(len, groups))
 
 
 def build_token_expired_error(cause: str) -> ServiceError:
@@ -273,11 +311,6 @@ class ResumeTokens:
     def __init__(self, state: FederationState, request: Message, log_nonce: bytes) -> None:
         self._state = state
         self._query = query_digest(request, scope=log_nonce)
-
-    def safe_token(self, offset: int | None = None) -> str:
-        """Returns a token for `offset` (default: the end of the log), capped at the first event not yet applied."""
-        applied_offset = fully_applied_offset(self._state)
-        return self.encode(applied_offset if offset is None else min(applied_offset, offset))
 
     def encode(self, offset: int) -> str:
         """Returns a token for exactly `offset`. All earlier changes must already have been sent."""

@@ -22,7 +22,6 @@ from controller.fleet.commands.messages import (
     get_command_subject,
     get_delivery,
     get_delivery_key,
-    get_delivery_record,
     get_delivery_state,
     iter_command_facts,
     list_command_ids,
@@ -36,6 +35,7 @@ from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, require_same_request
 from controller.rpc.audited_calls import ReadAudit
+from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.scopes import DomainScope, domain_filter
@@ -45,7 +45,6 @@ from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.events.aspects import COMMAND, COMMAND_CANCEL
-from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -381,8 +380,6 @@ class _DeliveryView:
         self._command_id = command_id
         self._subject = get_command_subject(command_id)
         self._targets: dict[str, DeliveryTarget] = {}
-        #: The last delivery write that was reported as a change, by node ID.
-        self._last_writes: dict[str, Write | None] = {}
         #: The nodes whose deliveries are in a terminal state.
         self.finished: set[str] = set()
         #: The finished nodes whose outcome is unknown, but which can still report a late result.
@@ -404,16 +401,13 @@ class _DeliveryView:
                 previous_nodes = set(self._targets)
                 yield from (node for node in self.items() if node not in previous_nodes)
             elif key.subject.startswith(f"{self._subject}/"):
-                # A lagging watch may already have sent this write while processing an earlier commit.
-                node, write = key.subject.rpartition("/")[2], get_delivery_record(self._state, key)
-                if node not in self._last_writes or self._last_writes[node] != write:
-                    self._last_writes[node] = write
-                    yield node
+                yield key.subject.rpartition("/")[2]
 
-    def keys(self, item: str) -> Iterable[Key]:
-        """Returns the keys that a delivery is composed of."""
+    def has_changed(self, item: str, missed: MissedWrites) -> bool:
+        """Returns whether the command or a node's delivery record changed."""
         target = self._targets[item]
-        return Key(target.domain, self._subject, COMMAND), get_delivery_key(target)
+        command_key = Key(target.domain, self._subject, COMMAND)
+        return missed.includes(command_key) or missed.includes(get_delivery_key(target))
 
     def show(self, item: str) -> command_pb2.Delivery:
         """Returns a node's delivery, and updates `finished` and `indeterminate`."""

@@ -26,6 +26,7 @@ from controller.replica.node_rules import (
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.history import parse_as_of_time_ms, read_past_conflicts
+from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
 from controller.rpc.rules.table import RULES, aspects_to_check
 from controller.rpc.scopes import domain_filter, retired_since
@@ -259,7 +260,7 @@ def _build_conflict_domain_filter(replica: Replica, request: Any) -> Callable[[s
 
 
 class _ConflictView:
-    """The watch view of open, new and resolved conflicts. Items are identified by conflict ID."""
+    """The watch view of open, new and resolved conflicts. Items are identified by resource name."""
 
     def __init__(
         self,
@@ -271,50 +272,46 @@ class _ConflictView:
         self._state = state
         self._covers = covers_domain
         self._include_resolved = include_resolved
-        self._sent_open_conflicts: dict[Key, str] = {}
+        #: The ID of each key's open conflict, as of the previous commit.
+        self._open_ids = dict(state.conflicts.open_keys)
 
     def items(self) -> Iterable[str]:
-        """Returns the IDs of the conflicts in the initial state."""
+        """Returns the names of the conflicts in the initial state."""
         ledger = self._state.conflicts
-        if self._include_resolved:
-            return [
-                conflict_id
-                for conflict_id, (key, _) in ledger.recorded.items()
-                if self._covers(key.domain)
-            ]
         return [
-            conflict_id
-            for key, conflict_id in ledger.open_keys.items()
-            if conflict_id in ledger.recorded
+            f"conflicts/{conflict_id}"
+            for conflict_id, (key, _) in ledger.recorded.items()
+            if self._covers(key.domain)
+            and (self._include_resolved or ledger.open_keys.get(key) == conflict_id)
         ]
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
-        """Yields the conflicts that a commit recorded, and previously sent conflicts that it resolved."""
+        """Yields the conflicts that a commit recorded, opened or resolved, or whose winner it may have changed."""
+        ledger = self._state.conflicts
+        conflict_ids = [key.subject.partition("/")[2] for key in applied.select_keys(CONFLICT)]
         for key in applied.keys:
-            if not self._covers(key.domain):
-                continue
-            if key.aspect == CONFLICT:
-                yield key.subject.partition("/")[2]
-            elif (
-                key in self._sent_open_conflicts
-                and self._state.conflicts.open_keys.get(key) != self._sent_open_conflicts[key]
+            if key in self._open_ids:
+                conflict_ids.append(self._open_ids.pop(key))
+            if key in ledger.open_keys:
+                self._open_ids[key] = ledger.open_keys[key]
+                conflict_ids.append(ledger.open_keys[key])
+        for conflict_id in conflict_ids:
+            if conflict_id in ledger.recorded and self._covers(
+                ledger.recorded[conflict_id][0].domain
             ):
-                yield self._sent_open_conflicts.pop(key)
+                yield f"conflicts/{conflict_id}"
 
-    def keys(self, item: str) -> Iterable[Key]:
-        """Returns the key with the concurrent values."""
-        recorded_conflict = self._state.conflicts.recorded.get(item)
-        return (recorded_conflict[0],) if recorded_conflict is not None else ()
+    def has_changed(self, item: str, missed: MissedWrites) -> bool:
+        """Returns whether a conflict was recorded, or its values changed."""
+        key, _ = self._state.conflicts.recorded[item.partition("/")[2]]
+        domains = self._state.domains_of_subject.get(item, ())
+        return missed.includes(key) or any(
+            missed.find_subject_keys(domain, item) for domain in domains
+        )
 
-    def show(self, item: str) -> conflict_pb2.Conflict | None:
-        """Returns the current state of a conflict, or None if it is unknown or out of scope."""
-        recorded_conflict = self._state.conflicts.recorded.get(item)
-        if recorded_conflict is None or not self._covers(recorded_conflict[0].domain):
-            return None
-        conflict = build_conflict_message(self._state, item)
-        if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
-            self._sent_open_conflicts[recorded_conflict[0]] = item
-        return conflict
+    def show(self, item: str) -> conflict_pb2.Conflict:
+        """Returns the current state of a conflict."""
+        return build_conflict_message(self._state, item.partition("/")[2])
 
 
 def _get_conflict_state(state_view: StateView, conflict_id: str) -> conflict_pb2.ConflictState:

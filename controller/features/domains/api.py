@@ -11,7 +11,6 @@ from collections.abc import (
     Awaitable,
     Callable,
     Container,
-    Iterator,
     Mapping,
     Sequence,
 )
@@ -58,6 +57,7 @@ from controller.replica.node_rules import (
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_domains
+from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate_in_slices
 from controller.rpc.scopes import is_historical_request, retired_since
 from controller.rpc.services import ServicePart
@@ -66,7 +66,6 @@ from controller.scheduling.sliced_scan import iter_in_slices
 from controller.sync.peer_view import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
-from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import find_domains_with_collision
 from federation.state.state import FederationState
@@ -175,9 +174,12 @@ class DomainView:
             if self._reader.derived_status(domain) != self._last_sent[domain]
         ]
 
-    def keys(self, item: str) -> Iterator[Key]:
-        """Yields the keys that make up a domain."""
-        return (Key(item, f"domains/{item}", aspect) for aspect in DOMAIN_ASPECTS)
+    def has_changed(self, item: str, missed: MissedWrites) -> bool:
+        """Returns whether a domain's records changed."""
+        return any(
+            key.aspect in DOMAIN_ASPECTS
+            for key in missed.find_subject_keys(item, f"domains/{item}")
+        )
 
     def show(self, item: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted."""

@@ -23,6 +23,7 @@ from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.desired.change_rules import check_change_allowed
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
+from controller.fleet.enrollment.hardware import ENTRIES, MANUFACTURERS
 from controller.fleet.enrollment.trust_chain import fill_trust_chain
 from controller.fleet.lifecycle.stages import (
     LifecycleStage,
@@ -30,11 +31,13 @@ from controller.fleet.lifecycle.stages import (
     allowed_transitions,
     get_lifecycle_stage,
 )
-from controller.fleet.revisions.history import get_history_keys as policy_keys
+from controller.fleet.revisions.history import (
+    HISTORY_COLLECTIONS,
+    affects_approvals,
+)
 from controller.fleet.state_view import (
     StateView,
     find_node_placement,
-    get_subject_domains,
     set_duration,
     set_time,
 )
@@ -58,7 +61,6 @@ from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import (
     HISTORY_ASPECTS,
-    NODE_ASPECTS,
     LocatedNode,
     NodeCache,
     compose_node,
@@ -83,18 +85,37 @@ from controller.rpc.history import (
     read_past_columns,
     read_past_nodes,
 )
+from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
-from controller.rpc.watches import Watch, to_watch_response
-from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT
+from controller.rpc.watches import SharedInputs, Watch, to_watch_response
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    AUTHORITY,
+    DOMAIN_SPEC,
+    LIFECYCLE,
+    LOCAL_EVENT,
+    SUPPLY_POLICY,
+)
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
+from federation.state.name_collisions import collision_key
 from federation.state.scan import StateScan
 from souverix.v1 import drift_pb2, node_pb2, reads_pb2
 
 #: A function that fills an empty Node message from the node's records, like `fill_node`.
 NodeFiller = Callable[[node_pb2.Node, Any, LocatedNode, Freshness], None]
+
+#: The collections from which a node's drift, target versions, authority and key storage are computed.
+_INPUT_COLLECTIONS = (
+    *HISTORY_COLLECTIONS,
+    "artifacts",
+    "releases",
+    "revocations",
+    ENTRIES,
+    MANUFACTURERS,
+)
 
 
 class NodeReads(ServicePart):
@@ -206,7 +227,15 @@ class NodeReads(ServicePart):
         replica, query = self._replica, NodeQuery(self._replica, request)
         await replica.nodes.catch_up()
         view = _NodeView(replica, query, resumes=bool(request.resume_token))
-        watch = Watch(replica, view, request, prepare=view.prepare)
+        inputs = SharedInputs(_INPUT_COLLECTIONS, view.find_dependents)
+        watch = Watch(
+            replica,
+            view,
+            request,
+            prepare=view.prepare,
+            shared_inputs=inputs,
+            include_computed=True,
+        )
         sent_digests: dict[str, int] = {}
         async for watch_event in watch.events(request.resume_token):
             reply = to_watch_response(watch_event, node_pb2.WatchNodesResponse)
@@ -476,27 +505,44 @@ class _NodeView:
         return sorted({*matching_nodes, *pending_nodes})
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
-        """Yields the nodes that a commit changed, including those whose computed values changed.
-
-        This covers nodes that move out of scope, because a move writes to both the old and the new domain.
-        """
-        return (
-            key.subject
-            for key in applied.keys
-            if key.subject.startswith("nodes/")
-            and key.aspect not in HISTORY_ASPECTS
-            and self._query.covers_domain(key.domain)
+        """Yields the current and former nodes of the watched domains whose records or computed values changed."""
+        for subject in applied.nodes(without=HISTORY_ASPECTS):
+            if any(map(self._query.covers_domain, self._state.domains_of_subject.get(subject, ()))):
+                yield subject
+        # A node also shows its domain's authority, and the data that a downstream domain withholds.
+        own_domain, is_within = (
+            self._replica.config.controller.domain,
+            self._state.authority.is_within,
+        )
+        yield from self._iter_nodes_in_subtrees(
+            key.domain
+            for key in applied.select_keys(AUTHORITY, DOMAIN_SPEC)
+            if key.aspect == AUTHORITY or not is_within(own_domain, key.domain)
         )
 
-    def keys(self, item: str) -> Iterator[Key]:
-        """Yields the node's keys in its current and former domains, and the keys of the policies that may
-        apply to it.
-        """
-        for domain in get_subject_domains(self._state, item):
-            for aspect in NODE_ASPECTS:
-                yield Key(domain, item, aspect)
-            for ancestor in self._state.authority.get_path(domain) or (domain,):
-                yield from policy_keys(self._state, ancestor)
+    def find_dependents(self, keys: list[Key]) -> Iterator[str]:
+        """Yields the nodes whose computed values may depend on any of `keys`, which are in `_INPUT_COLLECTIONS`."""
+        return self._iter_nodes_in_subtrees(
+            key.domain
+            for key in keys
+            if not key.subject.startswith("domains/")
+            or key.aspect in (AUTHORITY, SUPPLY_POLICY)
+            or affects_approvals(key)
+        )
+
+    def _iter_nodes_in_subtrees(self, roots: Iterable[str]) -> Iterator[str]:
+        domains = {
+            domain for root in set(roots) for domain in self._state.authority.list_subtree(root)
+        }
+        for domain in filter(self._query.covers_domain, sorted(domains)):
+            yield from self._state.iter_subjects(domain, "nodes")
+
+    def has_changed(self, item: str, missed: MissedWrites) -> bool:
+        """Returns whether a node's records changed in any domain, or its ID now refers to another node."""
+        return any(
+            missed.find_subject_keys(domain, item) or missed.includes(collision_key(domain, item))
+            for domain in self._state.domains_of_subject.get(item, ())
+        )
 
     def prepare(self, items: Sequence[str]) -> None:
         """Builds the nodes that are about to be shown. The read model is much faster for a batch than node by node."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -36,7 +36,12 @@ from controller.fleet.desired.effective import (
     select_node_policies,
 )
 from controller.fleet.resource import POLICY
-from controller.fleet.revisions.history import get_policy_for_key, read_policy_history
+from controller.fleet.revisions.history import (
+    HISTORY_COLLECTIONS,
+    find_approval_dependents,
+    get_policy_for_key,
+    read_policy_history,
+)
 from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
@@ -49,7 +54,6 @@ from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
-from federation.events.aspects import POLICY_HISTORY, ROLLOUT_MARKS
 from federation.events.identifiers import Key
 from souverix.v1 import advice_pb2, policy_pb2
 
@@ -61,6 +65,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     """Implements PolicyService on one replica."""
 
     kind = POLICY
+    input_collections = HISTORY_COLLECTIONS
 
     def __init__(self, replica: Replica, find_payload: FindPayload) -> None:
         super().__init__(replica)
@@ -79,28 +84,18 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             resource, state_view, read_policy_history(state_view, resource.domain, resource.id)
         )
 
-    def subject_for_key(self, key: Key) -> str:
-        """Returns the resource that a key affects. Rollout control records, such as approvals and pauses, map to their
-        policy.
-        """
-        owner, policy = get_policy_for_key(key) or ("", "")
-        subject = self.kind.subject(policy)
-        is_control_record = key.aspect == ROLLOUT_MARKS and owner == key.domain
-        return (
-            subject
-            if is_control_record and self.kind.exists(self._state, owner, subject)
-            else key.subject
-        )
-
-    def keys(self, domain: str, subject: str) -> Sequence[Key]:
-        """Returns the policy's keys, including the keys that determine its revision status."""
-        revisions = read_policy_history(self._state, domain, subject.partition("/")[2]).revisions
-        control_record_keys = (revision.rollout.key_in(domain) for revision in revisions)
-        return [
-            *super().keys(domain, subject),
-            Key(domain, subject, POLICY_HISTORY),
-            *control_record_keys,
+    def find_dependents(self, keys: Sequence[Key]) -> Iterator[tuple[str, str]]:
+        """Yields the policies whose revision status depends on any of `keys`, such as an approval or a pause."""
+        policies = [
+            (owner, self.kind.subject(policy))
+            for owner, policy in filter(None, map(get_policy_for_key, keys))
         ]
+        policies += (
+            (owner, subject)
+            for owner in find_approval_dependents(self._state, keys)
+            for subject in self._state.iter_subjects(owner, self.kind.collection)
+        )
+        return (policy for policy in policies if self.kind.exists(self._state, *policy))
 
     async def list_policy_revisions(
         self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Final
 
 import numpy as np
@@ -13,9 +13,12 @@ from controller.features.rollouts.counts import UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import owner_run_for_key, read_rollout
 from controller.features.rollouts.status import (
-    build_rollout_message,
     build_rollout_status,
     parse_run_name,
+)
+from controller.fleet.revisions.history import (
+    HISTORY_COLLECTIONS,
+    find_approval_dependents,
 )
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import exists
@@ -23,13 +26,13 @@ from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
+from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
-from controller.rpc.watches import Watch, to_watch_response
+from controller.rpc.watches import SharedInputs, Watch, to_watch_response
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite, NotFound
-from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -61,15 +64,13 @@ class RolloutMethods(ServicePart):
     ) -> rollout_pb2.ListRolloutsResponse:
         """Returns a page of rollouts. Raises `InvalidWrite` or `NotFound`."""
         state, freshness = self._state, get_current_freshness(self._replica)
-        runs = _owned_runs(state, DomainScope(self._replica, request))
+        runs = _owned_runs(state, DomainScope(self._replica, request).domains())
         if request.include_shares:
             runs += (run for run in runs_in(state, request.domain) if not run.is_owner)
         statuses_by_sort_key = {}
         for run in runs:
-            if (status := _get_status_with_freshness(state, run, freshness)) is not None and (
-                not status.complete
-                or (status.HasField("strategy") and exists(state, run.owner, run.subject))
-            ):
+            status = _get_status_with_freshness(state, run, freshness)
+            if status is not None and _is_listed(state, run, status):
                 statuses_by_sort_key[
                     _get_active_first_key(status) if request.active_first else status.name
                 ] = status
@@ -88,7 +89,9 @@ class RolloutMethods(ServicePart):
         """Yields all rollouts, and then every change."""
         replica = self._replica
         view = _RolloutWatchView(self._state, DomainScope(replica, request))
-        async for watch_event in Watch(replica, view, request).events(request.resume_token):
+        inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs"), view.find_dependents)
+        watch = Watch(replica, view, request, shared_inputs=inputs)
+        async for watch_event in watch.events(request.resume_token):
             yield to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
 
 
@@ -139,11 +142,18 @@ def _get_status_with_freshness(
     return status
 
 
-def _owned_runs(state: FederationState, scope: DomainScope) -> list[DomainRun]:
-    """Returns the top-level rollout run of every policy and job declared in the domains of `scope`."""
+def _is_listed(state: FederationState, run: DomainRun, status: rollout_pb2.Rollout) -> bool:
+    """Returns False for a completed rollout whose policy was deleted or has no rollout strategy."""
+    return not status.complete or (
+        status.HasField("strategy") and exists(state, run.owner, run.subject)
+    )
+
+
+def _owned_runs(state: FederationState, domains: Iterable[str]) -> list[DomainRun]:
+    """Returns the top-level rollout run of every policy and job declared in `domains`."""
     return [
         DomainRun(domain, domain, subject)
-        for domain in scope.domains()
+        for domain in domains
         for collection in RUN_COLLECTIONS
         for subject in state.iter_subjects(domain, collection)
     ]
@@ -156,28 +166,38 @@ def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
 
 
 class _RolloutWatchView:
-    """The rollouts that a watch observes, by name. See `controller.rpc.watches.View`."""
+    """The rollouts that a watch observes, by name. See `controller.rpc.watches.WatchView`."""
 
     def __init__(self, state: FederationState, scope: DomainScope) -> None:
         self._state, self._scope = state, scope
 
     def items(self) -> list[str]:
-        return sorted(run.name for run in _owned_runs(self._state, self._scope))
+        return sorted(run.name for run in _owned_runs(self._state, self._scope.domains()))
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         for key in applied.non_node_keys():
-            run = parse_run_subject(key.domain, key.subject) or owner_run_for_key(key)
-            if run is not None and key.domain == run.owner and self._scope.covers(run.owner):
+            run = parse_run_subject(key.domain, key.subject)
+            if run is not None and run.is_owner and self._scope.covers(run.owner):
                 yield run.name
+        yield from self.find_dependents(applied.non_node_keys())
 
-    def keys(self, item: str) -> Iterator[Key]:
+    def find_dependents(self, keys: list[Key]) -> Iterator[str]:
+        """Yields the rollouts whose policy, job, approvals or pauses are affected by any of `keys`."""
+        state = self._state
+        runs = _owned_runs(state, filter(self._scope.covers, find_approval_dependents(state, keys)))
+        for run in filter(None, map(owner_run_for_key, keys)):
+            # A record from another domain can refer to any name.
+            if self._scope.covers(run.owner) and run.owner in state.domains_of_subject.get(
+                run.subject, ()
+            ):
+                runs.append(run)
+        return (run.name for run in runs)
+
+    def has_changed(self, item: str, missed: MissedWrites) -> bool:
         run = parse_run_name(item)
-        yield run.key_in(run.owner)
-        yield from (
-            Key(run.owner, run.subject, aspect) for aspect in (EXISTENCE, POLICY, POLICY_HISTORY)
-        )
-        if (rollout := read_rollout(self._state, run)) and rollout.id:
-            yield rollout.id.key_in(run.owner)
+        return missed.includes(run.key_in(run.owner))
 
     def show(self, item: str) -> rollout_pb2.Rollout | None:
-        return build_rollout_message(self._state, item)
+        run = parse_run_name(item)
+        status = build_rollout_status(self._state, run)
+        return status if status is not None and _is_listed(self._state, run, status) else None

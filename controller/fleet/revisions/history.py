@@ -58,6 +58,10 @@ REVISION_ASPECTS: Final[frozenset[Aspect]] = frozenset(
     {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, APPROVAL_REQUIREMENT}
 )
 
+#: The collections and the domain aspects that policy histories are read from.
+HISTORY_COLLECTIONS: Final = ("domains", "policies", "revisions", "stops")
+_DOMAIN_INPUTS: Final = (DOMAIN_SPEC, EXISTENCE, APPROVAL_REQUIREMENT)
+
 #: The fields of a policy that are rolled out. All others apply immediately.
 SNAPSHOT_FIELDS: Final = (
     "components",
@@ -373,12 +377,22 @@ def get_policy_for_key(key: Key) -> tuple[str, str] | None:
     return None
 
 
+def affects_approvals(key: Key) -> bool:
+    """Returns whether a key can change its domain's approval requirement."""
+    return key.aspect in _DOMAIN_INPUTS and key.subject.startswith("domains/")
+
+
+def find_approval_dependents(state: FederationState, keys: Iterable[Key]) -> list[str]:
+    """Returns the domains whose policies and jobs may start or stop awaiting approval when `keys` change."""
+    changed_domains = {key.domain for key in keys if affects_approvals(key)}
+    return sorted(
+        {owner for domain in changed_domains for owner in state.authority.get_branch(domain)}
+    )
+
+
 def get_history_keys(state: FederationState, domain: str) -> list[Key]:
     """Returns the state keys that are needed to read a domain's policy histories."""
-    keys: list[Key] = [
-        Key(domain, f"domains/{domain}", aspect)
-        for aspect in (DOMAIN_SPEC, EXISTENCE, APPROVAL_REQUIREMENT)
-    ]
+    keys: list[Key] = [Key(domain, f"domains/{domain}", aspect) for aspect in _DOMAIN_INPUTS]
     for kind, aspects in (
         ("policies", (EXISTENCE, POLICY, POLICY_HISTORY)),
         ("revisions", (POLICY_REVISION, ROLLOUT_MARKS)),

@@ -101,8 +101,7 @@ def test_policy_change_rereads_its_subtree_and_reports_changed_nodes() -> None:
         followed.step()
     followed.settle()
     told: list[AppliedCommit] = []
-    with followed.changes.subscribe(include_computed=True) as subscription:
-        subscription.offer = told.append  # type: ignore[method-assign,assignment]
+    with followed.changes.listen(told.append, include_computed=True):
         before = contents(followed.live.columns)
         followed.fleet.change_policy()
         applied = followed.fleet.controller.last_applied

@@ -2,18 +2,28 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import grpc
 import pytest
+from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.errors.exceptions import ServiceError, SlowWatcher
+from controller.errors.exceptions import ServiceError
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
-from controller.rpc.watches import ITEMS_PER_SLICE, Watch, WatchEvent, fully_applied_offset
-from federation.events.aspects import NODE_SPEC
+from controller.rpc import missed_writes, watches
+from controller.rpc.missed_writes import MissedWrites
+from controller.rpc.watches import (
+    BOOKMARK_INTERVAL_S,
+    ITEMS_PER_SLICE,
+    Watch,
+    WatchEvent,
+    fully_applied_offset,
+)
+from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.v1 import node_pb2
+from tests.clock import Clock
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
 REQUEST = node_pb2.WatchNodesRequest()
@@ -32,8 +42,8 @@ class Specs:
     def touched(self, applied: AppliedCommit) -> Iterable[str]:
         return [key.subject for key in applied.keys if key.aspect == "node_spec"]
 
-    def keys(self, item: str) -> Iterable[Key]:
-        return [Key("global", item, NODE_SPEC)]
+    def has_changed(self, item: str, missed: MissedWrites) -> bool:
+        return missed.includes(Key("global", item, NODE_SPEC))
 
     def show(self, item: str) -> str | None:
         winner = self._state.winner(Key("global", item, NODE_SPEC))
@@ -50,10 +60,16 @@ def put(controller: MemoryController, changes: Changes, node: str, region: str) 
     changes.publish(controller.last_applied)
 
 
+def mock_replica(controller: MemoryController, changes: Changes, log: bytes = LOG) -> Mock:
+    """Returns a replica whose as-of times are log offsets."""
+    replica = Mock(state=controller.state, changes=changes, log_nonce=log)
+    replica.read_commits = AsyncMock(side_effect=lambda offset, _: controller.commits[offset:])
+    replica.freshness.find_as_of_time = lambda offset: Timestamp(seconds=offset)
+    return replica
+
+
 def watch(controller: MemoryController, changes: Changes, log: bytes = LOG) -> Watch[str]:
-    return Watch(
-        Mock(state=controller.state, changes=changes, log_nonce=log), Specs(controller), REQUEST
-    )
+    return Watch(mock_replica(controller, changes, log), Specs(controller), REQUEST)
 
 
 async def collect(
@@ -144,19 +160,80 @@ async def test_token_of_another_log_is_out_of_range() -> None:
     assert caught.value.code is grpc.StatusCode.OUT_OF_RANGE
 
 
-async def test_slow_watcher_gets_a_token_before_it_is_dropped() -> None:
+async def test_slow_watcher_gets_only_the_latest_state() -> None:
     root, changes = root_controller(), Changes()
     steps = watch(root, changes).events("", 60.0)
     await anext(steps)
-    for number in range(MAX_LAG_COMMITS + 1):
-        changes.publish(AppliedCommit(number))
+    put(root, changes, "a", "north")
+    assert root.last_applied is not None
+    for _ in range(MAX_LAG_COMMITS):
+        changes.publish(root.last_applied)
+    put(root, changes, "a", "south")
 
-    bookmark = await anext(steps)
+    assert [step.resource async for step in steps if step.item] == ["south"]
 
-    assert not bookmark.item
-    assert bookmark.token
-    with pytest.raises(SlowWatcher):
-        await anext(steps)
+
+async def test_bookmarks_of_a_watch_that_stays_behind_follow_its_oldest_unsent_change(
+    clock: Clock,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watches, "ITEMS_PER_SLICE", 1)
+    root, changes = root_controller(), Changes()
+    steps = watch(root, changes).events("")
+    await anext(steps)
+    for node in "abc":
+        put(root, changes, node, "north")
+
+    for round_number, node in enumerate("abcabc"):
+        assert (await anext(steps)).item == f"nodes/{node}"
+        put(root, changes, node, f"region-{round_number}")
+        await clock.advance(seconds=BOOKMARK_INTERVAL_S + 1)
+        bookmark = await anext(steps)
+        assert bookmark.as_of_time == Timestamp(seconds=root.state.next_offset - 3)
+    await steps.aclose()
+
+    assert sum(bool(step.item) for step in await collect(watch(root, changes), bookmark.token)) == 3
+
+
+async def test_token_does_not_pass_a_commit_until_its_effects_are_computed() -> None:
+    root, changes = root_controller(), Changes()
+    replica = mock_replica(root, changes)
+    replica.nodes.stale_offset = root.state.next_offset
+    steps = Watch(replica, Specs(root), REQUEST, include_computed=True).events("")
+    token = (await anext(steps)).token
+    put(root, changes, "a", "hidden")
+
+    assert (await anext(steps)).token == token
+    replica.nodes.stale_offset = None
+    assert (await anext(steps)).token != token
+    await steps.aclose()
+
+
+@pytest.mark.parametrize(("max_log_pages", "read_count"), [(2, 1), (0, 3)])
+async def test_resume_reads_unchanged_items_only_after_a_long_gap(
+    monkeypatch: pytest.MonkeyPatch, max_log_pages: int, read_count: int
+) -> None:
+    monkeypatch.setattr(missed_writes, "MAX_LOG_PAGES", max_log_pages)
+    root, changes = root_controller(), Changes()
+    for node in "abc":
+        put(root, changes, node, "north")
+    token = (await collect(watch(root, changes)))[-1].token
+    put(root, changes, "b", "south")
+
+    with patch.object(root.state.table, "peek", wraps=root.state.table.peek) as peek:
+        steps = await collect(watch(root, changes), token)
+
+    assert [step.item for step in steps if step.item] == ["nodes/b"]
+    assert peek.call_count == read_count
+
+
+async def test_token_expires_when_past_events_are_invalidated() -> None:
+    root, changes = root_controller(), Changes()
+    token = (await collect(watch(root, changes)))[-1].token
+    root.state.validity.add_invalidation(STREAM_SEALED, STREAM_SEALED.message(controller="zone"))
+
+    with pytest.raises(ServiceError, match="without a resume_token"):
+        await collect(watch(root, changes), token)
 
 
 def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
@@ -180,11 +257,7 @@ def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
 async def test_watch_that_matches_nothing_yields_to_the_event_loop(phase: str) -> None:
     root, changes = root_controller(), Changes()
     view = Mock(wraps=Specs(root))
-    task = asyncio.create_task(
-        collect(
-            Watch(Mock(state=root.state, changes=changes, log_nonce=LOG), view, REQUEST), age_s=1
-        )
-    )
+    task = asyncio.create_task(collect(Watch(mock_replica(root, changes), view, REQUEST), age_s=1))
     if phase == "following":
         await asyncio.sleep(0)
     for number in range(3 * ITEMS_PER_SLICE):

@@ -1,11 +1,19 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import grpc
+import pytest
 
-from souverix.v1 import domain_pb2, node_pb2, reads_pb2
+from controller.app import FEATURES
+from controller.eventlog.errors import LogUnavailable
+from controller.scheduling.steady_clock import wall_clock_ms
+from souverix.v1 import audit_pb2, domain_pb2, node_pb2, reads_pb2
+from tests.unit.controller import agent_controllers
+from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
@@ -136,3 +144,28 @@ async def test_changes_outside_the_read_mask_are_omitted(root: Controller) -> No
     stream.cancel()
 
     assert list(step.changed.spec.tags) == ["x"]
+
+
+async def test_bookmarks_of_a_standby_stop_advancing_without_its_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agent_controllers, "FEATURES", FEATURES)
+    directory = Directory(tmp_path)
+    async with directory.served("r1") as leader, directory.served("r2", standby=True) as standby:
+        streams = [
+            standby.stub.WatchNodes(node_pb2.WatchNodesRequest()),
+            standby.stub.WatchAuditEntries(audit_pb2.WatchAuditEntriesRequest()),
+        ]
+        for stream in streams:
+            await until_bookmark(stream)
+        await create(leader, "a")
+        await leader.clock.advance(seconds=4)
+        outage_ms = wall_clock_ms()
+
+        with patch.object(standby.replica.log, "head", side_effect=LogUnavailable("no quorum")):
+            for stream in streams:
+                assert (await next_of(stream)).HasField("changed")
+                while not (reply := await next_of(stream)).bookmark:
+                    pass
+                assert outage_ms - 2000 < reply.as_of_time.ToMilliseconds() <= outage_ms
+                stream.cancel()

@@ -135,7 +135,7 @@ async def test_deletion_can_be_watched_to_completion_and_then_leaves_the_list(
     assert (listed.summary, listed.state, listed.complete) == ("deletion", 0, False)
     watch = controller.stub.WatchRollouts(rollout_pb2.WatchRolloutsRequest())
     async with asyncio.timeout(30):
-        while (await watch.read()).changed.state != COMPLETED:
+        while (await watch.read()).deleted != NAME:
             pass
     watch.cancel()
     assert not (await controller.stub.ListRollouts(rollout_pb2.ListRolloutsRequest())).rollouts
