@@ -194,13 +194,14 @@ def size_of(state: FederationState) -> int:
     """Returns how many elements all collections of a state have.
 
     Arrays do not count: the index of a stream has an entry for each run, and shrinks only when the log is replayed.
+    Neither do ring buffers, which are bounded but can take more than a simulated year to fill.
     """
     # The simulation notes more in the same object.
     names = vars(FederationState(state.controller, VERIFIER, ROOT.public_key))
     size, seen, left = 0, set[int](), [getattr(state, name) for name in names]
     while left:
         each = left.pop()
-        if id(each) in seen:
+        if id(each) in seen or (isinstance(each, deque) and each.maxlen):
             continue
         seen.add(id(each))
         if isinstance(each, Mapping):
