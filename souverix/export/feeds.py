@@ -25,7 +25,7 @@ from souverix.v1 import audit_pb2, conflict_pb2, export_pb2, node_pb2, policy_pb
 #: Delay before a failed operation is retried. It is longer than a new instance needs for its first heartbeat.
 RETRY_DELAY_S = 5.0
 
-#: A replica whose bookmarks do not advance for this long has lost its event log.
+#: A replica that sends no changes and whose bookmarks do not advance for this long has lost its event log.
 STALLED_AFTER_S = 30.0
 
 #: Interval between progress messages during a snapshot.
@@ -116,8 +116,9 @@ class Feed(ABC):
                 if not reply.bookmark:
                     request.resume_token = reply.resume_token
                     await self._export(reply)
-                    if is_snapshot and time.monotonic() - logged_s >= PROGRESS_INTERVAL_S:
-                        logged_s = time.monotonic()
+                    advanced_s = time.monotonic()
+                    if is_snapshot and advanced_s - logged_s >= PROGRESS_INTERVAL_S:
+                        logged_s = advanced_s
                         progress = f"{self._exported_count}" + (f" of {total}" if total else "")
                         _log.info("%s: snapshot in progress: %s records", self._topic, progress)
                     continue

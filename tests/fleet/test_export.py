@@ -1,0 +1,394 @@
+"""The Kafka exporter mirrors what the API lists, and publishes each audit entry once, whatever fails."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from souverix.export.events import EventEncoder
+from souverix.export.exporter import CHECK_INTERVAL_S, TAKEOVER_AFTER_S, Exporter
+from souverix.export.main import serve
+from souverix.export.port import Topic
+from souverix.export.settings import load_settings
+from souverix.trust.ca import LEAF_LIFETIMES
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
+from souverix.v1 import audit_pb2, conflict_pb2, export_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.fleet.fleet import RECONNECT_TIME_S, TRUST_DOMAIN, Controller, Fleet
+from tests.fleet.runtime import Host
+from tests.memory_kafka import MemoryKafka, Outcome
+from tests.unit.controller.telemetry.recorded import RecordingTelemetry
+
+#: Time for an exporter to notice a failure, retry, and complete a snapshot.
+RECOVERY_TIME_S = 20
+
+
+class ExporterHost(Host):
+    """A running exporter, whose user is enrolled at the exported controller and has a role only there."""
+
+    def __init__(
+        self,
+        fleet: Fleet,
+        kafka: MemoryKafka,
+        controller: Controller,
+        *,
+        role: str = "auditor",
+        include_subtree: bool = True,
+    ) -> None:
+        name = f"export-{len(fleet.hosts)}"
+        super().__init__(name, fleet.directory, self._serve, controller)
+        self._kafka, self._controller = kafka, controller
+        self._include_subtree = include_subtree
+        self.prefix = f"{TRUST_DOMAIN}/{controller.name}/"
+        self.telemetry = RecordingTelemetry()
+        fleet.ctl("--context", name, "auth", "join", controller.create_token("--user", name))
+        controller.ctl(f"create role-binding {controller.name} --role {role} --member user:{name}")
+        self.settings_file.touch()
+        settings = {
+            "domain": controller.name,
+            "include_subtree": include_subtree,
+            "controller.addresses": [controller.address],
+            "controller.server_name": controller.server_name,
+            "controller.tls": str(fleet.credentials_of(name)),
+            "kafka.brokers": ["kafka.example:9093"],
+        }
+        fleet.launch(self, settings)
+
+    async def _serve(self, settings_file: Path) -> None:
+        await serve(Exporter(load_settings(settings_file), self._kafka.connect), self.telemetry)
+
+    @property
+    def is_active(self) -> bool:
+        return list(self.telemetry.gauges["souverix.export.active"]()) == [(1,)]
+
+    @property
+    def lag_s(self) -> dict[str, float]:
+        return {topic: lag_s for lag_s, topic in self.telemetry.gauges["souverix.export.lag"]()}
+
+    def read_counter(self, name: str) -> float:
+        return sum(reading[0] for reading in self.telemetry.values[f"souverix.export.{name}"])
+
+    def read_state(self, topic: Topic) -> dict[str, bytes]:
+        """Returns the current value of each of this exporter's keys, by resource name."""
+        return {
+            key.removeprefix(self.prefix): record.value or b""
+            for key, record in self._kafka.compact(topic).items()
+            if key.startswith(self.prefix)
+        }
+
+    def read_audit(self, message: str = "AuditEntry") -> list[bytes]:
+        return [
+            record.value or b""
+            for record in self._kafka.list_records(Topic.AUDIT)
+            if record.key.startswith(self.prefix)
+            and ("ce_type", f"souverix.v1.{message}") in record.headers
+        ]
+
+    def assert_mirrors_api(self, lost_entries: Sequence[bytes] = ()) -> None:
+        """Compares the topics with the API. `lost_entries` were exported before a restore."""
+        api = self._controller.api
+        query: dict[str, Any] = {
+            "domain": self._controller.name,
+            "include_subtree": self._include_subtree,
+            "page_size": 1000,
+        }
+        nodes = api.ListNodes(node_pb2.ListNodesRequest(view="NODE_VIEW_FULL", **query)).nodes
+        policies = api.ListPolicies(policy_pb2.ListPoliciesRequest(**query)).policies
+        rollouts = api.ListRollouts(rollout_pb2.ListRolloutsRequest(**query)).rollouts
+        conflicts = api.ListConflicts(conflict_pb2.ListConflictsRequest(**query)).conflicts
+        for topic, resources, field in (
+            (Topic.NODES, nodes, "spec"),
+            (Topic.POLICIES, policies, "spec"),
+            (Topic.ROLLOUTS, rollouts, "name"),
+            (Topic.CONFLICTS, conflicts, "state"),
+        ):
+            exported = self.read_state(topic)
+            assert set(exported) == {resource.name for resource in resources}
+            for resource in resources:
+                copy = resource.FromString(exported[resource.name])
+                assert getattr(copy, field) == getattr(resource, field)
+
+        def canonical(value: bytes) -> bytes:
+            return audit_pb2.AuditEntry.FromString(value).SerializeToString(deterministic=True)
+
+        entries = api.ListAuditEntries(audit_pb2.ListAuditEntriesRequest(**query)).entries
+        expected = [*lost_entries, *(entry.SerializeToString() for entry in entries)]
+        assert sorted(map(canonical, self.read_audit())) == sorted(set(map(canonical, expected)))
+
+
+@pytest.fixture
+def kafka() -> MemoryKafka:
+    return MemoryKafka()
+
+
+@pytest.fixture
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Limits each transaction to two or three records."""
+    monkeypatch.setattr("souverix.export.outbox.MAX_BATCH_BYTES", 1000)
+
+
+def create_nodes(controller: Controller, prefix: str, count: int = 1) -> None:
+    for number in range(count):
+        controller.api.CreateNode(node_pb2.CreateNodeRequest(node_id=f"{prefix}-{number}"))
+
+
+def test_exporters_share_topics_and_a_moved_node_changes_its_key(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    root, north, south = fleet.root, fleet.add_controller("n"), fleet.add_controller("n-2")
+    create_nodes(root, "root")
+    create_nodes(north, "edge", 3)
+    north.ctl("create policy n/sip --config app:port=5060 --wave 10% --yes")
+    exporters = [
+        ExporterHost(fleet, kafka, root, include_subtree=False),
+        ExporterHost(fleet, kafka, north),
+        ExporterHost(fleet, kafka, south),
+    ]
+
+    root.api.MoveNode(node_pb2.MoveNodeRequest(name="nodes/edge-0", domain="n-2"))
+    north.ctl("delete node edge-1")
+    fleet.advance(seconds=2)
+    fleet.partition(north)
+    fleet.advance(seconds=1)
+    root.ctl("label node edge-2 site=a")
+    north.ctl("label node edge-2 site=b")
+    fleet.heal(north)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert sorted(kafka.compact(Topic.NODES)) == [
+        f"{TRUST_DOMAIN}/global/nodes/root-0",
+        f"{TRUST_DOMAIN}/n-2/nodes/edge-0",
+        f"{TRUST_DOMAIN}/n/nodes/edge-2",
+    ]
+    assert all(kafka.compact(topic) for topic in Topic)
+    for exporter in exporters:
+        exporter.assert_mirrors_api()
+        assert not exporter.read_audit("AuditStreamGap")
+        assert len(exporter.lag_s) == 5
+        assert max(exporter.lag_s.values()) < 13
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("seed", range(2))
+def test_random_failures_lose_and_duplicate_nothing(
+    fleet: Fleet, kafka: MemoryKafka, seed: int
+) -> None:
+    root, rng = fleet.root, random.Random(seed)
+    outcomes: list[Outcome] = ["committed", "aborted", "unacknowledged"]
+    kafka.decide_outcome = lambda _: rng.choices(outcomes, (10, 1, 1))[0]
+    create_nodes(root, "old", 10)
+    exporter = ExporterHost(fleet, kafka, root)
+
+    for step in range(10):
+        create_nodes(root, f"step-{step}", 2)
+        root.ctl("label node", rng.choice(root.node_ids()), f"step-{step}=yes")
+        root.ctl("delete node", rng.choice(root.node_ids()))
+        fleet.advance(seconds=rng.uniform(0, 6))
+        if rng.random() < 0.4:
+            rng.choice([exporter, root]).restart()
+    kafka.decide_outcome = lambda _: "committed"
+    fleet.advance(seconds=TAKEOVER_AFTER_S + RECOVERY_TIME_S)
+
+    exporter.assert_mirrors_api()
+    assert not exporter.read_audit("AuditStreamGap")
+
+
+def test_restart_exports_only_what_changed(fleet: Fleet, kafka: MemoryKafka) -> None:
+    create_nodes(fleet.root, "old", 5)
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    fleet.advance(seconds=RECOVERY_TIME_S)
+    exporter.stop()
+    exported_count = len(kafka.list_records(Topic.NODES))
+    create_nodes(fleet.root, "new")
+
+    exporter.start()
+    fleet.advance(seconds=3)
+
+    new_keys = {record.key for record in kafka.list_records(Topic.NODES)[exported_count:]}
+    assert new_keys == {f"{exporter.prefix}nodes/new-0"}
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_interrupted_snapshot_restarts_and_deletes_its_stale_keys(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    create_nodes(fleet.root, "edge", 10)
+    kafka.decide_outcome = lambda _: "aborted" if kafka.compact(Topic.NODES) else "committed"
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    assert {"nodes/edge-0", "nodes/edge-9"} & set(exporter.read_state(Topic.NODES)) == {
+        "nodes/edge-0"
+    }
+    assert "nodes" not in exporter.lag_s
+
+    fleet.root.ctl("delete node edge-0")
+    kafka.decide_outcome = lambda _: "committed"
+    fleet.advance(seconds=RECOVERY_TIME_S)
+
+    exporter.assert_mirrors_api()
+
+
+def test_restores_delete_lost_resources_and_report_audit_gaps(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    root = fleet.root
+    exporter = ExporterHost(fleet, kafka, root)
+    create_nodes(root, "kept")
+    backup = root.back_up()
+
+    # The second restore of a backup reuses the incarnation and sequence numbers of the first.
+    for restore_count in (1, 2):
+        create_nodes(root, "lost", 3)
+        fleet.advance(seconds=3)
+        exported_entries = exporter.read_audit()
+        root.restore(backup)
+        create_nodes(root, "new")
+        fleet.advance(seconds=RECOVERY_TIME_S)
+
+        assert set(exporter.read_state(Topic.NODES)) == {"nodes/kept-0", "nodes/new-0"}
+        exporter.assert_mirrors_api(exported_entries)
+        gaps = exporter.read_audit("AuditStreamGap")
+        assert len(gaps) == exporter.read_counter("audit_gaps") == restore_count
+        last = audit_pb2.AuditEntry.FromString(exported_entries[-1])
+        assert export_pb2.AuditStreamGap.FromString(gaps[-1]) == export_pb2.AuditStreamGap(
+            stream=f"global/{root.id}/{last.incarnation}", first_sequence=last.sequence + 1
+        )
+
+
+def test_replaced_instance_stands_by_until_the_other_stops(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    first, second = (ExporterHost(fleet, kafka, fleet.root) for _ in range(2))
+    (writers,) = kafka.writers.values()
+    fleet.advance(seconds=3 * TAKEOVER_AFTER_S)
+    assert (first.is_active, second.is_active, len(writers)) == (False, True, 2)
+    assert not first.lag_s
+
+    second.stop()
+    create_nodes(fleet.root, "edge")
+    fleet.advance(seconds=2 * TAKEOVER_AFTER_S + 5)
+
+    assert first.is_active
+    first.assert_mirrors_api()
+
+
+def test_instance_without_the_role_does_not_fence_a_working_one(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    working = ExporterHost(fleet, kafka, fleet.root)
+    denied = ExporterHost(fleet, kafka, fleet.root, role="viewer")
+    fleet.advance(seconds=RECOVERY_TIME_S)
+
+    assert (working.is_active, denied.is_active) == (True, False)
+    assert "auditor" in denied.log
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_kafka_outage_stops_reading_and_shows_as_lag(fleet: Fleet, kafka: MemoryKafka) -> None:
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    fleet.advance(seconds=RECOVERY_TIME_S)
+    kafka.available.clear()
+
+    with mock.patch.object(
+        EventEncoder, "encode", autospec=True, side_effect=EventEncoder.encode
+    ) as encode:
+        create_nodes(fleet.root, "edge", 30)
+        fleet.advance(seconds=45)
+
+    assert 0 < encode.call_count < 10
+    assert min(exporter.lag_s.values()) >= 45
+    assert not exporter.is_active
+    kafka.available.set()
+    fleet.advance(seconds=RECOVERY_TIME_S)
+    exporter.assert_mirrors_api()
+    assert max(exporter.lag_s.values()) < 13
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_slow_snapshot_logs_its_progress(fleet: Fleet, kafka: MemoryKafka) -> None:
+    create_nodes(fleet.root, "edge", 20)
+    kafka.available.clear()
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    fleet.advance(seconds=5)
+    kafka.available.set()
+    fleet.advance(seconds=RECOVERY_TIME_S)
+
+    assert " of 20 records" in exporter.log
+    assert "nodes: snapshot complete: 20 records" in exporter.log
+
+
+def test_oversized_record_is_reported_and_exported_once_the_limit_is_raised(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    kafka.recreate_topic(Topic.POLICIES)
+    default_topic = kafka.topics[Topic.POLICIES]
+    kafka.topics[Topic.POLICIES] = default_topic._replace(max_record_bytes=1000)
+    fleet.root.ctl(f"create policy global/big --config app:banner={'x' * 1000} --yes")
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+
+    (value,) = exporter.read_state(Topic.POLICIES).values()
+    assert "max.message.bytes" in export_pb2.OmittedRecord.FromString(value).reason
+    assert "omitted domains/global/policies/big" in exporter.log
+    assert exporter.read_counter("omitted_records") >= 1
+
+    kafka.topics[Topic.POLICIES] = default_topic
+    fleet.advance(seconds=CHECK_INTERVAL_S + RECOVERY_TIME_S)
+    exporter.assert_mirrors_api()
+
+
+def test_repartitioned_topic_is_rejected_and_recreated_topics_are_filled_again(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    create_nodes(fleet.root, "edge")
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+
+    kafka.topics[Topic.NODES] = kafka.topics[Topic.NODES]._replace(partitions=24)
+    fleet.advance(seconds=CHECK_INTERVAL_S + RECOVERY_TIME_S)
+    assert "grew from 12 to 24 partitions" in exporter.log
+    assert not exporter.is_active
+
+    kafka.recreate_topic(Topic.NODES)
+    kafka.recreate_topic(Topic.AUDIT)
+    fleet.advance(seconds=RECOVERY_TIME_S)
+    exporter.assert_mirrors_api()
+
+
+def test_changed_settings_apply_to_existing_keys(fleet: Fleet, kafka: MemoryKafka) -> None:
+    create_nodes(fleet.root, "root")
+    create_nodes(fleet.add_controller("zone"), "edge")
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    fleet.advance(seconds=3)
+    entries = exporter.read_audit()
+
+    for settings, expected_ids in (
+        ({"format": "json"}, ["edge-0", "root-0"]),
+        ({"include_subtree": False}, ["root-0"]),
+    ):
+        exporter.configure(settings)
+        exporter.restart()
+        fleet.advance(seconds=5)
+        values = exporter.read_state(Topic.NODES).values()
+        assert sorted(json.loads(value)["id"] for value in values) == expected_ids
+    assert exporter.read_audit() == entries
+
+
+def test_exporter_outlives_its_first_certificate(
+    fleet: Fleet, kafka: MemoryKafka, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(LEAF_LIFETIMES, Kind.USER, timedelta(minutes=3))
+    zone = fleet.add_controller("zone")
+    exporter = ExporterHost(fleet, kafka, zone)
+    first_certificate = TrustFiles.in_directory(fleet.credentials_of(exporter.name)).read().leaf
+
+    fleet.advance(seconds=240)
+    create_nodes(zone, "edge")
+    fleet.advance(seconds=10)
+
+    assert first_certificate.not_valid_after_utc < datetime.now(UTC)
+    assert set(exporter.read_state(Topic.NODES)) == {"nodes/edge-0"}
