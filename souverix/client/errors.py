@@ -23,7 +23,10 @@ _DETAILS_KEY = "grpc-status-details-bin"
 _RETRY_LATER = "retry later"
 # Default hints by status code and error reason, used if the controller sends none. An empty string means no hint.
 _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
-    "SEVERITY_LIMIT_EXCEEDED": "use another release, or accept a vulnerability with `souverixctl create exemption`",
+    "SEVERITY_LIMIT_EXCEEDED": (
+        "use another release, provide any missing SBOM or advisory feed, "
+        "or accept a listed vulnerability with `souverixctl create exemption`"
+    ),
     grpc.StatusCode.INVALID_ARGUMENT: "",
     grpc.StatusCode.NOT_FOUND: (
         "check the name with `souverixctl get …`; a resource that was just created at another controller "

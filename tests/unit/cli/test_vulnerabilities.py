@@ -100,3 +100,37 @@ async def test_information_repeated_on_each_page_is_printed_once(
 )
 async def test_no_query_argument_is_ignored(line: str, error: str) -> None:
     assert error in (await ctl(*line.split())).err
+
+
+async def test_search_explains_unknown_nodes_although_no_feed_is_missing(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = api.FindVulnerableNodesResponse(counts={"nodes": 1, "unknown_not_covered": 1})
+    reply.vulnerabilities.add(id=CVE)
+    reply.coverage.gaps.add(reason="the SBOM does not list all packages", nodes=1)
+    controller.on(api.FindVulnerableNodesRequest, reply)
+    ran = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
+    assert "unknown: the SBOM does not list all packages" in ran.out
+
+
+@pytest.mark.parametrize("exposure", ["EXPOSURE_AFFECTED", "EXPOSURE_SUPPRESSED"])
+async def test_partial_suppression_does_not_look_complete(
+    serve: Serve, controller: ScriptedController, exposure: str
+) -> None:
+    reply = api.ListVulnerabilitiesResponse()
+    reply.vulnerabilities.add(id=CVE, exposure=exposure).findings.add(
+        exposure="EXPOSURE_SUPPRESSED",
+        suppression={"source": "domains/d/exemptions/e", "reason": "not affected"},
+    )
+    controller.on(api.ListVulnerabilitiesRequest, reply)
+    ran = await ctl(
+        "get",
+        "vulnerabilities",
+        "--domain",
+        "d",
+        "--suppressed",
+        "--server",
+        await serve(controller),
+    )
+    assert "not affected" in ran.out
+    assert ("some findings only: not affected" in ran.out) == (exposure == "EXPOSURE_AFFECTED")

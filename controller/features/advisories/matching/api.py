@@ -197,7 +197,8 @@ def find_exposure(
 ) -> ExposureResult:
     """Computes every scanned node's exposure to the requested vulnerability or advisory. Blocks."""
     lookup = scan.look_up(request.vulnerability)
-    reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_message(scan))
+    gaps = scan.find_gaps(lookup)
+    reply = vulnerability_pb2.FindVulnerableNodesResponse(coverage=coverage_message(scan, gaps))
     findings, messages = [], reply.vulnerabilities
     for vulnerability in lookup.matched:
         findings += (new_findings := scan.findings(vulnerability))
@@ -211,7 +212,7 @@ def find_exposure(
         : MAX_VULNERABILITIES_PER_ID - len(messages)
     ]
     messages.extend(message_without_findings(lookup, name) for name in absent_ids)
-    rank_by_sbom_use = scan.ranks(lookup, findings)
+    rank_by_sbom_use = scan.ranks(gaps, findings)
     rank_by_node_row = np.full(scan.uses.rows.max(initial=-1) + 1, UNSELECTED)
     np.maximum.at(rank_by_node_row, scan.uses.rows, rank_by_sbom_use)
     reply.counts.CopyFrom(count_nodes_by_exposure(rank_by_node_row))

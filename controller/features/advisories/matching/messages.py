@@ -8,7 +8,11 @@ from typing import Final
 
 from controller.features.advisories.matching.lookup import AdvisoryLookup
 from controller.features.advisories.matching.matches import MatchedVulnerability, rate_vulnerability
-from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
+from controller.features.advisories.matching.scan import (
+    GapMasks,
+    VulnerabilityFinding,
+    VulnerabilityScan,
+)
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.exposure import RANK
@@ -43,13 +47,15 @@ def count_vulnerabilities(
     return vulnerability_pb2.VulnerabilityCounts(**counts)
 
 
-def coverage_message(scan: VulnerabilityScan) -> vulnerability_pb2.AdvisoryCoverage:
-    """Describes the feeds that a scan used, and its coverage gaps."""
+def coverage_message(
+    scan: VulnerabilityScan, gaps: GapMasks | None = None
+) -> vulnerability_pb2.AdvisoryCoverage:
+    """Describes the feeds that a scan used, and `gaps`, which defaults to all of its coverage gaps."""
     return vulnerability_pb2.AdvisoryCoverage(
         feeds=scan.feeds,
-        gaps=scan.gaps()[:MAX_GAPS],
+        gaps=scan.gaps(gaps)[:MAX_GAPS],
         nodes=scan.uses.nodes,
-        unknown_nodes=scan.count_unknown_nodes(),
+        unknown_nodes=scan.count_unknown_nodes(gaps),
         matching=not scan.is_current,
         oldest_sbom_time=optional_timestamp(scan.uses.oldest_sbom_ms),
     )

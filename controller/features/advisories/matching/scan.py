@@ -62,6 +62,16 @@ _WITHOUT_DOCUMENT: Final = {
 _NOT_MATCHED: Final = Gap(
     artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, "the SBOM has not been matched against advisories yet"
 )
+_UNKNOWN_ID: Final = Gap(
+    artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED, "the ID is not in any feed on this controller"
+)
+_SAME_NAME: Final = Gap(
+    artifact_pb2.EXPOSURE_UNKNOWN_VERSION,
+    "an unidentified component has the same name as the vulnerable package",
+)
+
+#: Maps each coverage gap to a mask of the (node, SBOM) pairs that it affects.
+GapMasks = dict[Gap, BoolMask]
 
 
 class MatchStores(NamedTuple):
@@ -227,11 +237,11 @@ class VulnerabilityScan:
             counts[self.uses.locations[code].domain] += location_counts.item(code)
         return dict(counts)
 
-    def gaps(self) -> list[vulnerability_pb2.CoverageGap]:
-        """Returns the coverage gaps that may hide vulnerabilities, sorted by descending node count."""
+    def gaps(self, masks: GapMasks | None = None) -> list[vulnerability_pb2.CoverageGap]:
+        """Returns the coverage gaps in `masks`, or by default all gaps, sorted by descending node count."""
         gaps = [
             vulnerability_pb2.CoverageGap(**gap._asdict(), nodes=self._count_nodes([uses]))
-            for gap, uses in self._gaps.items()
+            for gap, uses in (self._gaps if masks is None else masks).items()
         ]
         return sorted(gaps, key=lambda gap: (-gap.nodes, gap.reason))
 
@@ -240,9 +250,9 @@ class VulnerabilityScan:
         names = {id_: name for name, ids in self.matches.unidentified.items() for id_ in ids}
         return sorted({names[id_] for id_ in self._present_components(set(names))})
 
-    def count_unknown_nodes(self) -> int:
-        """Returns the number of nodes with at least one coverage gap."""
-        return self._count_nodes(self._gaps.values())
+    def count_unknown_nodes(self, masks: GapMasks | None = None) -> int:
+        """Returns the number of nodes with a coverage gap in `masks`, or by default with any gap."""
+        return self._count_nodes((self._gaps if masks is None else masks).values())
 
     def locations_with_pending_sbom(self) -> set[tuple[str, str]]:
         """Returns the (domain, component) pairs whose SBOM has not been indexed or matched yet."""
@@ -270,8 +280,7 @@ class VulnerabilityScan:
 
     def uncovered_uses(self, packages: Iterable[PackageKey]) -> IntArray:
         """Returns the (node, SBOM) pairs with a build of any of `packages` that no feed covers, as indices."""
-        names = {package.name for package in packages}
-        ids = [id_ for id_, build in self.matches.uncovered.items() if build.key.name in names]
+        ids = self._list_uncovered_ids(packages)
         return self._uses_with(ids) if ids else np.empty(0, np.int64)
 
     def look_up(self, id_: str) -> AdvisoryLookup:
@@ -284,34 +293,36 @@ class VulnerabilityScan:
         findings = (
             finding for vulnerability in lookup.matched for finding in self.findings(vulnerability)
         )
-        return EXPOSURES_BY_RANK[self.ranks(lookup, findings).max(initial=0)]
+        return EXPOSURES_BY_RANK[self.ranks(self.find_gaps(lookup), findings).max(initial=0)]
 
-    def ranks(self, lookup: AdvisoryLookup, findings: Iterable[VulnerabilityFinding]) -> Ranks:
-        """Returns the exposure rank of each (node, SBOM) pair, given the findings for the vulnerabilities in
-        `lookup`.
-        """
-        ranks = np.zeros(len(self.uses.rows), np.int8)
+    def find_gaps(self, lookup: AdvisoryLookup) -> GapMasks:
+        """Returns the coverage gaps that may hide the vulnerabilities in `lookup`."""
+        all_uses = np.ones(len(self.uses.rows), np.bool_)
         if not lookup.names:
-            return ranks + RANK[artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED]
+            return {NO_FEEDS if self.stores is None else _UNKNOWN_ID: all_uses}
+        gaps = self._collect_gaps(
+            iter_vulnerability_gaps(self.matches, self.feeds, lookup.packages, lookup.advisories),
+            self._list_uncovered_ids(lookup.packages),
+        )
         if not lookup.is_matched:
-            ranks += RANK[_NOT_MATCHED.exposure]
+            gaps[_NOT_MATCHED] = all_uses
+        names = {
+            variant for _, name in lookup.packages for variant in (name, re.split("[/:]", name)[-1])
+        }
+        same_name_ids = [id_ for name in names for id_ in self.matches.unidentified.get(name, ())]
+        if same_name_ids and (uses := self._mask_uses_with(same_name_ids)).any():
+            gaps[_SAME_NAME] = uses
+        return gaps
+
+    def ranks(self, gaps: GapMasks, findings: Iterable[VulnerabilityFinding]) -> Ranks:
+        """Returns the exposure rank of each (node, SBOM) pair, given a vulnerability's gaps and findings."""
+        ranks = np.zeros(len(self.uses.rows), np.int8)
 
         def raise_to(exposure: artifact_pb2.Exposure, uses: IntArray | BoolMask) -> None:
             ranks[uses] = np.maximum(ranks[uses], RANK[exposure])
 
-        for gap, uses in self._map_gaps_to_uses(
-            iter_vulnerability_gaps(self.matches, self.feeds, lookup.packages, lookup.advisories)
-        ):
+        for gap, uses in gaps.items():
             raise_to(gap.exposure, uses)
-        raise_to(artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED, self.uncovered_uses(lookup.packages))
-        # An unidentified component with the same name may be the vulnerable package.
-        names = {
-            variant for _, name in lookup.packages for variant in (name, re.split("[/:]", name)[-1])
-        }
-        if same_name_ids := [
-            id_ for name in names for id_ in self.matches.unidentified.get(name, ())
-        ]:
-            raise_to(artifact_pb2.EXPOSURE_UNKNOWN_VERSION, self._uses_with(same_name_ids))
         for finding in findings:
             raise_to(finding.exposure, finding.uses)
         return ranks
@@ -341,19 +352,32 @@ class VulnerabilityScan:
         return self._matched_uses[documents.argsort()], np.append(0, counts.cumsum())
 
     @cached_property
-    def _gaps(self) -> dict[Gap, BoolMask]:
-        """Maps each coverage gap to a mask of the (node, SBOM) pairs that it affects."""
+    def _gaps(self) -> GapMasks:
+        """The coverage gaps that may hide any vulnerability."""
         if self.stores is None:
             return {NO_FEEDS: np.ones(len(self.uses.rows), np.bool_)}
-        gaps: dict[Gap, BoolMask] = {}
-        for gap, uses in self._map_gaps_to_uses(general_gaps(self.matches, self.feeds)):
+        return self._collect_gaps(general_gaps(self.matches, self.feeds), self.matches.uncovered)
+
+    def _collect_gaps(
+        self, sbom_gaps: Iterable[tuple[Gap, BoolMask]], uncovered_ids: Iterable[int]
+    ) -> GapMasks:
+        """Combines the gaps of whole SBOMs and of uncovered builds, omitting those that are outside this scan."""
+        gaps: GapMasks = {}
+        for gap, uses in self._map_gaps_to_uses(sbom_gaps):
             if uses.any():
                 gaps[gap] = gaps.get(gap, uses) | uses
-        uncovered_ids = self._present_components(set(self.matches.uncovered))
-        for gap, ids in iter_build_gaps(self.matches, uncovered_ids):
-            gaps[gap] = np.zeros(len(self.uses.rows), np.bool_)
-            gaps[gap][self._uses_with(ids)] = True
+        for gap, ids in iter_build_gaps(self.matches, self._present_components(set(uncovered_ids))):
+            gaps[gap] = self._mask_uses_with(ids)
         return gaps
+
+    def _list_uncovered_ids(self, packages: Iterable[PackageKey]) -> list[int]:
+        names = {package.name for package in packages}
+        return [id_ for id_, build in self.matches.uncovered.items() if build.key.name in names]
+
+    def _mask_uses_with(self, components: Sequence[int]) -> BoolMask:
+        mask = np.zeros(len(self.uses.rows), np.bool_)
+        mask[self._uses_with(components)] = True
+        return mask
 
     def _map_gaps_to_uses(
         self, gaps: Iterable[tuple[Gap, BoolMask]]

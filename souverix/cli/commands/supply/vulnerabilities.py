@@ -19,6 +19,7 @@ from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.client.vulnerabilities import (
     COUNTS,
+    count_unknown_nodes,
     explain_finding,
     format_affected_components,
     format_affected_packages,
@@ -52,15 +53,23 @@ def _format_reason(finding: vulnerability_pb2.VulnerabilityFinding) -> str:
     return explain_finding(finding) + (expiry and f", expires {expiry}")
 
 
+def _format_reasons(vulnerability: vulnerability_pb2.Vulnerability) -> str:
+    """Joins the findings' reasons, and marks those that do not explain the vulnerability's overall exposure."""
+    reasons = (
+        reason if finding.exposure == vulnerability.exposure else f"some findings only: {reason}"
+        for finding in vulnerability.findings
+        if (reason := _format_reason(finding))
+    )
+    return "; ".join(dict.fromkeys(reasons))
+
+
 VULNERABILITY_COLUMNS: Columns = {
     **build_field_columns("id", "severity", "exposure"),
     "NODES": _format_node_counts,
     "FOUND IN": format_affected_components,
     "PACKAGES": format_affected_packages,
     "FIXED IN": format_fixed_versions,
-    "REASON": lambda vulnerability: "; ".join(
-        dict.fromkeys(filter(None, map(_format_reason, vulnerability.findings)))
-    ),
+    "REASON": _format_reasons,
     Wide("SCORE"): "score",
     Minor("SUMMARY"): "summary",
 }
@@ -151,10 +160,9 @@ def print_findings(session: Session, reply: vulnerability_pb2.FindVulnerableNode
         session.output.line(
             "this vulnerability ID is not in any feed on this controller, so exposure is unknown"
         )
-    elif reply.counts.unknown_no_feed:
+    elif count_unknown_nodes(reply.counts):
         for gap in reply.coverage.gaps:
-            if gap.ecosystem:
-                session.output.line(f"unknown: {gap.reason}")
+            session.output.line(f"unknown: {gap.reason}")
     _print_feeds(session, reply.coverage)
 
 

@@ -15,6 +15,7 @@ import pytest
 from souverix.client.vulnerabilities import format_fixed_version
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.sbom import build_sbom_blob
+from souverix.v1.vulnerability_pb2 import FindVulnerableNodesRequest
 from tests.advisories import affected, record
 from tests.feeds import import_at, tar_xz_of
 from tests.unit.controller.features.advisories.queries import (
@@ -366,3 +367,22 @@ async def test_record_without_a_feed_rules_out_only_the_releases_that_it_names(
     await import_at(root.stub, DEBIAN_RECORDS[1])
     await report(root, "edge", host("", package("libc6", version, "glibc"), system=system))
     assert await get_exposure(root, GLIBC_CVE) == expected
+
+
+async def test_search_reports_only_the_gaps_that_may_hide_the_vulnerability(
+    root: Controller,
+) -> None:
+    await learn(root, *DEBIAN_RECORDS)
+    nodejs = package("nodejs", "20.20.2-1nodesource1", "nodejs")
+    await report(
+        root,
+        "edge",
+        host("", nodejs, package("libc6", "2.41-12+rpt1", "glibc"), system="debian 13"),
+    )
+    reason = "the Debian feed does not cover third-party builds: glibc"
+    assert gaps_in(await listing(root)) == {f"{reason}, nodejs": 1}
+
+    for id_, gaps in {GLIBC_CVE: {reason: 1}, KERNEL_CVE: {}}.items():
+        reply = await root.stub.FindVulnerableNodes(FindVulnerableNodesRequest(vulnerability=id_))
+        assert gaps_in(reply) == gaps
+        assert reply.coverage.unknown_nodes == reply.counts.unknown_no_feed == len(gaps)
