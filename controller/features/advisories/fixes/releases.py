@@ -38,6 +38,12 @@ FETCH_TIMEOUT_S = 5.0
 #: How long to skip fetching after a timeout, in seconds. A single request can review many releases.
 FETCH_COOLDOWN_S: Final = 60.0
 
+#: Follows a list of coverage gaps if an SBOM is pending, because bundles omit the SBOMs of unused releases.
+PENDING_SBOM_HINT: Final = (
+    " (for an air-gapped site, run `bundle export --with-payload` at the parent "
+    "to include the SBOM)"
+)
+
 _LEVELS: Final = {severity: level for level, severity in SEVERITIES.items()}
 
 
@@ -161,8 +167,10 @@ def _check_limit(
         reasons.append(f"it may be affected by {ids}")
     if not reasons or policy.allow_incomplete_scan or release.allow_incomplete_scan:
         return ""
+    # A controller without feeds reads no SBOMs, so even a stored SBOM counts as pending.
+    hint = PENDING_SBOM_HINT if findings.has_pending_sbom and findings.scan.feeds else ""
     return (
-        f"{rule}, but {name} cannot be checked completely: {'; '.join(reasons)}; "
+        f"{rule}, but {name} cannot be checked completely: {'; '.join(reasons)}{hint}; "
         f"to accept such releases, run `{command} --allow-incomplete-scan`"
     )
 

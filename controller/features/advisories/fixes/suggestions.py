@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from controller.features.advisories.fixes.commands import Command, Fix, FixCommands
 from controller.features.advisories.fixes.releases import (
+    PENDING_SBOM_HINT,
     FindingsLoader,
     ReleaseFindings,
     find_severity_violation,
@@ -88,10 +89,7 @@ class FixFinder:
                 gaps = format_list(findings.gaps, MAX_NAMES_PER_ITEM) or "its SBOM is inconclusive"
                 blocker = f"cannot determine whether {name} is affected: {gaps}"
                 if findings.has_pending_sbom:
-                    blocker += (
-                        " (for an air-gapped site, run `bundle export --with-payload` at the parent "
-                        "to include the SBOM)"
-                    )
+                    blocker += PENDING_SBOM_HINT
             elif not is_verified:
                 blocker = f"{name} would fix the vulnerability, but is not verified"
             elif unsupported_platforms := await self._unsupported_platforms(

@@ -53,7 +53,9 @@ from souverix.v1 import advisory_feed_pb2, artifact_pb2, vex_pb2, vulnerability_
 
 _WITHOUT_DOCUMENT: Final = {
     NO_SBOM: Gap(artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM, "no SBOM"),
-    NOT_READ: Gap(artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, "the SBOM has not been indexed yet"),
+    NOT_READ: Gap(
+        artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, "the SBOM has not been received or indexed yet"
+    ),
     INVALID: Gap(artifact_pb2.EXPOSURE_UNKNOWN_INVALID_SBOM, "the SBOM is invalid"),
     NOT_MEASURED: Gap(
         artifact_pb2.EXPOSURE_UNKNOWN_NOT_MEASURED, "a component has not been measured"

@@ -266,7 +266,7 @@ async def test_item_stays_open_while_the_software_on_its_nodes_is_unknown(root: 
     await items(
         root,
         1,
-        "whether web 2 is affected: the SBOM has not been indexed yet (for an air-gapped site",
+        "whether web 2 is affected: the SBOM has not been received or indexed yet (for an air-gapped site",
     )
     await runs(root, "n1", "2")
     await items(root, 1, "the currently installed version")

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from controller.fleet.supply.trust import effective_policy, load_supply_trust
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2
 from tests.advisories import affected, case, record
 from tests.unit.cli.scripted import ctl
@@ -195,3 +196,22 @@ async def test_fix_in_a_module_stream_overrides_the_advisories_of_other_streams(
     await publish(root, newer, own)
     assert "is affected by" in await expect_rejection(root, vulnerable)
     await release(root, "2", sbom=await upload(root, fixed))
+
+
+async def test_rejection_explains_how_to_send_a_missing_sbom_across_an_air_gap(
+    root: Controller,
+) -> None:
+    await limit(root, "HIGH")
+    assert "bundle export" not in await expect_rejection(root, BUILDROOT)
+
+    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    sbom = sbom_of("2")
+    reference = {
+        "digest": sha256_digest(sbom),
+        "media_type": "application/vnd.cyclonedx+json",
+        "size_bytes": len(sbom),
+    }
+    *_, message = await refusal(release(root, "2", sbom=reference))
+    assert "the SBOM has not been received or indexed yet" in message
+    assert "bundle export --with-payload" in message
+    assert "bundle export" not in await expect_rejection(root, BUILDROOT)
