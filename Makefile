@@ -106,6 +106,7 @@ chaos: setup ## inject faults into real processes, and check the history: make c
 	$(BIN)/python -m tools.chaos --duration-s $(DURATION_S)$(if $(SEED), --seed $(SEED))$(if $(PLANTED), --planted)
 
 bench: setup tools ## run all benchmarks, or one: make bench BENCH=zone; AGAINST=commit PAIRS=1 compares with an earlier build
+	$(if $(filter export,$(or $(BENCH),export)),$(INSTALL_TOOLS) kafka)
 	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(if $(PAIRS),--pairs $(PAIRS)) $(AGAINST)) $(BENCH)
 
 demo: ## start a federation with sample data and a console; needs only Python

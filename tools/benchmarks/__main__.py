@@ -22,6 +22,7 @@ BENCHMARKS = {
     "rollout-levels": "tools.benchmarks.rollout_levels",
     "twins": "tools.benchmarks.twins",
     "restart": "tools.benchmarks.restart",
+    "export": "tools.benchmarks.export",
     "soak": "tools.benchmarks.soak",
     "agent": "tools.benchmarks.agent",
     "payload": "tools.benchmarks.payload",

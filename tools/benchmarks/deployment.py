@@ -10,7 +10,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -75,6 +75,13 @@ class Deployment(BenchmarkFederation):
         shared_core = _OTHER_CORES[position % len(_OTHER_CORES)]
         with _on_cores([_OWN_CORE if domain == self.measured else shared_core]):
             return LocalFederation.start_controller(self, domain, replica, module)
+
+    def unpin(self) -> None:
+        """Allows this process and all running programs to use every core."""
+        for pid in (os.getpid(), *(process.pid for process in self.processes.values())):
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with suppress(ProcessLookupError):
+                    os.sched_setaffinity(int(thread.name), _CORES)
 
     def controller(self, domain: str, replica: int = 1) -> RunningProcess:
         """Returns the process of a replica."""

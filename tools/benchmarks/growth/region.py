@@ -6,7 +6,7 @@ import asyncio
 import gc
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
@@ -21,12 +21,15 @@ from tools.benchmarks.growth.common import TIMEOUT_S, count_indexed_nodes, pace
 from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone
 from tools.benchmarks.growth.stall_probe import enable_health_listener
 from tools.benchmarks.report import say
-from tools.benchmarks.reports import PLANS, REGION, ROOT
+from tools.benchmarks.reports import PLANS, REGION
 from tools.benchmarks.swarm.nodes import actual_state, creation, node_id
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
 T = TypeVar("T")
+
+#: Returns facts about a node, given its domain and number.
+FactBuilder = Callable[[str, int], Iterable[Fact]]
 
 #: The number of zones that register, or connect for the first time, concurrently.
 SETUP_BATCH = 50
@@ -47,6 +50,7 @@ class Region:
     ) -> None:
         self.deployment = deployment
         self.zones = [SimulatedZone(deployment, plan) for plan in plans]
+        self._controllers = [plan.domain for plan in deployment.plans if plan.replicas]
         self._loop = loop
         self._links: list[Future[None]] = []
         self._nodes = 0
@@ -88,18 +92,22 @@ class Region:
             # Polling a thousand zones would otherwise take much of the time that they need to make progress.
             time.sleep(max(0.1, len(zones) / POLLED_ZONES_PER_S))
 
-    def grow(self, nodes: int) -> None:
-        """Adds nodes until there are `nodes`, and waits until the root has indexed them."""
+    def grow(self, nodes: int, build_extra_facts: FactBuilder = lambda *_: ()) -> None:
+        """Adds nodes until there are `nodes`, and waits until the root has indexed them.
+
+        `build_extra_facts` supplies facts in addition to each node's spec, desired state, report and link state.
+        """
         added, self._nodes = range(self._nodes, nodes), nodes
         for index, first in enumerate(added[: len(self.zones)]):
             zone, numbers = self.zones[first % len(self.zones)], added[index :: len(self.zones)]
             for start in range(0, len(numbers), NODES_PER_COMMIT):
                 batch = numbers[start : start + NODES_PER_COMMIT]
-                self._call(
-                    zone.write,
-                    [fact for number in batch for fact in self._build_node(zone, number)],
-                )
-        for domain in (REGION, ROOT):
+                facts = [fact for number in batch for fact in self._build_node(zone, number)]
+                facts += [
+                    fact for number in batch for fact in build_extra_facts(zone.domain, number)
+                ]
+                self._call(zone.write, facts)
+        for domain in reversed(self._controllers):
             self._wait_until_indexed(domain)
 
     def send_reports(self, per_s: int, duration_s: float) -> int:
@@ -120,7 +128,7 @@ class Region:
 
     def wait_for_reports(self) -> None:
         """Waits until the root shows every zone's last report, which implies that it has the earlier reports."""
-        with self.deployment.client(ROOT) as root:
+        with self.deployment.client(self._controllers[0]) as root:
 
             def have_arrived() -> bool:
                 for zone, (node, _, report) in list(self._last_reports.items()):
@@ -173,13 +181,19 @@ def _serialize_state(number: int) -> bytes:
 
 
 @contextmanager
-def start_region(zones: int, measured: str = REGION) -> Iterator[Region]:
-    """Runs a region with connected zones that have no nodes yet. The `measured` controller has a dedicated core."""
+def start_region(
+    zones: int, measured: str = REGION, controllers: Sequence[DomainPlan] = PLANS[:2]
+) -> Iterator[Region]:
+    """Runs a region with connected zones that have no nodes yet. The `measured` controller has a dedicated core.
+
+    `controllers` lists the real controllers, from the root to the region. Only their first replicas are started.
+    """
     started_s = time.monotonic()
     plans = [DomainPlan(f"z{number:04}", REGION, replicas=0) for number in range(zones)]
-    with deployed([*PLANS[:2], *plans], measured) as deployment, _run_event_loop() as loop:
+    domains = [plan.domain for plan in controllers]
+    with deployed([*controllers, *plans], measured) as deployment, _run_event_loop() as loop:
         enable_health_listener(deployment, REGION)
-        for domain in (ROOT, REGION):
+        for domain in domains:
             deployment.start_etcd(domain)
             deployment.start_controller(domain)
         region = Region(deployment, plans, loop)
@@ -189,7 +203,7 @@ def start_region(zones: int, measured: str = REGION) -> Iterator[Region]:
         say(f"registered {zones} zones after {time.monotonic() - started_s:.0f} s")
         for start in range(0, zones, SETUP_BATCH):
             region.connect(region.zones[start : start + SETUP_BATCH])
-        pids = {domain: deployment.controller(domain).pid for domain in (ROOT, REGION)}
+        pids = {domain: deployment.controller(domain).pid for domain in domains}
         say(
             f"connected {zones} zones after {time.monotonic() - started_s:.0f} s; process IDs: {pids}"
         )

@@ -32,7 +32,7 @@ class Stall(NamedTuple):
 
 def enable_health_listener(deployment: Deployment, domain: str) -> None:
     """Configures the listener that the probe needs. Call it before the controller starts."""
-    deployment.configure(domain, f'listen.health_address = "127.0.0.1:{free_port(())}"')
+    deployment.configure_replica(domain, 1, f'listen.health_address = "127.0.0.1:{free_port(())}"')
 
 
 class StallProbe:

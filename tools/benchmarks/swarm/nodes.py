@@ -70,7 +70,7 @@ def description(number: int, authority: IssuingCa) -> dict[str, str]:
             signature=keys.sign_with_tls_key(key, encryption_key_message(node, public_key)),
         ),
         "State": actual_state(number),
-        "Inventory": _inventory(number),
+        "Inventory": inventory(number),
     }
     return {
         "ID": node,
@@ -137,8 +137,8 @@ def actual_state(number: int) -> node_pb2.ActualState:
     )
 
 
-def _inventory(number: int) -> observation_pb2.Inventory:
-    """It names no blobs: the packages of a fleet are the same, so only its first node uploads them."""
+def inventory(number: int) -> observation_pb2.Inventory:
+    """Returns a node's inventory. It references no blobs, because only a fleet's first node uploads a package list."""
     root = observation_pb2.Filesystem(
         mount_point="/",
         source="/dev/sda1",
