@@ -8,7 +8,7 @@ For example, commit 12 changes nodes A and B, and the client disconnects after r
 
 Tokens are bound to the log and the query. A token from another log, or beyond the end of this replica's log, fails with
 OUT_OF_RANGE, and the client must restart the watch without a token. `token_anchors.py` detects tokens from before a
-restore. Tokens also expire on the rare events that change items without writing to them (`_count_invalidations`).
+restore. Tokens also expire on the rare events that change items without a write (`_summarize_invalidations`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import decode_token, encode_token, query_digest
 from controller.rpc.watch_backlog import Backlog, Position
 from controller.scheduling.sliced_scan import iter_in_slices
+from federation.events.aspects import KEY_SUCCESSION
 from federation.events.identifiers import Key
+from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 
@@ -138,9 +140,9 @@ class Watch(Generic[R]):
         self._prepare = prepare
         self._shared_inputs = shared_inputs or SharedInputs((), lambda _: ())
         self._include_computed = include_computed
-        self._invalidations = _count_invalidations(replica.state)
+        self._invalidations = _summarize_invalidations(replica.state)
         self._tokens = ResumeTokens(
-            replica.state, request, b"%b/%d" % (replica.log_nonce, self._invalidations)
+            replica.state, request, b"%b/%b" % (replica.log_nonce, self._invalidations)
         )
         self._start_offset = replica.state.next_offset
         self._backlog = Backlog(self._find_head())
@@ -220,7 +222,7 @@ class Watch(Generic[R]):
         except Exception as error:  # Only this watch may fail, not the commit.
             _logger.exception("failed to find the watched items that a commit changed")
             self._failure = error
-        if _count_invalidations(self._state) != self._invalidations:
+        if _summarize_invalidations(self._state) != self._invalidations:
             self._failure = build_token_expired_error(
                 "a domain was retired, or the validity of past events changed"
             )
@@ -284,19 +286,25 @@ class Watch(Generic[R]):
             raise self._failure
 
 
-def _count_invalidations(state: FederationState) -> int:
-    """Counts the events that can remove or reveal items without writing to them. All replicas get the same result.
+def _summarize_invalidations(state: FederationState) -> bytes:
+    """Summarizes the events that can remove or reveal items without writing to them. All replicas get the same result.
 
-    These are domain retirements, stream revocations, signing key rotations, quarantine decisions and fork repairs.
+    These are domain retirements, stream revocations, quarantine decisions and fork repairs. Signing key rotations are
+    routine in a large fleet, so they count only through the streams whose events they have invalidated.
     """
     found = state.validity.discovered
     groups: tuple[Collection[object], ...] = (
         state.authority.retirements,
         found.contradicted,
         found.truncations,
-        *found.records.values(),
+        *(records for aspect, records in found.records.items() if aspect != KEY_SUCCESSION),
     )
-    return sum(map(len, groups))
+    positions = sorted(
+        state.streams[stream].applied
+        for stream in state.blocked
+        if state.streams[stream].waiting_reason in (KEY_SUPERSEDED, KEY_NOT_VALID)
+    )
+    return f"{sum(map(len, groups))}/{positions}".encode()
 
 
 def build_token_expired_error(cause: str) -> ServiceError:

@@ -25,6 +25,7 @@ from federation.state.applied import AppliedCommit
 from souverix.v1 import node_pb2
 from tests.clock import Clock
 from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.unit.federation.sealed_tree import Tree, held_by_old_key
 
 REQUEST = node_pb2.WatchNodesRequest()
 LOG = b"this log"
@@ -234,6 +235,19 @@ async def test_token_expires_when_past_events_are_invalidated() -> None:
 
     with pytest.raises(ServiceError, match="without a resume_token"):
         await collect(watch(root, changes), token)
+
+
+async def test_key_rotation_expires_a_token_only_if_it_invalidates_events() -> None:
+    tree, changes = Tree(), Changes()
+    token = (await collect(watch(tree.region, changes)))[-1].token
+
+    tree.zone.rotate_key()
+    tree.region.receive_from(tree.zone)
+    assert await collect(watch(tree.region, changes), token)
+
+    held_by_old_key(tree)
+    with pytest.raises(ServiceError, match="without a resume_token"):
+        await collect(watch(tree.region, changes), token)
 
 
 def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
