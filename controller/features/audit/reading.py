@@ -19,6 +19,7 @@ from controller.rpc.paging import build_invalid_token_error
 from federation.events.clock import hlc_to_ms, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.invalid_values import MAX_SECONDS
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
 
@@ -70,7 +71,7 @@ def to_audit_entry(stream: StreamId, sequence: int, event: event_pb2.Event) -> a
         controller=stream.origin.controller,
         incarnation=stream.origin.incarnation,
         sequence=sequence,
-        time=timestamp(hlc_to_ms(event.stamp)),
+        time=timestamp(min(hlc_to_ms(event.stamp), MAX_SECONDS * 1000)),
         record=event.audit,
     )
     record = entry.record

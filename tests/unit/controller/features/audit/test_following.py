@@ -30,6 +30,20 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
         yield await federation.start_root()
 
 
+def build_run(signer: Ed25519Signer, stamp: int) -> event_pb2.Run:
+    """Returns a run with the zone's first entry, "late"."""
+    record = audit_pb2.AuditRecord(action="late")
+    events = [
+        event_pb2.Event(stamp=stamp, subject="audit/zone-control", audit=record).SerializeToString()
+    ]
+    return event_pb2.Run(
+        stream=stream_to_message(ZONE_STREAM),
+        first_sequence=1,
+        events=events,
+        seal=seal(signer, ZONE_STREAM, 1, extend_chain(chain_start(ZONE_STREAM), events)),
+    )
+
+
 @pytest.fixture(params=["pending", "quarantined"])
 async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event_pb2.Run:
     """The stored entry "late", whose signing key is unknown (pending) or does not match the signature (quarantined)."""
@@ -37,16 +51,7 @@ async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event
     await root.declare(
         "zone", "global", "zone-control", master="zone-control", signer=Ed25519Signer.generate()
     )
-    record = audit_pb2.AuditRecord(action="late")
-    events = [
-        event_pb2.Event(stamp=1, subject="audit/zone-control", audit=record).SerializeToString()
-    ]
-    run = event_pb2.Run(
-        stream=stream_to_message(ZONE_STREAM),
-        first_sequence=1,
-        events=events,
-        seal=seal(signer, ZONE_STREAM, 1, extend_chain(chain_start(ZONE_STREAM), events)),
-    )
+    run = build_run(signer, stamp=1)
     run.seal.signature = bytes(64)
     await root.submit(lambda proposal: proposal.receive("zone-control", run))
     if request.param == "quarantined":
@@ -141,3 +146,13 @@ async def test_slow_client_is_not_dropped(
         for action in "abcde":
             await audit(root, action)
         assert [(await anext(watch)).changed.record.action for _ in range(5)] == list("abcde")
+
+
+async def test_entry_dated_after_the_year_9999_does_not_block_the_watch(root: Controller) -> None:
+    signer = Ed25519Signer.generate()
+    await root.declare("zone", "global", "zone-control", master="zone-control", signer=signer)
+    run = build_run(signer, stamp=2**64 - 1)
+    await root.submit(lambda proposal: proposal.receive("zone-control", run))
+    await audit(root, "next")
+
+    assert (await read_until_bookmark(root))[0] == ["late", "next"]
