@@ -56,6 +56,7 @@ _RESUMABLE_CODES = {
     StatusCode.UNAVAILABLE,
     StatusCode.RESOURCE_EXHAUSTED,
     StatusCode.DEADLINE_EXCEEDED,
+    StatusCode.OUT_OF_RANGE,  # A watch can expire before it has sent its first resume token.
 }
 _WRITES_WITHOUT_REQUEST_ID = ("Delete", "Import", "Renew", "Request", "Rotate", "Upload")
 # Explanations for the staleness causes that a controller reports.

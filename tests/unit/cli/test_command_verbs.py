@@ -285,6 +285,18 @@ async def test_watch_exits_when_the_command_finishes(
     ]
 
 
+async def test_watch_restarts_if_it_expires_during_its_initial_state(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    expired = Fail(grpc.StatusCode.OUT_OF_RANGE, "a domain was retired", "RESUME_TOKEN_EXPIRED")
+    first_node = node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n1"))
+    controller.on(node_pb2.WatchNodesRequest, [first_node, expired], NOT_FOUND)
+
+    ran = await ctl("get", "nodes", "-w", "--server", await serve(controller))
+
+    assert "the watch is restarting" in ran.err
+
+
 async def test_watch_resumes_from_its_token(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
         node_pb2.WatchNodesRequest,
