@@ -21,8 +21,9 @@ import math
 import time
 import uuid
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
-from souverix.cli.renewal import renew_if_due
+from souverix.cli.renewal import TRUST_BUNDLE_TIMEOUT_S, apply_ca_rotations, renew_if_due
 from souverix.client import AsyncClient, ClientError, Context
 from souverix.export.feeds import RETRY_DELAY_S, Session, create_feeds
 from souverix.export.metrics import ExportMetrics
@@ -32,7 +33,7 @@ from souverix.export.settings import ExportSettings, KafkaSection
 from souverix.tasks import first_done
 from souverix.telemetry.port import Telemetry
 from souverix.trust.files import TrustFiles
-from souverix.v1 import audit_pb2
+from souverix.v1 import audit_pb2, domain_pb2
 
 #: Interval between heartbeats. A fenced producer learns of it only when it writes.
 HEARTBEAT_INTERVAL_S = 10.0
@@ -40,7 +41,7 @@ HEARTBEAT_INTERVAL_S = 10.0
 #: A standby takes over if the heartbeat has not changed for this long.
 TAKEOVER_AFTER_S = 60.0
 
-#: Interval between checks for changed topics, and for a certificate that is due for renewal.
+#: Interval between checks for changed topics, for CA rotations, and for a certificate that is due for renewal.
 CHECK_INTERVAL_S = 30.0
 
 _HEARTBEAT = "heartbeat"
@@ -84,6 +85,8 @@ class Exporter:
             await client.call(
                 audit_pb2.ListAuditEntriesRequest(domain=self._settings.domain, page_size=1)
             )
+            # The audit log can be listed for a domain that does not exist.
+            await client.call(domain_pb2.GetDomainRequest(name=f"domains/{self._settings.domain}"))
 
     async def check_kafka(self) -> Mapping[Topic, TopicInfo]:
         """Validates and returns the existing topics, without fencing another instance. Raises `KafkaFailure`."""
@@ -172,6 +175,9 @@ class Exporter:
         await first_done(outbox.run(), send_heartbeats(), run_feeds(), wait_for_topic_change())
 
     async def _renew_certificate(self) -> None:
+        rotation_context = replace(self._context, retry_for_s=0, timeout_s=TRUST_BUNDLE_TIMEOUT_S)
         while True:
             await asyncio.to_thread(renew_if_due, self._context, _log.warning)
             await asyncio.sleep(CHECK_INTERVAL_S)
+            # Each step of a CA rotation waits for this user, and `renew_if_due` checks only once per hour.
+            await asyncio.to_thread(apply_ca_rotations, rotation_context, _log.debug)

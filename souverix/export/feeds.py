@@ -31,6 +31,9 @@ STALLED_AFTER_S = 30.0
 #: Interval between progress messages during a snapshot.
 PROGRESS_INTERVAL_S = 5.0
 
+#: The status codes for an expired and a malformed resume token.
+_REJECTED_TOKEN_CODES = (StatusCode.OUT_OF_RANGE, StatusCode.INVALID_ARGUMENT)
+
 _log = logging.getLogger(__name__)
 
 
@@ -92,8 +95,8 @@ class Feed(ABC):
                 else:
                     preferred = addresses
             except ClientError as error:
-                is_expired = isinstance(error, ApiError) and error.code is StatusCode.OUT_OF_RANGE
-                if is_expired and self._request.resume_token:
+                is_rejected = isinstance(error, ApiError) and error.code in _REJECTED_TOKEN_CODES
+                if is_rejected and self._request.resume_token:
                     cause = error.message.partition(";")[0]
                     _log.warning("%s: starting a new snapshot: %s", self._topic, cause)
                     self._request.resume_token = ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -19,6 +20,8 @@ COMMIT_INTERVAL_S = 1.0
 
 #: A batch of this size is committed early, and accepts no more records. At most two batches exist at a time.
 MAX_BATCH_BYTES = 4 * 1024 * 1024
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -86,6 +89,28 @@ class Outbox:
 
 
 async def read_checkpoints(kafka: KafkaConnection, source: str) -> dict[str, Any]:
-    """Returns an exporter's committed checkpoints by name. Raises `KafkaFailure`."""
+    """Returns an exporter's committed checkpoints by name, without any invalid ones. Raises `KafkaFailure`."""
     values = {name: value async for name, value in kafka.read(Topic.CHECKPOINTS, f"{source}/")}
-    return {name: json.loads(value) for name, value in values.items() if value}
+    checkpoints = {}
+    for name, value in values.items():
+        if value is not None:
+            try:
+                checkpoints[name] = _parse_checkpoint(name, value)
+            except (ValueError, RecursionError) as error:
+                _log.error("ignoring invalid checkpoint %s/%s: %s", source, name, error)
+    return checkpoints
+
+
+def _parse_checkpoint(name: str, value: bytes) -> Any:
+    """Parses a heartbeat, an audit stream's position, or a feed's checkpoint. Raises `ValueError`."""
+    checkpoint = json.loads(value)
+    match name.split("/"), checkpoint:
+        case ["heartbeat"], {"instance": str()}:
+            return checkpoint
+        case ["positions", _, _, _, incarnation], [int(sequence), int()]:
+            if incarnation.isdecimal() and 0 < sequence < 2**63:
+                return checkpoint
+        case [topic], {"layout": {"id": _, "partitions": _}, "token": str(), "as_of_s": float()}:
+            if topic in set(Topic):
+                return checkpoint
+    raise ValueError("it does not have the expected fields")

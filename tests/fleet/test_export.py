@@ -12,10 +12,13 @@ from unittest import mock
 
 import pytest
 
+from controller.eventlog.errors import LogUnavailable
+from controller.replica.log_freshness import LogFreshness
 from souverix.export.events import EventEncoder
 from souverix.export.exporter import CHECK_INTERVAL_S, TAKEOVER_AFTER_S, Exporter
+from souverix.export.feeds import STALLED_AFTER_S
 from souverix.export.main import serve
-from souverix.export.port import Topic
+from souverix.export.port import Record, Topic
 from souverix.export.settings import load_settings
 from souverix.trust.ca import LEAF_LIFETIMES
 from souverix.trust.files import TrustFiles
@@ -23,6 +26,7 @@ from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, conflict_pb2, export_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, TRUST_DOMAIN, Controller, Fleet
 from tests.fleet.runtime import Host
+from tests.memory_channel import current_machine
 from tests.memory_kafka import MemoryKafka, Outcome
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
@@ -50,13 +54,15 @@ class ExporterHost(Host):
         self.telemetry = RecordingTelemetry()
         fleet.ctl("--context", name, "auth", "join", controller.create_token("--user", name))
         controller.ctl(f"create role-binding {controller.name} --role {role} --member user:{name}")
+        # `souverixctl pki rotation` would update the credentials of all its contexts.
+        self.tls_dir = fleet.credentials_of(name).rename(fleet.directory / name)
         self.settings_file.touch()
         settings = {
             "domain": controller.name,
             "include_subtree": include_subtree,
             "controller.addresses": [controller.address],
             "controller.server_name": controller.server_name,
-            "controller.tls": str(fleet.credentials_of(name)),
+            "controller.tls": str(self.tls_dir),
             "kafka.brokers": ["kafka.example:9093"],
         }
         fleet.launch(self, settings)
@@ -384,7 +390,7 @@ def test_exporter_outlives_its_first_certificate(
     monkeypatch.setitem(LEAF_LIFETIMES, Kind.USER, timedelta(minutes=3))
     zone = fleet.add_controller("zone")
     exporter = ExporterHost(fleet, kafka, zone)
-    first_certificate = TrustFiles.in_directory(fleet.credentials_of(exporter.name)).read().leaf
+    first_certificate = TrustFiles.in_directory(exporter.tls_dir).read().leaf
 
     fleet.advance(seconds=240)
     create_nodes(zone, "edge")
@@ -392,3 +398,118 @@ def test_exporter_outlives_its_first_certificate(
 
     assert first_certificate.not_valid_after_utc < datetime.now(UTC)
     assert set(exporter.read_state(Topic.NODES)) == {"nodes/edge-0"}
+
+
+def test_exporter_follows_a_root_ca_rotation(
+    fleet: Fleet, kafka: MemoryKafka, tmp_path: Path
+) -> None:
+    root = fleet.root
+    exporter = ExporterHost(fleet, kafka, root)
+    passphrase, new_root = fleet.offline_dir / "passphrase", tmp_path / "new-root"
+    root.ctl(
+        f"pki init --trust-domain {TRUST_DOMAIN} --passphrase-file {passphrase} --out {new_root}"
+    )
+
+    for step in (
+        f"start global --ca-dir {fleet.offline_dir} --passphrase-file {passphrase} "
+        f"--new-root {new_root} --new-root-passphrase-file {passphrase}",
+        "switch global --wait-timeout 1m",
+        "finish global --wait-timeout 1m",
+    ):
+        root.ctl(f"pki rotation {step}")
+        fleet.advance(seconds=CHECK_INTERVAL_S)
+    root.restart()
+    create_nodes(root, "edge")
+    fleet.advance(seconds=RECOVERY_TIME_S)
+
+    exporter.assert_mirrors_api()
+
+
+def test_air_gapped_moved_and_retired_zones_are_mirrored(fleet: Fleet, kafka: MemoryKafka) -> None:
+    root = fleet.root
+    exporter = ExporterHost(fleet, kafka, root)
+    fleet.add_controller("region", level="regional")
+    zone, island = fleet.add_controller("zone"), fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    for controller in (zone, island):
+        create_nodes(controller, controller.name)
+        controller.ctl(f"create policy {controller.name}/sip --config app:port=5060 --yes")
+    (bundle,) = island.export_bundle(root)
+
+    for command, node_count in (
+        (f"bundle import {bundle}", 2),
+        ("federation move zone --new-parent region --as zone-b", 2),
+        ("federation retire island --reason closed --force --yes", 1),
+    ):
+        root.ctl(command)
+        fleet.advance(seconds=RECOVERY_TIME_S)
+        exporter.assert_mirrors_api()
+        assert len(exporter.read_state(Topic.NODES)) == node_count
+        assert not exporter.read_audit("AuditStreamGap")
+
+
+def test_unknown_domain_is_reported_before_anything_is_written(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    exporter.configure({"domain": "typo"})
+    exporter.restart()
+    fleet.advance(seconds=3)
+
+    assert "failed to read from the controller" in exporter.log
+    assert not [record for record in kafka.records if "/typo/" in record.key]
+
+
+def test_corrupt_checkpoints_are_replaced(fleet: Fleet, kafka: MemoryKafka) -> None:
+    create_nodes(fleet.root, "edge", 2)
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    fleet.advance(seconds=RECOVERY_TIME_S)
+    exporter.stop()
+    checkpoint = json.loads(exporter.read_state(Topic.CHECKPOINTS)["nodes"])
+    for name, value in {
+        "nodes": json.dumps(checkpoint | {"token": "invalid"}).encode(),
+        "policies": b"\xff",
+        "rollouts": b"[1]",
+        "audit": b'{"layout": 1}',
+        "heartbeat": b'{"instance": null}',
+        f"positions/{kafka.topics[Topic.AUDIT].id}/invalid": b"[1, 2]",
+    }.items():
+        kafka.records.append(Record(Topic.CHECKPOINTS, exporter.prefix + name, value))
+    fleet.root.ctl("delete node edge-0")
+
+    exporter.start()
+    fleet.advance(seconds=RECOVERY_TIME_S)
+
+    exporter.assert_mirrors_api()
+    assert exporter.log.count("ignoring invalid checkpoint") == 5
+
+
+def test_exporter_leaves_a_replica_that_has_lost_its_log(
+    fleet: Fleet, kafka: MemoryKafka, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Replicas need etcd, so two controllers that both serve the zone's state stand in for them.
+    root, zone = fleet.root, fleet.add_controller("zone")
+    exporter = ExporterHost(fleet, kafka, root)
+    exporter.configure(
+        {
+            "domain": "zone",
+            "controller.addresses": [zone.address, root.address],
+            "controller.server_name": "",
+        }
+    )
+    exporter.restart()
+    fleet.advance(seconds=RECOVERY_TIME_S)
+    wait_until_current = LogFreshness.wait_until_current
+
+    async def fail_at_zone(freshness: LogFreshness) -> None:
+        if current_machine.get() is zone:
+            raise LogUnavailable("etcd is unreachable")
+        await wait_until_current(freshness)
+
+    monkeypatch.setattr(LogFreshness, "wait_until_current", fail_at_zone)
+    fleet.advance(seconds=STALLED_AFTER_S)
+    assert min(exporter.lag_s.values()) >= STALLED_AFTER_S
+
+    fleet.advance(seconds=2 * RECOVERY_TIME_S)
+    assert exporter.log.count(f"replica {zone.address} is not following") == 5
+    assert max(exporter.lag_s.values()) < 13
