@@ -38,7 +38,8 @@ class MemoryKafka:
         return {key: record for key, record in latest.items() if record.value is not None}
 
     def recreate_topic(self, topic: Topic) -> None:
-        self.topics[topic] = TopicInfo(uuid.uuid4().hex, 12, 1_000_000)
+        # confluent-kafka 2.16.2 formats topic IDs in standard Base64, so they can contain slashes.
+        self.topics[topic] = TopicInfo(f"a/{uuid.uuid4().hex}", 12, 1_000_000)
         self.records = [record for record in self.records if record.topic is not topic]
 
 

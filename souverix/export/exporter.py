@@ -22,6 +22,7 @@ import time
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 
 from souverix.cli.renewal import TRUST_BUNDLE_TIMEOUT_S, apply_ca_rotations, renew_if_due
 from souverix.client import AsyncClient, ClientError, Context
@@ -76,7 +77,7 @@ class Exporter:
         #: The exporter's identity, with which all its keys start.
         self.source = f"{identity.trust_domain}/{settings.domain}"
         transactional_id = f"{settings.kafka.topic_prefix}.{self.source}"
-        self._connect = lambda: connect(settings.kafka, transactional_id)
+        self._connect = partial(connect, settings.kafka, transactional_id)
         self._instance_id = uuid.uuid4().hex
 
     async def check_controller(self) -> None:

@@ -216,7 +216,8 @@ class AuditFeed(Feed):
     def __init__(self, session: Session) -> None:
         super().__init__(session, Topic.AUDIT, audit_pb2.WatchAuditEntriesRequest(from_oldest=True))
         # Positions belong to one topic ID, so that a new audit topic is filled from the oldest entry.
-        self._prefix = f"positions/{session.topics[Topic.AUDIT].id}/"
+        topic_id = session.topics[Topic.AUDIT].id.replace("/", "_")
+        self._prefix = f"positions/{topic_id}/"
         self._positions = AuditPositions(
             {
                 name.removeprefix(self._prefix): Position(*value)

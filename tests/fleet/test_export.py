@@ -76,7 +76,8 @@ class ExporterHost(Host):
 
     @property
     def lag_s(self) -> dict[str, float]:
-        return {topic: lag_s for lag_s, topic in self.telemetry.gauges["souverix.export.lag"]()}
+        readings = self.telemetry.gauges["souverix.export.lag"]()
+        return {attributes[0]: lag_s for lag_s, *attributes in readings}
 
     def read_counter(self, name: str) -> float:
         return sum(reading[0] for reading in self.telemetry.values[f"souverix.export.{name}"])
@@ -204,6 +205,14 @@ def test_random_failures_lose_and_duplicate_nothing(
 
     exporter.assert_mirrors_api()
     assert not exporter.read_audit("AuditStreamGap")
+
+
+def test_idle_exporter_causes_no_audit_entries(fleet: Fleet, kafka: MemoryKafka) -> None:
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    entries = exporter.read_audit()
+    fleet.advance(seconds=3 * CHECK_INTERVAL_S)
+
+    assert exporter.read_audit() == entries
 
 
 def test_restart_exports_only_what_changed(fleet: Fleet, kafka: MemoryKafka) -> None:

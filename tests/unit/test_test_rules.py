@@ -14,6 +14,7 @@ TESTS = Path(__file__).resolve().parents[1]
 #: The files that may sleep outside a loop that waits for a condition, and why.
 MAY_SLEEP = {
     "clock.py": "the time is its own",
+    "memory_kafka.py": "the duration of a transaction, on the virtual clock",
     "slow_memory_link.py": "the delay of a line, on the clock of tests",
     "test_clock.py": "tests the virtual clock itself",
     "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
