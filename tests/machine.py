@@ -58,6 +58,8 @@ mount --bind "$SHARED" "./$SHARED"
 
 # Only systemd itself starts, and what tests ask for or enable.
 [ ! "$is_new" ] || rm -rf lib/systemd/system/*.wants etc/systemd/system/*.wants
+# The developer's default context would redirect the test's commands. This removes it only from the overlay.
+[ ! "$is_new" ] || rm -rf root/.config/souverix
 # Manual pages are not indexed, which would take half of the time of an installation.
 rm -f var/lib/man-db/auto-update
 pivot_root . srv

@@ -481,7 +481,7 @@ def test_corrupt_checkpoints_are_replaced(fleet: Fleet, kafka: MemoryKafka) -> N
         "rollouts": b"[1]",
         "audit": b'{"layout": 1}',
         "heartbeat": b'{"instance": null}',
-        f"positions/{kafka.topics[Topic.AUDIT].id}/invalid": b"[1, 2]",
+        f"positions/{kafka.topics[Topic.AUDIT].id.replace('/', '_')}/invalid": b"[1, 2]",
     }.items():
         kafka.records.append(Record(Topic.CHECKPOINTS, exporter.prefix + name, value))
     fleet.root.ctl("delete node edge-0")
