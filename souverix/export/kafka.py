@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 from confluent_kafka import (
@@ -56,11 +57,22 @@ _TOPIC_CONFIGS: Mapping[Topic, dict[str, str]] = {
     Topic.CHECKPOINTS: {"cleanup.policy": "compact", "segment.ms": "600000"},
 }
 
+#: Advice for librdkafka's connection errors, by a part of their message. The first match applies.
+_CONNECTION_ADVICE = {
+    "certificate verify failed": "check kafka.ca, and that the broker's certificate contains its host name",
+    "SSL alert": "check kafka.certificate and kafka.key",
+    "SSL handshake failed": "check that kafka.tls matches the broker's listener",
+    "SASL": "check kafka.sasl",
+}
+
 _log = logging.getLogger(__name__)
 
 
 def build_client_config(settings: KafkaSection) -> dict[str, Any]:
-    """Returns the librdkafka properties for connecting to the brokers. Raises `OSError` for the password file."""
+    """Returns the librdkafka properties for connecting to the brokers. Raises `OSError` for an unreadable file."""
+    # librdkafka's error would name neither the file nor the cause.
+    for file in filter(None, (settings.ca, settings.certificate, settings.key)):
+        Path(file).read_bytes()
     protocol = "SSL" if settings.tls else "PLAINTEXT"
     config = {
         "bootstrap.servers": ",".join(settings.brokers),
@@ -305,6 +317,16 @@ class _ConnectionErrors:
             if code == KafkaError._FENCED:
                 cause = "another instance has started, or the transaction timed out"
             elif code == KafkaError._TIMED_OUT and self._last_cause:
-                cause = self._last_cause
+                cause = _add_advice(self._last_cause)
+            elif code == KafkaError._TIMED_OUT:
+                # A listener that expects TLS or SASL just closes the connection, which the callback does not report.
+                cause = "timed out; if the brokers are healthy, check kafka.brokers, kafka.tls and kafka.sasl"
             raise KafkaFailure(f"failed to {action}: {cause}") from error
         self._last_cause = ""
+
+
+def _add_advice(cause: str) -> str:
+    for symptom, advice in _CONNECTION_ADVICE.items():
+        if symptom in cause:
+            return f"{cause}; {advice}"
+    return cause
