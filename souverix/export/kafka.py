@@ -41,6 +41,9 @@ TRANSACTION_TIMEOUT_S = 60.0
 #: Timeout for metadata requests.
 REQUEST_TIMEOUT_S = 15.0
 
+#: Retries of a metadata request. The first can choose the same broker again, before Kafka has noticed its failure.
+REQUEST_RETRIES = 2
+
 #: The longest that a call blocks its thread.
 WAIT_STEP_S = 0.2
 
@@ -56,6 +59,8 @@ _TOPIC_CONFIGS: Mapping[Topic, dict[str, str]] = {
     # Kafka never compacts the newest segment, and an exporter reads this whole topic when it starts.
     Topic.CHECKPOINTS: {"cleanup.policy": "compact", "segment.ms": "600000"},
 }
+
+_BROKER_LOST_CODES = (KafkaError._TIMED_OUT, KafkaError._TRANSPORT)
 
 #: Advice for librdkafka's connection errors, by a part of their message. The first match applies.
 _CONNECTION_ADVICE = {
@@ -101,6 +106,8 @@ class ConfluentConnection:
         self._producer: Any = None
         self._producer_thread = ThreadPoolExecutor(1, "kafka-producer")
         self._errors = _ConnectionErrors()
+        self._admin_lock = asyncio.Lock()
+        self._has_connected = False
 
     async def describe_topics(self) -> Mapping[Topic, TopicInfo]:
         """Validates and returns the topics that exist."""
@@ -208,7 +215,7 @@ class ConfluentConnection:
                     self._producer.abort_transaction(WAIT_STEP_S)
             # The clients' destructors block.
             self._producer = None
-            vars(self).pop("_admin", None)
+            self._release_admin()
 
         released = self._producer_thread.submit(release)
         self._producer_thread.shutdown(wait=False)
@@ -218,15 +225,18 @@ class ConfluentConnection:
     def _admin(self) -> AdminClient:
         return AdminClient(self._build_config())
 
+    def _release_admin(self) -> None:
+        vars(self).pop("_admin", None)
+
     def _build_config(self) -> dict[str, Any]:
         # librdkafka would log every failed connection attempt. The error callback keeps the cause instead.
         return build_client_config(self._settings) | {"error_cb": self._errors.add, "log_level": 0}
 
     async def _describe_topic(self, topic: Topic) -> TopicInfo:
         name = self._names[topic]
-        (description,) = await self._request(self._admin.describe_topics, TopicCollection([name]))
+        (description,) = await self._request(AdminClient.describe_topics, TopicCollection([name]))
         (config,) = await self._request(
-            self._admin.describe_configs, [ConfigResource(ResourceType.TOPIC, name)]
+            AdminClient.describe_configs, [ConfigResource(ResourceType.TOPIC, name)]
         )
         policy, expected = config["cleanup.policy"].value, _TOPIC_CONFIGS[topic]["cleanup.policy"]
         if policy != expected:
@@ -248,7 +258,7 @@ class ConfluentConnection:
         new_topic = NewTopic(name, partitions, config=_TOPIC_CONFIGS[topic])
         with self._errors.translate(f"create topic {name}"):
             try:
-                await self._request(self._admin.create_topics, [new_topic])
+                await self._request(AdminClient.create_topics, [new_topic])
                 _log.info("created topic %s", name)
             except KafkaException as error:
                 if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
@@ -266,7 +276,7 @@ class ConfluentConnection:
             for partition in partitions
         }
         results = await self._request(
-            self._admin.list_offsets, queries, isolation_level=IsolationLevel.READ_UNCOMMITTED
+            AdminClient.list_offsets, queries, isolation_level=IsolationLevel.READ_UNCOMMITTED
         )
         return {
             partition: result.offset for partition, result in zip(partitions, results, strict=True)
@@ -275,12 +285,30 @@ class ConfluentConnection:
     async def _request(
         self, method: Callable[..., Mapping[Any, Future[Any]]], argument: object, **options: object
     ) -> list[Any]:
-        """Sends an admin request, and returns the result for each item of `argument`."""
-        futures = method(argument, request_timeout=REQUEST_TIMEOUT_S, **options).values()
-        while not all(future.done() for future in futures):
-            self._admin.poll(0)  # Delivers connection errors to the callback.
-            await asyncio.sleep(0.01)
-        return [future.result() for future in futures]
+        """Calls an `AdminClient` method, and returns the result for each item of `argument`.
+
+        The client sends its requests to one arbitrary broker, and keeps waiting for that broker after it has died. A
+        retry therefore needs a new client. Until Kafka has answered once, a wrong setting is the more likely cause.
+        """
+        async with self._admin_lock:
+            retries_left = REQUEST_RETRIES if self._has_connected else 0
+            while True:
+                futures = method(
+                    self._admin, argument, request_timeout=REQUEST_TIMEOUT_S, **options
+                )
+                while not all(future.done() for future in futures.values()):
+                    self._admin.poll(0)  # Delivers connection errors to the callback.
+                    await asyncio.sleep(0.01)
+                try:
+                    results = [future.result() for future in futures.values()]
+                except KafkaException as error:
+                    if not retries_left or error.args[0].code() not in _BROKER_LOST_CODES:
+                        raise
+                    retries_left -= 1
+                    await asyncio.wrap_future(self._producer_thread.submit(self._release_admin))
+                else:
+                    self._has_connected = True
+                    return results
 
     async def _complete(self, operation: Callable[[float], None]) -> None:
         """Waits for a transactional operation, which continues in the background when a call times out."""

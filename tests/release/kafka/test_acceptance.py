@@ -57,9 +57,7 @@ def three_brokers(tmp_path: Path) -> Iterator[KafkaCluster]:
 def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
     root = DomainPlan(ROOT, kind="global", level="global", log="sqlite")
     east = DomainPlan(EAST, ROOT, "region", "regional", replicas=2)
-    west = DomainPlan(
-        WEST, ROOT, "region", "regional", log="sqlite"
-    )
+    west = DomainPlan(WEST, ROOT, "region", "regional", log="sqlite")
     with LocalFederation(tmp_path, [root, east, west], lease_ttl_s=10) as running:
         running.start_all()
         for region in REGIONS:
@@ -122,7 +120,9 @@ def create_conflict(federation: LocalFederation) -> None:
     )
     master = federation.plan(ROOT).controller
     with federation.client(ROOT) as root, federation.client(WEST) as west:
-        root.call(domain_pb2.TransferAuthorityRequest(domain=WEST, to_controller=master, reason="test"))
+        root.call(
+            domain_pb2.TransferAuthorityRequest(domain=WEST, to_controller=master, reason="test")
+        )
 
         @eventually
         def _() -> None:
@@ -220,7 +220,13 @@ def test_topics_match_the_api_after_crashes(
         wait_until(lambda: east.read_metric("records_total"), "a commit", RECOVERY_TIMEOUT_S)
 
         Ctl.at(federation, EAST)(
-            "create", "policy", f"{EAST}/app", "--node-tag=live", "--config=app:port=5060", "--yes"
+            "create",
+            "policy",
+            f"{EAST}/app",
+            "--node-tag=live",
+            "--config=app:port=5060",
+            "--soak-time=1s",
+            "--yes",
         )
         federation.processes[f"{EAST}/r{federation.wait_for_leader(EAST)}"].kill()
         wait_for_writes()
@@ -239,5 +245,7 @@ def test_topics_match_the_api_after_crashes(
         assert any(node and node.actual_state.components for node in nodes.values())
 
     eventually(check_topics, RECOVERY_TIMEOUT_S)
+    # A restart of the export would also restart a snapshot.
+    assert "failed to describe topic" not in west.process.log()
     for exporter in (east, west):
         exporter.terminate()

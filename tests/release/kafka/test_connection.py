@@ -153,6 +153,21 @@ async def test_new_connection_continues_after_transaction_timeout(
     assert await read_back(resumed) == [("retried", b"value")]
 
 
+async def test_unanswered_metadata_request_is_retried(
+    connect: Connect, cluster: KafkaCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection = connect()
+    topics = await connection.start_writing()
+    monkeypatch.setattr(kafka, "REQUEST_TIMEOUT_S", 3.0)
+
+    cluster.processes[0].pause()
+    request = asyncio.ensure_future(connection.describe_topics())
+    await asyncio.wait([request], timeout=4)
+    cluster.processes[0].resume()
+
+    assert await request == topics
+
+
 async def test_no_thread_outlives_a_connection_to_a_frozen_broker(
     connect: Connect, cluster: KafkaCluster
 ) -> None:
