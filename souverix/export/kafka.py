@@ -196,7 +196,8 @@ class ConfluentConnection:
                         if message.offset() >= end_offsets[partition]:
                             del end_offsets[partition]
                         elif not error and (message.key() or b"").startswith(prefix):
-                            yield message.key().removeprefix(prefix).decode(), message.value()
+                            key = message.key().removeprefix(prefix).decode(errors="replace")
+                            yield key, message.value()
                     if time.monotonic() - progress_s > 2 * TRANSACTION_TIMEOUT_S:
                         raise TimeoutError(
                             f"partitions {sorted(end_offsets)} are unavailable, or are blocked by another "
