@@ -436,12 +436,15 @@ def _sign_certificate(
 
 
 def _build_subject(identity: Identity) -> x509.Name:
+    # The space keeps the common name from being a valid host name. OpenJDK 17 would check a host name against the DNS
+    # name constraints, even in CA and client certificates, and reject the chain.
+    common_name = f"{identity.kind.value} {identity.name}"
     return x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, identity.trust_domain),
             x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, identity.domain),
             x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, identity.kind.value),
-            x509.NameAttribute(NameOID.COMMON_NAME, identity.name[:_MAX_COMMON_NAME]),
+            x509.NameAttribute(NameOID.COMMON_NAME, common_name[:_MAX_COMMON_NAME]),
         ]
     )
 

@@ -17,6 +17,7 @@ from confluent_kafka.admin import (
 from souverix.export import kafka
 from souverix.export.port import KafkaFailure, Record, Topic
 from souverix.export.settings import SaslSection
+from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
 from tests.release.kafka.topics import PASSWORD, Connect, read_back, wait_for_results
 from tools.lab.waiting import wait_until
@@ -72,8 +73,12 @@ async def test_tls(connect: Connect, ca: str) -> None:
     await write_and_read(connect("TLS", ca=ca))
 
 
-async def test_mtls(connect: Connect, ca: str, certificate_tree: CertificateTree) -> None:
-    files = certificate_tree.controller("global")
+@pytest.mark.parametrize("kind", [Kind.CONTROLLER, Kind.USER])
+async def test_mtls(
+    connect: Connect, ca: str, certificate_tree: CertificateTree, kind: Kind
+) -> None:
+    """The broker also shows that Java accepts a child domain's chain, whose CAs have name constraints."""
+    files = certificate_tree.leaf("edge-zone-a1", kind, "client")
     await write_and_read(
         connect("MTLS", ca=ca, certificate=str(files.certificate), key=str(files.key))
     )
