@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Container, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
@@ -67,6 +67,8 @@ class WatchEvent(Generic[R]):
     resource: R | None = None
     #: For a bookmark, the time before which every commit has been sent, if known.
     as_of_time: Timestamp | None = None
+    #: Whether another event with the same token follows immediately.
+    has_more: bool = False
 
 
 def to_watch_response(event: WatchEvent[Any], response: type[Reply]) -> Reply:
@@ -277,9 +279,9 @@ class Watch(Generic[R]):
             self._prepare(batch)
             # This must happen before the next suspension, because the prepared items do not reflect later commits.
             self._backlog.discard(batch)
-            for item in batch:
-                if event := self._build_event(item, token):
-                    yield event
+            events = [event for item in batch if (event := self._build_event(item, token))]
+            for event in events:
+                yield replace(event, has_more=event is not events[-1])
 
     def _raise_if_failed(self) -> None:
         if self._failure:

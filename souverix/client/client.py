@@ -7,7 +7,7 @@ import logging
 import math
 import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import cache
 from typing import Any, Protocol, Self, TypeVar
@@ -446,11 +446,18 @@ class _WatchedItems:
         if reply.bookmark:
             missing_names, self._unconfirmed = sorted(self._unconfirmed), set()
             return [type(reply)(deleted=name) for name in missing_names]
-        if reply.HasField("changed"):
-            self._names.add(reply.changed.name)
+        changed_names = {resource.name for resource in list_changed(reply)}
+        self._names |= changed_names
         self._names.discard(reply.deleted)
-        self._unconfirmed.discard(reply.deleted or reply.changed.name)
+        self._unconfirmed -= {reply.deleted, *changed_names}
         return []
+
+
+def list_changed(reply: Any) -> Sequence[Any]:
+    """Returns the changed resources in a watch reply, whether or not they are batched."""
+    if reply.HasField("changed"):
+        return [reply.changed]
+    return list(reply.changed_batch.nodes) if hasattr(reply, "changed_batch") else []
 
 
 class AsyncCommand:

@@ -14,6 +14,7 @@ from typing import Any
 from grpc import StatusCode
 
 from souverix.client import ApiError, AsyncClient, ClientError, Context
+from souverix.client.client import list_changed
 from souverix.export.audit_positions import AuditPositions, Position, get_stream_name
 from souverix.export.events import EventEncoder
 from souverix.export.metrics import ExportMetrics
@@ -185,12 +186,14 @@ class StateFeed(Feed):
         self._snapshot_names.clear()
 
     async def _export(self, reply: Any) -> None:
-        name = reply.deleted or reply.changed.name
+        changed = {resource.name: resource for resource in list_changed(reply)}
         if not reply.resume_token:
-            self._snapshot_names.add(name)
-        record = self._encoder.encode(name, None if reply.deleted else reply.changed)
-        await self._session.outbox.put([record], self._build_checkpoint())
-        self._exported_count += 1
+            self._snapshot_names.update(changed)
+        for name in changed or [reply.deleted]:
+            record = self._encoder.encode(name, changed.get(name))
+            await self._session.outbox.put([record], {})
+            self._exported_count += 1
+        await self._session.outbox.put((), self._build_checkpoint())
 
     async def _finish_snapshot(self) -> None:
         """Deletes this exporter's keys that were not in the snapshot."""
@@ -253,7 +256,7 @@ class AuditFeed(Feed):
 def create_feeds(session: Session) -> list[Feed]:
     """Returns the feed for every exported topic. Raises `KafkaFailure` if a topic cannot be continued."""
     requests = {
-        Topic.NODES: node_pb2.WatchNodesRequest(),
+        Topic.NODES: node_pb2.WatchNodesRequest(batch_changes=True),
         Topic.POLICIES: policy_pb2.WatchPoliciesRequest(),
         Topic.ROLLOUTS: rollout_pb2.WatchRolloutsRequest(),
         Topic.CONFLICTS: conflict_pb2.WatchConflictsRequest(include_resolved=True),

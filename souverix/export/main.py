@@ -66,6 +66,8 @@ def run(path: Path) -> None:
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", datefmt="%FT%TZ"
     )
+    # Certificate checks are redirected from a standby to the leader, which the client would log every time.
+    logging.getLogger("souverix.client").setLevel(logging.WARNING)
     try:
         resource = {"souverix.domain": settings.domain}
         telemetry = startup.start(settings.telemetry, "souverix-export", resource)

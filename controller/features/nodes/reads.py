@@ -237,19 +237,49 @@ class NodeReads(ServicePart):
             include_computed=True,
         )
         sent_digests: dict[str, int] = {}
+        changed_nodes: list[node_pb2.Node] = []
         async for watch_event in watch.events(request.resume_token):
-            reply = to_watch_response(watch_event, node_pb2.WatchNodesResponse)
-            if reply.deleted:
-                sent_digests.pop(watch_event.item, None)
-                view.explain_removal(reply, replica.authorizer.build_visibility_predicate(caller))
-            elif request.read_mask.paths and not reply.bookmark:
-                apply_read_mask_in_place(request.read_mask, reply.changed)
-                # Skip changes that affect only fields outside the read mask.
-                digest = hash(reply.changed.SerializeToString(deterministic=True))
-                if sent_digests.get(watch_event.item) == digest:
-                    continue
-                sent_digests[watch_event.item] = digest
-            yield reply
+            if (node := watch_event.resource) is None:
+                reply = to_watch_response(watch_event, node_pb2.WatchNodesResponse)
+                if reply.deleted:
+                    sent_digests.pop(watch_event.item, None)
+                    is_visible = replica.authorizer.build_visibility_predicate(caller)
+                    view.explain_removal(reply, is_visible)
+                yield reply
+            elif _apply_watch_mask(request.read_mask, node, sent_digests):
+                if request.batch_changes:
+                    changed_nodes.append(node)
+                else:
+                    yield to_watch_response(watch_event, node_pb2.WatchNodesResponse)
+            if changed_nodes and not watch_event.has_more:
+                for reply in _build_batches(changed_nodes, watch_event.token):
+                    yield reply
+                changed_nodes.clear()
+
+
+def _apply_watch_mask(mask: Any, node: node_pb2.Node, sent_digests: dict[str, int]) -> bool:
+    """Applies a read mask in place. Returns False if no field in the mask has changed since the node was last sent."""
+    if not mask.paths:
+        return True
+    name = node.name
+    apply_read_mask_in_place(mask, node)
+    previous_digest = sent_digests.get(name)
+    sent_digests[name] = hash(node.SerializeToString(deterministic=True))
+    return sent_digests[name] != previous_digest
+
+
+def _build_batches(nodes: list[node_pb2.Node], token: str) -> list[node_pb2.WatchNodesResponse]:
+    """Packs nodes into as few responses as the message size allows.
+
+    Each response waits for the event loop, so a busy replica sends far fewer responses than it applies changes.
+    """
+    replies, budget = [node_pb2.WatchNodesResponse(resume_token=token)], PageBudget()
+    for node in nodes:
+        while not budget.try_add(node):
+            replies.append(node_pb2.WatchNodesResponse(resume_token=token))
+            budget = PageBudget()
+        replies[-1].changed_batch.nodes.append(node)
+    return replies
 
 
 def build_full_node(

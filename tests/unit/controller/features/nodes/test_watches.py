@@ -58,6 +58,25 @@ async def create_domain(root: Controller, domain: str) -> None:
     await root.stub.CreateDomain(request)
 
 
+@pytest.mark.parametrize(("max_bytes", "expected"), [(100_000, [["a", "b"]]), (1, [["a"], ["b"]])])
+async def test_batches_are_limited_by_size_and_never_wait(
+    root: Controller, monkeypatch: pytest.MonkeyPatch, max_bytes: int, expected: list[list[str]]
+) -> None:
+    monkeypatch.setattr("controller.rpc.paging.MAX_PAGE_BYTES", max_bytes)
+    await create(root, "a")
+    await create(root, "b")
+    stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest(batch_changes=True))
+
+    existing, _ = await until_bookmark(stream)
+    await create(root, "c")
+    changed = await asyncio.wait_for(stream.read(), 0.01)
+    stream.cancel()
+
+    assert [[node.id for node in step.changed_batch.nodes] for step in existing] == expected
+    assert [node.id for node in changed.changed_batch.nodes] == ["c"]
+    assert changed.resume_token
+
+
 async def test_watch_sends_the_state_then_a_bookmark_then_changes(root: Controller) -> None:
     await create(root, "b")
     await create(root, "a")
