@@ -51,7 +51,7 @@ def test_every_guide_is_in_the_navigation() -> None:
 
 
 def test_referenced_modules_exist() -> None:
-    folders = ("controller", "federation", "souverix", "tests", "tools")
+    folders = ("client", "controller", "federation", "souverix", "tests", "tools")
     paths = [
         *ROOT.glob("*.py"),
         *(path for name in folders for path in (ROOT / name).rglob("*.py")),
