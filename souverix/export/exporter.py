@@ -25,7 +25,7 @@ from dataclasses import replace
 from functools import partial
 
 from souverix.cli.renewal import TRUST_BUNDLE_TIMEOUT_S, apply_ca_rotations, renew_if_due
-from souverix.client import AsyncClient, ClientError, Context
+from souverix.client import ApiError, AsyncClient, ClientError, Context, StatusCode
 from souverix.export.feeds import RETRY_DELAY_S, Session, create_feeds
 from souverix.export.metrics import ExportMetrics
 from souverix.export.outbox import Outbox, read_checkpoints
@@ -34,7 +34,7 @@ from souverix.export.settings import ExportSettings, KafkaSection
 from souverix.tasks import first_done
 from souverix.telemetry.port import Telemetry
 from souverix.trust.files import TrustFiles
-from souverix.v1 import audit_pb2, domain_pb2
+from souverix.v1 import audit_pb2, controller_pb2, domain_pb2
 
 #: Interval between heartbeats. A fenced producer learns of it only when it writes.
 HEARTBEAT_INTERVAL_S = 10.0
@@ -48,6 +48,20 @@ CHECK_INTERVAL_S = 30.0
 _HEARTBEAT = "heartbeat"
 
 _log = logging.getLogger(__name__)
+
+
+def explain_error(error: ClientError) -> str:
+    """Returns the error's message, followed by the settings to check if no controller API responded."""
+    # The client's own advice names the options of `souverixctl`.
+    if isinstance(error, ApiError) and not error.reason:
+        if error.code is StatusCode.UNIMPLEMENTED:
+            return f"{error.address} does not serve the API; check that controller.addresses has no enrollment port"
+        if error.code is StatusCode.UNAVAILABLE:
+            return (
+                f"{error.message.rstrip('.')}; check that the controller is running, and that controller.addresses "
+                "and controller.server_name are correct"
+            )
+    return error.message
 
 
 class Exporter:
@@ -74,6 +88,7 @@ class Exporter:
         )
         identity = TrustFiles.in_directory(controller.tls).read().identity
         self._context.credentials()
+        self._user = identity
         #: The exporter's identity, with which all its keys start.
         self.source = f"{identity.trust_domain}/{settings.domain}"
         transactional_id = f"{settings.kafka.topic_prefix}.{self.source}"
@@ -88,6 +103,18 @@ class Exporter:
             )
             # The audit log can be listed for a domain that does not exist.
             await client.call(domain_pb2.GetDomainRequest(name=f"domains/{self._settings.domain}"))
+
+    async def find_renewal_problem(self) -> str | None:
+        """Returns why the controller will not renew the certificate, or `None` if it will. Raises `ClientError`."""
+        async with AsyncClient(self._context, _log.debug) as client:
+            site = await client.call(controller_pb2.GetSiteRequest())
+        if site.domain == self._user.domain:
+            return None
+        return (
+            f"{self._user.principal} is enrolled in {self._user.domain}, so the controller of {site.domain} "
+            "cannot renew its certificate; enroll again with a token from: "
+            f"souverixctl create token {site.domain} --user {self._user.name}"
+        )
 
     async def check_kafka(self) -> Mapping[Topic, TopicInfo]:
         """Validates and returns the existing topics, without fencing another instance. Raises `KafkaFailure`."""
@@ -110,11 +137,13 @@ class Exporter:
                     await self._stand_by(kafka, metrics)
                 # An instance that cannot export must not fence one that can.
                 await self.check_controller()
+                if problem := await self.find_renewal_problem():
+                    _log.warning("%s", problem)
                 topics = await kafka.start_writing()
                 was_active = True
                 await self._run_session(kafka, topics, metrics)
             except ClientError as error:
-                _log.error("failed to read from the controller; retrying: %s", error)
+                _log.error("failed to read from the controller; retrying: %s", explain_error(error))
             except KafkaFailure as error:
                 _log.error("the export was interrupted; retrying: %s", error)
             finally:

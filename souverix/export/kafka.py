@@ -68,6 +68,7 @@ _CONNECTION_ADVICE = {
     "SSL alert": "check kafka.certificate and kafka.key",
     "SSL handshake failed": "check that kafka.tls matches the broker's listener",
     "SASL": "check kafka.sasl",
+    "Connection refused": "check kafka.brokers, and that the broker is running",
 }
 
 _log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ import uvloop
 
 from souverix.client import ClientError
 from souverix.diagnosis.service import Service
-from souverix.export.exporter import Exporter
+from souverix.export.exporter import Exporter, explain_error
 from souverix.export.port import KafkaFailure, Topic
 from souverix.export.settings import ExportSettings, load_settings
 from souverix.settings.options import option
@@ -92,9 +92,11 @@ def check(path: Path) -> None:
         try:
             asyncio.run(exporter.check_controller())
             click.echo(f"controller: {exporter.source} is readable")
+            if problem := asyncio.run(exporter.find_renewal_problem()):
+                _fail(problem, 1)
             topics = asyncio.run(exporter.check_kafka())
         except ClientError as error:
-            _fail(f"failed to read from the controller: {error}", 1)
+            _fail(f"failed to read from the controller: {explain_error(error)}", 1)
         except KafkaFailure as error:
             _fail(error, 1)
     for topic in Topic:

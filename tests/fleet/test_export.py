@@ -469,6 +469,34 @@ def test_unknown_domain_is_reported_before_anything_is_written(
     assert not [record for record in kafka.records if "/typo/" in record.key]
 
 
+def test_certificate_that_the_controller_cannot_renew_is_reported(
+    fleet: Fleet, kafka: MemoryKafka
+) -> None:
+    zone = fleet.add_controller("zone")
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    exporter.configure(
+        {
+            "domain": zone.name,
+            "controller.addresses": [zone.address],
+            "controller.server_name": zone.server_name,
+        }
+    )
+    exporter.restart()
+    fleet.advance(seconds=RECOVERY_TIME_S)
+
+    assert f"souverixctl create token zone --user {exporter.name}" in exporter.log
+    assert exporter.is_active
+
+
+def test_connection_error_names_the_settings_to_check(fleet: Fleet, kafka: MemoryKafka) -> None:
+    exporter = ExporterHost(fleet, kafka, fleet.root)
+    exporter.configure({"controller.server_name": "typo.example"})
+    exporter.restart()
+    fleet.advance(seconds=RECOVERY_TIME_S)
+
+    assert "controller.addresses and controller.server_name" in exporter.log
+
+
 def test_corrupt_checkpoints_are_replaced(fleet: Fleet, kafka: MemoryKafka) -> None:
     create_nodes(fleet.root, "edge", 2)
     exporter = ExporterHost(fleet, kafka, fleet.root)

@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from contextlib import closing, suppress
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 from google.protobuf import json_format
 
 from souverix.v1.node_pb2 import Node
@@ -80,8 +80,9 @@ with closing(Consumer(config)) as consumer, suppress(KeyboardInterrupt):
             elif error.code() == KafkaError._PARTITION_EOF:
                 loading.discard(message.partition())
             else:
-                raise KafkaException(error)
-        if not loading and time.monotonic() >= print_at_s:
+                sys.exit(f"failed to read {topic}: {error.str()}")
+        # Before the first assignment, empty counts would look like an empty fleet.
+        if (nodes or printed) and not loading and time.monotonic() >= print_at_s:
             line = json.dumps({"partitions": list(nodes), "nodes": +counts}, sort_keys=True)
             if line != printed:
                 print(line, flush=True)
