@@ -287,20 +287,25 @@ class CommandService(ServicePart):
         command = _require_command(self._state, command_id)
         target_count, has_logs = command.target_count, command.action.HasField("collect_logs")
         view = _DeliveryView(self._state, command_id)
-        watch = Watch(replica, view, request)
+        watch, progress = Watch(replica, view, request), _ClientProgress(self._state, view)
+        if request.resume_token:  # The client already has the deliveries that are not sent again.
+            for node in view.items():
+                progress.record(view.show(node))
         has_sent_initial = False
         async with aclosing(watch.events(request.resume_token)) as events:
             async for event in events:
                 reply = to_watch_response(event, command_pb2.WatchDeliveriesResponse)
                 if has_logs:
                     await self._audit_log_reads(caller, request, [reply.changed])
+                if event.resource is not None:
+                    progress.record(event.resource)
                 reply.awaits_late_results = (
-                    bool(view.indeterminate)
+                    bool(progress.indeterminate)
                     and wall_clock_ms() < command.expire_time.ToMilliseconds()
                 )
                 yield reply
                 has_sent_initial = has_sent_initial or not event.item
-                is_done = len(view.finished) >= target_count and not reply.awaits_late_results
+                is_done = len(progress.finished) >= target_count and not reply.awaits_late_results
                 if has_sent_initial and is_done:
                     return
 
@@ -380,18 +385,12 @@ class _DeliveryView:
         self._command_id = command_id
         self._subject = get_command_subject(command_id)
         self._targets: dict[str, DeliveryTarget] = {}
-        #: The nodes whose deliveries are in a terminal state.
-        self.finished: set[str] = set()
-        #: The finished nodes whose outcome is unknown, but which can still report a late result.
-        self.indeterminate: set[str] = set()
 
     def items(self) -> Iterable[str]:
         """Returns the IDs of the target nodes known to this controller."""
         self._targets = {
             target.node: target for target in list_targets(self._state, self._command_id)
         }
-        for node in self._targets:
-            self.show(node)
         return sorted(self._targets)
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
@@ -410,17 +409,35 @@ class _DeliveryView:
         return missed.includes(command_key) or missed.includes(get_delivery_key(target))
 
     def show(self, item: str) -> command_pb2.Delivery:
-        """Returns a node's delivery, and updates `finished` and `indeterminate`."""
-        target = self._targets[item]
-        delivery = get_delivery(self._state, target)
+        """Returns a node's delivery."""
+        return get_delivery(self._state, self._targets[item])
+
+    def get_domain(self, item: str) -> str:
+        """Returns the domain in which the command targets a node."""
+        return self._targets[item].domain
+
+
+class _ClientProgress:
+    """A command's progress according to the deliveries that a watch has sent, which can be behind the current state."""
+
+    def __init__(self, state: FederationState, view: _DeliveryView) -> None:
+        self._state = state
+        self._view = view
+        #: The nodes whose deliveries are in a terminal state.
+        self.finished: set[str] = set()
+        #: The finished nodes whose outcome is unknown, but which can still report a late result.
+        self.indeterminate: set[str] = set()
+
+    def record(self, delivery: command_pb2.Delivery) -> None:
+        """Notes that the client has received `delivery`."""
+        node = delivery.node
         is_unknown = delivery.state == command_pb2.DELIVERY_STATE_INDETERMINATE
-        if is_unknown and not is_retired(self._state, target.domain):
-            self.indeterminate.add(item)
+        if is_unknown and not is_retired(self._state, self._view.get_domain(node)):
+            self.indeterminate.add(node)
         else:
-            self.indeterminate.discard(item)
+            self.indeterminate.discard(node)
         if delivery.state in FINISHED:
-            self.finished.add(item)
-        return delivery
+            self.finished.add(node)
 
 
 def _require_command(

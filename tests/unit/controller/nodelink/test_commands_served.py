@@ -218,6 +218,21 @@ async def test_a_watch_sends_the_deliveries_that_changed(served: Controller) -> 
         await watching
 
 
+async def test_a_watch_ends_only_after_sending_every_final_state(served: Controller) -> None:
+    await three_agents(served)
+    command = await issue(served, "n1", "n2", "n3")
+    states = {}
+
+    request = command_pb2.WatchDeliveriesRequest(name=command.name)
+    async for response in served.stub.WatchDeliveries(request):
+        if response.bookmark:  # One commit finishes all three deliveries.
+            await served.stub.CancelCommand(command_pb2.CancelCommandRequest(name=command.name))
+        else:
+            states[response.changed.node] = response.changed.state
+
+    assert states == dict.fromkeys(("n1", "n2", "n3"), CANCELLED)
+
+
 async def test_retried_request_returns_the_same_command(served: Controller) -> None:
     first = await served.stub.IssueCommand(asking("n1", request_id="r1"))
     again = await served.stub.IssueCommand(asking("n1", request_id="r1"))
