@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -162,51 +162,10 @@ class ConfluentConnection:
 
     async def read(self, topic: Topic, key_prefix: str) -> AsyncIterator[tuple[str, bytes | None]]:
         """Yields the key, without the prefix, and the value of each matching record committed before this call."""
-        name, prefix = self._names[topic], key_prefix.encode()
-        with self._errors.translate(f"read topic {name}"):
-            end_offsets = await self._fetch_end_offsets(topic)
-            consumer = Consumer(
-                self._build_config()
-                | {
-                    "group.id": self._transactional_id,  # Required, but the group is never joined.
-                    "enable.auto.commit": False,
-                    "enable.partition.eof": True,
-                    "auto.offset.reset": "earliest",
-                    "isolation.level": "read_committed",
-                    "fetch.queue.backoff.ms": 50,
-                }
-            )
-            thread = ThreadPoolExecutor(1, "kafka-consumer")
-            try:
-                consumer.assign(
-                    [TopicPartition(name, partition, OFFSET_BEGINNING) for partition in end_offsets]
-                )
-                progress_s = time.monotonic()
-                while end_offsets:
-                    messages: Any = await asyncio.wrap_future(
-                        thread.submit(consumer.consume, 1000, WAIT_STEP_S)
-                    )
-                    for message in messages:
-                        error, partition = message.error(), message.partition()
-                        if error and error.code() != KafkaError._PARTITION_EOF:
-                            raise KafkaException(error)
-                        if partition not in end_offsets:
-                            continue
-                        progress_s = time.monotonic()
-                        # Commit markers take offsets too, so only the end-of-partition event may reach the end offset.
-                        if message.offset() >= end_offsets[partition]:
-                            del end_offsets[partition]
-                        elif not error and (message.key() or b"").startswith(prefix):
-                            key = message.key().removeprefix(prefix).decode(errors="replace")
-                            yield key, message.value()
-                    if time.monotonic() - progress_s > 2 * TRANSACTION_TIMEOUT_S:
-                        raise TimeoutError(
-                            f"partitions {sorted(end_offsets)} are unavailable, or are blocked by another "
-                            "producer's open transaction"
-                        )
-            finally:
-                thread.submit(consumer.close)
-                thread.shutdown(wait=False)
+        with self._errors.translate(f"read topic {self._names[topic]}"):
+            async with aclosing(self._consume(topic, key_prefix.encode())) as records:
+                async for record in records:
+                    yield record
 
     async def close(self) -> None:
         """Releases the connection, and tries to abort its open transaction."""
@@ -265,6 +224,54 @@ class ConfluentConnection:
             except KafkaException as error:
                 if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                     raise
+
+    async def _consume(
+        self, topic: Topic, prefix: bytes
+    ) -> AsyncGenerator[tuple[str, bytes | None], None]:
+        name = self._names[topic]
+        end_offsets = await self._fetch_end_offsets(topic)
+        consumer = Consumer(
+            self._build_config()
+            | {
+                "group.id": self._transactional_id,  # Required, but the group is never joined.
+                "enable.auto.commit": False,
+                "enable.partition.eof": True,
+                "auto.offset.reset": "earliest",
+                "isolation.level": "read_committed",
+                "fetch.queue.backoff.ms": 50,
+            }
+        )
+        thread = ThreadPoolExecutor(1, "kafka-consumer")
+        try:
+            consumer.assign(
+                [TopicPartition(name, partition, OFFSET_BEGINNING) for partition in end_offsets]
+            )
+            progress_s = time.monotonic()
+            while end_offsets:
+                messages: Any = await asyncio.wrap_future(
+                    thread.submit(consumer.consume, 1000, WAIT_STEP_S)
+                )
+                for message in messages:
+                    error, partition = message.error(), message.partition()
+                    if error and error.code() != KafkaError._PARTITION_EOF:
+                        raise KafkaException(error)
+                    if partition not in end_offsets:
+                        continue
+                    progress_s = time.monotonic()
+                    # Commit markers take offsets too, so only the end-of-partition event may reach the end offset.
+                    if message.offset() >= end_offsets[partition]:
+                        del end_offsets[partition]
+                    elif not error and (message.key() or b"").startswith(prefix):
+                        key = message.key().removeprefix(prefix).decode(errors="replace")
+                        yield key, message.value()
+                if time.monotonic() - progress_s > 2 * TRANSACTION_TIMEOUT_S:
+                    raise TimeoutError(
+                        f"partitions {sorted(end_offsets)} are unavailable, or are blocked by another "
+                        "producer's open transaction"
+                    )
+        finally:
+            thread.submit(consumer.close)
+            thread.shutdown(wait=False)
 
     async def _fetch_end_offsets(self, topic: Topic) -> dict[int, int]:
         """Returns the end offset of each partition, including uncommitted records.

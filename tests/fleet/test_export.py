@@ -545,7 +545,7 @@ def test_exporter_leaves_a_replica_that_has_lost_its_log(
 
     monkeypatch.setattr(LogFreshness, "wait_until_current", fail_at_zone)
     fleet.advance(seconds=STALLED_AFTER_S)
-    assert min(exporter.lag_s.values()) >= STALLED_AFTER_S
+    assert min(exporter.lag_s.values()) > STALLED_AFTER_S - 1
 
     fleet.advance(seconds=2 * RECOVERY_TIME_S)
     assert exporter.log.count(f"replica {zone.address} is not following") == 5

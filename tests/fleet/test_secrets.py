@@ -226,6 +226,8 @@ def test_watches_contain_no_secret_ciphertext_or_token(fleet: Fleet, zone: Contr
     fleet.add_node("edge-1", zone)
     api = Stub(root.channel(fleet.add_user("ada", "auditor")))
     apply_policies(fleet)
+    # Only policies with a rollout strategy are listed as rollouts.
+    root.ctl("create policy zone/staged --max-unavailable 1 --secret app:key=- --yes", stdin=TOKEN)
     fleet.partition(zone)
     fleet.advance(seconds=60)
     for controller in (root, zone):
