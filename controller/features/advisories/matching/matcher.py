@@ -27,7 +27,14 @@ from controller.features.advisories.matching.matches import (
     rate_vulnerability,
 )
 from controller.features.advisories.matching.postings import documents_with
-from controller.features.advisories.osv.builds import Build, find_uncovered_build, identify_build
+from controller.features.advisories.osv.builds import (
+    Build,
+    UncoveredBuild,
+    describe_unlisted_kernel,
+    find_uncovered_build,
+    identify_build,
+    is_ubuntu_kernel,
+)
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey
 from controller.features.advisories.osv.evaluation import (
     MatchStatus,
@@ -40,6 +47,7 @@ from controller.features.advisories.osv.evaluation import (
 from controller.features.advisories.osv.records import Advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.component import SbomComponent
+from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.features.supply.sboms.sbom import ALL_TYPES
 from controller.features.supply.sboms.store import COVERED, BoolMask, SbomStore
@@ -74,6 +82,8 @@ class _AdvisoryResult(NamedTuple):
     verdicts: Mapping[int, MatchVerdict]
     #: The components, affected or not, whose update stream has an entry in the advisory.
     stream_components: tuple[int, ...]
+    #: The distribution releases for which the advisory lists the package.
+    releases: tuple[str, ...]
 
 
 @dataclasses.dataclass(slots=True)
@@ -100,6 +110,9 @@ class Matcher:
         self._sources: defaultdict[str, set[tuple[str, PackageKey]]] = defaultdict(set)
         self._by_origin: defaultdict[PackageOrigin, list[int]] = defaultdict(list)
         self._coverage_markers: dict[str, list[int]] = {}
+        #: Both dicts are keyed by component ID. Whether a feed covers an Ubuntu kernel depends on its advisories.
+        self._foreign_builds: dict[int, UncoveredBuild] = {}
+        self._ubuntu_kernels: dict[int, Build] = {}
         #: The advisories whose verdicts changed during the current update.
         self._touched_ids: defaultdict[PackageKey, set[str]] = defaultdict(set)
 
@@ -117,6 +130,9 @@ class Matcher:
         components, document_count = self._sboms.components_after(self._last_component)
         if components:
             self._add_components(components)
+        if components or self._touched_ids:
+            uncovered = self._foreign_builds | self._find_unlisted_kernels()
+            self._matches = dataclasses.replace(self._matches, uncovered=uncovered)
         if self._touched_ids:
             self._rebuild_vulnerabilities()
         if document_count > (previous_matches := self._matches).documents:
@@ -160,8 +176,9 @@ class Matcher:
                 if covers_update_stream(advisory, candidate)
             )
         if previous_result is None:
+            releases = tuple({entry.stream.release for entry in advisory.entries[key]})
             package.evaluated[advisory_id] = _AdvisoryResult(
-                advisory._replace(entries={}), verdicts, stream_components
+                advisory._replace(entries={}), verdicts, stream_components, releases
             )
             self._advisory_packages[advisory_id] = (
                 *self._advisory_packages.get(advisory_id, ()),
@@ -174,6 +191,7 @@ class Matcher:
                 previous_result.advisory,
                 {**previous_result.verdicts, **verdicts},
                 previous_result.stream_components + stream_components,
+                previous_result.releases,
             )
             self._touched_ids[key].add(advisory_id)
 
@@ -181,7 +199,6 @@ class Matcher:
         """Indexes newly seen package versions and evaluates the relevant advisories against them."""
         added_by_package = defaultdict[PackageKey, dict[int, SbomComponent]](dict)
         unidentified, known_releases = defaultdict(list), functools.cache(self._get_known_releases)
-        uncovered = dict(self._matches.uncovered)
         for id_, component in components.items():
             package = component.package
             if not package.name:
@@ -198,7 +215,9 @@ class Matcher:
                 if build is not None:
                     added_by_package[build.key][id_] = component
                 if uncovered_build := find_uncovered_build(component):
-                    uncovered[id_] = uncovered_build
+                    self._foreign_builds[id_] = uncovered_build
+                elif build is not None and is_ubuntu_kernel(component, build):
+                    self._ubuntu_kernels[id_] = build
                 if not origin.ecosystem or origin.unknown_reason is UnknownReason.NO_NAMESPACE:
                     unidentified[package.name.lower()].append(id_)
         self._evaluate_added(added_by_package)
@@ -212,8 +231,24 @@ class Matcher:
             components={**self._matches.components, **components},
             packages=frozenset(self._packages),
             unidentified={**old_unidentified, **merged_unidentified},
-            uncovered=uncovered,
         )
+
+    def _find_unlisted_kernels(self) -> dict[int, UncoveredBuild]:
+        """Returns the Ubuntu kernels whose source package no advisory lists for their release, by component ID."""
+
+        @functools.cache
+        def is_listed(key: PackageKey, release: str) -> bool:
+            return any(
+                matches_release(release, listed_release) is not False
+                for result in self._packages[key].evaluated.values()
+                for listed_release in result.releases
+            )
+
+        return {
+            id_: describe_unlisted_kernel(build)
+            for id_, build in self._ubuntu_kernels.items()
+            if not is_listed(build.key, build.release)
+        }
 
     def _get_known_releases(self) -> set[tuple[str, str]]:
         """Returns the (ecosystem, release) pairs that are known independently of node reports."""
@@ -279,7 +314,7 @@ class Matcher:
         }
         for id_, key in sources:
             package = self._packages[key]
-            advisory, new_verdicts, stream_components = package.evaluated[id_]
+            advisory, new_verdicts, stream_components, _ = package.evaluated[id_]
             if covered_elsewhere := all_stream_components.difference(stream_components):
                 new_verdicts = _defer_to_own_stream(new_verdicts, covered_elsewhere)
             # If an advisory covers several CVEs, they are not aliases, and its summary is not specific to this CVE.

@@ -54,6 +54,7 @@ class UncoveredReason(enum.StrEnum):
 
     THIRD_PARTY = "third-party builds"
     UNPACKAGED_KERNEL = "running kernels that no installed package provides"
+    UNLISTED_KERNEL = "kernels that it does not list for this release"
 
 
 class Build(NamedTuple):
@@ -109,3 +110,18 @@ def find_uncovered_build(component: SbomComponent) -> UncoveredBuild | None:
         if not version:
             return UncoveredBuild(key, UncoveredReason.UNPACKAGED_KERNEL, component.version)
     return None if is_own else UncoveredBuild(key, UncoveredReason.THIRD_PARTY, component.source)
+
+
+def is_ubuntu_kernel(component: SbomComponent, build: Build) -> bool:
+    """Returns whether a component is a kernel that is covered only if the feed lists its source for its release.
+
+    Ubuntu has a source package for each kernel flavour, such as linux-aws. The name and version therefore cannot
+    distinguish its kernels from a vendor's flavour, or from a flavour that an upgrade has left behind.
+    """
+    return build.key.ecosystem == "Ubuntu" and is_kernel_image(component)
+
+
+def describe_unlisted_kernel(build: Build) -> UncoveredBuild:
+    """Describes a kernel whose source package the feed does not list for its release."""
+    key = build.key._replace(name=_KERNEL_SOURCE)
+    return UncoveredBuild(key, UncoveredReason.UNLISTED_KERNEL, build.key.name)

@@ -288,6 +288,35 @@ async def test_fips_kernel_is_matched_against_ubuntus_own_archive(
 
 
 @pytest.mark.parametrize(
+    ("source", "version"),
+    [
+        pytest.param("linux-hwe-5.15", "5.15.0-100.110~20.04.1", id="left-behind-by-an-upgrade"),
+        pytest.param("linux-acme", "5.15.0-100.1", id="vendor-flavour"),
+    ],
+)
+async def test_ubuntu_kernel_is_unknown_until_the_feed_lists_it_for_its_release(
+    root: Controller, source: str, version: str
+) -> None:
+    # The records are invented.
+    ranges = "introduced=0 fixed=5.15.0-900.910"
+    entries = (
+        affected("Ubuntu:22.04:LTS", "linux", ranges),
+        affected("Ubuntu:20.04:LTS", "linux-hwe-5.15", ranges),
+    )
+    await learn(root, advisory := record("CVE-2099-0001", *entries))
+    kernel = package("linux-image-5.15.0-100-generic", version, source)
+    await report(root, "edge", host("5.15.0-100-generic", kernel, system="ubuntu 22.04"))
+    assert await get_exposure(root, "CVE-2099-0001") == UNCOVERED
+    reason = "the Ubuntu feed does not cover kernels that it does not list for this release"
+    assert gaps_in(await listing(root)) == {f"{reason}: {source}": 1}
+
+    fixed_long_ago = affected("Ubuntu:22.04:LTS", source, "introduced=0 fixed=5.15.0-1.1")
+    await learn(root, advisory, record("CVE-2099-0002", fixed_long_ago))
+    assert await get_exposure(root, "CVE-2099-0001") == UNAFFECTED
+    assert not gaps_in(await listing(root))
+
+
+@pytest.mark.parametrize(
     ("build", "expected"), [("2.2", AFFECTED), ("2.10.6", AFFECTED), ("2.10.7", UNAFFECTED)]
 )
 async def test_fips_build_is_judged_by_its_own_stream(
