@@ -172,7 +172,8 @@ def _print_counts(
     )
     if count_unknown_nodes(counts) and not option_values["include_unknown"]:
         session.output.note(
-            "use --unknown to list the nodes with unknown exposure and the reason for each"
+            "use --unknown to list the nodes with unknown exposure, and `souverixctl get vulnerabilities --node NODE` "
+            "to see the reasons for one node"
         )
 
 
