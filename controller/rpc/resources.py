@@ -159,7 +159,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Yields all resources, then every change."""
         view, replica = _ResourceView(self, self._replica, request), self._replica
         response_type = type(create_response(request))
-        inputs = SharedInputs(self.input_collections, view.find_dependents)
+        inputs = SharedInputs({"domains", *self.input_collections}, view.find_dependents)
         watch = Watch(replica, view, request, shared_inputs=inputs)
         async for event in watch.events(request.resume_token):
             yield to_watch_response(event, response_type)
@@ -266,7 +266,8 @@ class _ResourceView(Generic[M]):
     def __init__(self, methods: ResourceMethods[M], replica: Replica, request: Any) -> None:
         self._methods = methods
         self._state = replica.state
-        self._scope = DomainScope(replica, request)
+        is_resumed = bool(getattr(request, "resume_token", ""))
+        self._scope = DomainScope(replica, request, include_deleted=is_resumed)
         self._request = request
 
     def items(self) -> Sequence[str]:
@@ -282,7 +283,14 @@ class _ResourceView(Generic[M]):
         yield from self.find_dependents(applied_commit.non_node_keys())
 
     def find_dependents(self, keys: Sequence[Key]) -> Iterator[str]:
-        """Yields the resources whose computed fields depend on any of `keys`."""
+        """Yields the resources whose visibility or computed fields depend on any of `keys`."""
+        for domain, subject, aspect in keys:
+            if (
+                aspect == EXISTENCE
+                and subject == f"domains/{domain}"
+                and self._scope.covers(domain)
+            ):
+                yield from self._methods.kind.list_names(self._state, [domain])
         for domain, subject in self._methods.find_dependents(keys):
             if self._scope.covers(domain):
                 yield self._methods.kind.name(domain, subject)
@@ -293,7 +301,10 @@ class _ResourceView(Generic[M]):
 
     def show(self, item: str) -> M | None:
         """Returns the resource, or None if it does not exist or does not match."""
-        resource = self._methods.read(self._state, *_split_name(item))
+        domain, subject = _split_name(item)
+        if self._scope.hides(domain):
+            return None
+        resource = self._methods.read(self._state, domain, subject)
         return (
             resource if resource is None or self._methods.matches(self._request, resource) else None
         )

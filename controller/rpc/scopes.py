@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.domain import check_domain, is_known_domain
 from controller.fleet.twin.fields import check_domain_filter, check_id
 from controller.replica.replica import Replica
 from federation.state.retirement import domains_retired_after
@@ -15,10 +15,13 @@ from federation.state.state import FederationState
 class DomainScope:
     """The domains that a request covers. A historical request also covers domains that have since been retired.
 
-    The constructor raises `InvalidWrite` or `NotFound` for an invalid domain.
+    A resumed watch sets `include_deleted`, because its client may still have the resources of a deleted domain. The
+    constructor raises `InvalidWrite` or `NotFound` for an invalid domain.
     """
 
-    def __init__(self, replica: Replica, request: Any) -> None:
+    def __init__(self, replica: Replica, request: Any, *, include_deleted: bool = False) -> None:
+        self._state = replica.state
+        self._include_deleted = include_deleted
         self._authority = replica.state.authority
         self._tree = replica.nodes.tree
         self._domain: str = request.domain
@@ -31,6 +34,8 @@ class DomainScope:
         """Returns the covered domains."""
         if self._domain and not self._include_subtree:
             return [self._domain]
+        if self._domain and self._include_deleted:
+            return list(self._authority.list_subtree(self._domain))
         live_domains = self._tree.subtree(self._domain) if self._domain else self._authority.records
         return [*live_domains, *filter(self.covers, self._retired_since)]
 
@@ -39,6 +44,10 @@ class DomainScope:
         if not self._domain or domain == self._domain:
             return True
         return self._include_subtree and self._authority.is_within(domain, self._domain)
+
+    def hides(self, domain: str) -> bool:
+        """Returns whether a list omits the resources of a covered domain, because the domain was deleted."""
+        return bool(self._domain) and not is_known_domain(self._state, domain)
 
 
 def retired_since(state: FederationState, request: Any) -> list[str]:

@@ -177,3 +177,19 @@ def test_mirrors_follow_a_zone_to_another_region(fleet: Fleet) -> None:
     check_mirrors(
         fleet, move_zone(), [(fleet.root.api, region, True) for region in ("region-a", "region-b")]
     )
+
+
+def test_mirrors_follow_the_deletion_of_a_domain(fleet: Fleet) -> None:
+    root = fleet.root
+
+    def delete_site() -> Iterator[str]:
+        root.ctl("create domain site --parent global --kind cluster")
+        root.ctl("create node n1 --domain site")
+        root.ctl("create policy site/sip --config app:port=1 --max-unavailable 1 --yes")
+        root.ctl("create job site/restart --action restart --yes")
+        yield "start"
+        root.ctl("delete node n1")
+        root.ctl("delete domain site")
+        yield "deletion"
+
+    check_mirrors(fleet, delete_site(), [(root.api, "global", True)])

@@ -517,7 +517,8 @@ class _NodeView:
         nodes = self._replica.nodes
         pending_nodes = nodes.find_pending_subjects()
         if self._is_resumed or pending_nodes is None:
-            domains = self._query.domains()
+            # Unlike `NodeQuery.domains`, this includes deleted domains.
+            domains = filter(self._query.covers_domain, self._state.authority.records)
             return sorted(
                 {
                     subject

@@ -88,7 +88,8 @@ class RolloutMethods(ServicePart):
     ) -> AsyncIterator[rollout_pb2.WatchRolloutsResponse]:
         """Yields all rollouts, and then every change."""
         replica = self._replica
-        view = _RolloutWatchView(self._state, DomainScope(replica, request))
+        scope = DomainScope(replica, request, include_deleted=bool(request.resume_token))
+        view = _RolloutWatchView(self._state, scope)
         inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs"), view.find_dependents)
         watch = Watch(replica, view, request, shared_inputs=inputs)
         async for watch_event in watch.events(request.resume_token):
@@ -199,5 +200,7 @@ class _RolloutWatchView:
 
     def show(self, item: str) -> rollout_pb2.Rollout | None:
         run = parse_run_name(item)
+        if self._scope.hides(run.owner):
+            return None
         status = build_rollout_status(self._state, run)
         return status if status is not None and _is_listed(self._state, run, status) else None
