@@ -193,3 +193,21 @@ def test_mirrors_follow_the_deletion_of_a_domain(fleet: Fleet) -> None:
         yield "deletion"
 
     check_mirrors(fleet, delete_site(), [(root.api, "global", True)])
+
+
+def test_mirrors_omit_a_node_whose_domain_was_deleted_concurrently(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+
+    def delete_site() -> Iterator[str]:
+        zone.ctl("create domain site --parent zone --kind cluster")
+        yield "start"
+        fleet.partition(zone)
+        fleet.advance(seconds=20)
+        root.ctl("create node n1 --domain site")
+        zone.ctl("delete domain site")
+        yield "partition"
+        fleet.heal(zone)
+        fleet.advance(seconds=90)
+        yield "deletion"
+
+    check_mirrors(fleet, delete_site(), [(root.api, "global", True)])

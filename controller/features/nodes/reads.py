@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Sequence
+from functools import cache
 from itertools import compress
 from typing import Any
 
@@ -94,6 +95,7 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     AUTHORITY,
     DOMAIN_SPEC,
+    EXISTENCE,
     LIFECYCLE,
     LOCAL_EVENT,
     SUPPLY_POLICY,
@@ -360,6 +362,7 @@ class NodeSelector:
     def __init__(self, replica: Replica, request: Any) -> None:
         self._scope = DomainScope(replica, request)
         self.covers_domain = self._scope.covers
+        self.hides_domain = self._scope.hides
         #: Cluster members to include even though they are in other domains.
         self.members: ClusterMembers | None = None
         text, for_change = request.filter, getattr(request, "for_change", False)
@@ -550,6 +553,12 @@ class _NodeView:
             for key in applied.select_keys(AUTHORITY, DOMAIN_SPEC)
             if key.aspect == AUTHORITY or not is_within(own_domain, key.domain)
         )
+        # A node can be created in a domain that another controller is deleting.
+        yield from self._iter_nodes_in_subtrees(
+            domain
+            for domain, subject, aspect in applied.non_node_keys()
+            if aspect == EXISTENCE and subject == f"domains/{domain}"
+        )
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
         """Yields the nodes whose computed values may depend on any of `keys`, which are in `_INPUT_COLLECTIONS`."""
@@ -578,11 +587,13 @@ class _NodeView:
     def prepare(self, items: Sequence[str]) -> None:
         """Builds the nodes that are about to be shown. The read model is much faster for a batch than node by node."""
         scan, nodes = StateScan(self._state, items), self._replica.nodes
+        is_hidden = cache(self._query.hides_domain)
         locations = {
             item: location
             for item in items
             if (location := find_node(scan, item)) is not None
             and self._query.covers_domain(location.placement.domain)
+            and not is_hidden(location.placement.domain)
         }
         if not locations:
             return
