@@ -26,7 +26,7 @@ from functools import partial
 
 from souverix.cli.renewal import TRUST_BUNDLE_TIMEOUT_S, apply_ca_rotations, renew_if_due
 from souverix.client import ApiError, AsyncClient, ClientError, Context, StatusCode
-from souverix.export.feeds import RETRY_DELAY_S, Session, create_feeds
+from souverix.export.feeds import RETRY_DELAY_S, Session, check_partitions, create_feeds
 from souverix.export.metrics import ExportMetrics
 from souverix.export.outbox import Outbox, read_checkpoints
 from souverix.export.port import KafkaConnection, KafkaFailure, Topic, TopicInfo
@@ -120,7 +120,11 @@ class Exporter:
         """Validates and returns the existing topics, without fencing another instance. Raises `KafkaFailure`."""
         kafka = self._connect()
         try:
-            return await kafka.describe_topics()
+            topics = await kafka.describe_topics()
+            if Topic.CHECKPOINTS in topics:
+                checkpoints = await read_checkpoints(kafka, self.source)
+                check_partitions(self._settings.kafka.topic_prefix, topics, checkpoints)
+            return topics
         finally:
             await kafka.close()
 

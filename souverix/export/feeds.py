@@ -21,6 +21,7 @@ from souverix.export.metrics import ExportMetrics
 from souverix.export.outbox import Outbox
 from souverix.export.port import KafkaConnection, KafkaFailure, Topic, TopicInfo
 from souverix.export.settings import ExportSettings
+from souverix.formatting import format_count
 from souverix.v1 import audit_pb2, conflict_pb2, export_pb2, node_pb2, policy_pb2, rollout_pb2
 
 #: Delay before a failed operation is retried. It is longer than a new instance needs for its first heartbeat.
@@ -157,7 +158,8 @@ class Feed(ABC):
 
     async def _finish_snapshot(self) -> None:
         await self._session.outbox.flush()
-        _log.info("%s: snapshot complete: %d records", self._topic, self._exported_count)
+        records = format_count(self._exported_count, "record")
+        _log.info("%s: snapshot complete: %s", self._topic, records)
 
     @abstractmethod
     async def _export(self, reply: Any) -> None:
@@ -173,13 +175,6 @@ class StateFeed(Feed):
     def __init__(self, session: Session, topic: Topic, request: Any) -> None:
         super().__init__(session, topic, request)
         self._snapshot_names: set[str] = set()
-        old, new = session.checkpoints.get(topic, {}).get("layout"), self._layout
-        if old and old["id"] == new["id"] and old["partitions"] != new["partitions"]:
-            raise KafkaFailure(
-                f"topic {session.settings.kafka.topic_prefix}.{topic} grew from {old['partitions']} to "
-                f"{new['partitions']} partitions, so outdated records would stay in their old partitions; "
-                "set kafka.partitions and delete the topic, which the exporters then create and fill again"
-            )
 
     def _start_snapshot(self) -> None:
         super()._start_snapshot()
@@ -253,8 +248,24 @@ class AuditFeed(Feed):
         _log.warning("audit: gap in stream %s: %s", gap.stream, problem)
 
 
+def check_partitions(
+    topic_prefix: str, topics: Mapping[Topic, TopicInfo], checkpoints: Mapping[str, Any]
+) -> None:
+    """Raises `KafkaFailure` if partitions were added to a state topic since its checkpoint was written."""
+    for topic, current in topics.items():
+        old = checkpoints.get(topic, {}).get("layout")
+        is_same_topic = topic is not Topic.AUDIT and old and old["id"] == current.id
+        if is_same_topic and old["partitions"] != current.partitions:
+            raise KafkaFailure(
+                f"topic {topic_prefix}.{topic} grew from {old['partitions']} to {current.partitions} "
+                "partitions, so outdated records would stay in their old partitions; set kafka.partitions "
+                "and delete the topic, which the exporters then create and fill again"
+            )
+
+
 def create_feeds(session: Session) -> list[Feed]:
     """Returns the feed for every exported topic. Raises `KafkaFailure` if a topic cannot be continued."""
+    check_partitions(session.settings.kafka.topic_prefix, session.topics, session.checkpoints)
     requests = {
         Topic.NODES: node_pb2.WatchNodesRequest(batch_changes=True),
         Topic.POLICIES: policy_pb2.WatchPoliciesRequest(),

@@ -65,8 +65,10 @@ _BROKER_LOST_CODES = (KafkaError._TIMED_OUT, KafkaError._TRANSPORT)
 #: Advice for librdkafka's connection errors, by a part of their message. The first match applies.
 _CONNECTION_ADVICE = {
     "certificate verify failed": "check kafka.ca, and that the broker's certificate contains its host name",
+    "ssl.ca.location": "check that kafka.ca contains PEM certificates",
     "SSL alert": "check kafka.certificate and kafka.key",
     "SSL handshake failed": "check that kafka.tls matches the broker's listener",
+    "in state SSL_HANDSHAKE": "check that kafka.tls matches the broker's listener",
     "SASL": "check kafka.sasl",
     "Connection refused": "check kafka.brokers, and that the broker is running",
 }
@@ -77,8 +79,9 @@ _log = logging.getLogger(__name__)
 def build_client_config(settings: KafkaSection) -> dict[str, Any]:
     """Returns the librdkafka properties for connecting to the brokers. Raises `OSError` for an unreadable file."""
     # librdkafka's error would name neither the file nor the cause.
-    for file in filter(None, (settings.ca, settings.certificate, settings.key)):
-        Path(file).read_bytes()
+    for setting in ("ca", "certificate", "key"):
+        if file := getattr(settings, setting):
+            _read_setting_file(setting, Path(file))
     protocol = "SSL" if settings.tls else "PLAINTEXT"
     config = {
         "bootstrap.servers": ",".join(settings.brokers),
@@ -91,10 +94,20 @@ def build_client_config(settings: KafkaSection) -> dict[str, Any]:
         "allow.auto.create.topics": "false",
     }
     if settings.sasl:
+        password = _read_setting_file("sasl.password_file", settings.sasl.password_file)
         config["sasl.mechanism"] = settings.sasl.mechanism
         config["sasl.username"] = settings.sasl.username
-        config["sasl.password"] = settings.sasl.password_file.read_text().rstrip("\r\n")
+        config["sasl.password"] = password.decode().rstrip("\r\n")
     return {name: value for name, value in config.items() if value}
+
+
+def _read_setting_file(setting: str, file: Path) -> bytes:
+    try:
+        return file.read_bytes()
+    except OSError as error:
+        raise OSError(
+            error.errno, f"cannot read kafka.{setting}: {error.strerror}", str(file)
+        ) from error
 
 
 class ConfluentConnection:
@@ -353,6 +366,8 @@ class _ConnectionErrors:
             code, cause = error.args[0].code(), error.args[0].str()
             if code == KafkaError._FENCED:
                 cause = "another instance has started, or the transaction timed out"
+            elif code == KafkaError._INVALID_ARG:
+                cause = _add_advice(cause)
             elif code == KafkaError._TIMED_OUT and self._last_cause:
                 cause = _add_advice(self._last_cause)
             elif code == KafkaError._TIMED_OUT:

@@ -8,11 +8,12 @@ from dataclasses import replace
 
 import pytest
 from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import NewPartitions
 
 from souverix.v1.node_pb2 import CreateNodeRequest, NodeSpec
 from tests.processes import ProcessStarter
 from tests.release.kafka.exporters import RECOVERY_TIMEOUT_S, Exporters, grant_auditor_role
-from tests.release.kafka.topics import Connect, configure_topic, consume
+from tests.release.kafka.topics import Connect, configure_topic, consume, wait_for_results
 from tools.lab.federation import LocalFederation
 from tools.lab.kafka import KafkaCluster
 from tools.lab.layout import DomainPlan
@@ -66,6 +67,22 @@ async def test_check_writes_nothing_and_reports_a_wrong_cleanup_policy(
     check = exporters.start(DOMAIN, verb="check").process
     assert check.wait_for_exit(within_s=DEADLINE_S) == 1
     assert f"souverix-export: topic {prefix}.nodes has cleanup.policy=delete" in check.log()
+
+
+def test_check_reports_added_partitions(
+    exporters: Exporters, admin: AdminClient, prefix: str
+) -> None:
+    exporter, topic = exporters.start(DOMAIN), f"{prefix}.nodes"
+    exporter.wait_for_snapshots()
+    check = exporters.start(DOMAIN, verb="check").process
+    assert check.wait_for_exit(within_s=DEADLINE_S) == 0, check.log()
+
+    wait_for_results(admin.create_partitions([NewPartitions(topic, 16)]))
+    wait_until(lambda: len(admin.list_topics().topics[topic].partitions) == 16, "16 partitions")
+
+    check = exporters.start(DOMAIN, verb="check").process
+    assert check.wait_for_exit(within_s=DEADLINE_S) == 1
+    assert "to 16 partitions" in check.log()
 
 
 def test_idle_instance_notices_that_it_was_replaced(exporters: Exporters) -> None:

@@ -115,7 +115,13 @@ async def test_wrong_ca(connect: Connect, tmp_path: Path) -> None:
 
 
 async def test_missing_ca_file(connect: Connect) -> None:
-    await expect_failure(connect("TLS", ca="/missing.pem"), r"No such file.*missing\.pem")
+    await expect_failure(
+        connect("TLS", ca="/missing.pem"), r"kafka\.ca: No such file.*missing\.pem"
+    )
+
+
+async def test_invalid_ca_file(connect: Connect, password_file: Path) -> None:
+    await expect_failure(connect("TLS", ca=str(password_file)), r"kafka\.ca contains PEM")
 
 
 async def test_missing_client_certificate(connect: Connect, ca: str) -> None:
