@@ -140,8 +140,8 @@ async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree
     with pytest.raises(grpc.aio.AioRpcError, match="zone is retired"):
         await top.create_policy("zone", "late")
     resumed = top.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(resume_token=token))
-    for stream in (steps, resumed):
-        with pytest.raises(grpc.aio.AioRpcError, match="a domain was retired"):
+    for stream, cause in ((steps, "a domain was retired"), (resumed, "resume_token is too old")):
+        with pytest.raises(grpc.aio.AioRpcError, match=f"{cause}.*restart the watch"):
             _ = [step async for step in stream]
 
     assert await nodes(top, as_of_time=before) == ["n1"]
