@@ -1,4 +1,4 @@
-"""Per-method access rules, read from the method options in the API schema (`souverix/v1/options.proto`)."""
+"""Per-method access rules and inputs, read from the method options in the API schema (`souverix/v1/options.proto`)."""
 
 from __future__ import annotations
 
@@ -89,6 +89,18 @@ READ_METHODS: Final = frozenset(
     for method in _METHODS_BY_REQUEST_TYPE.values()
     if method.GetOptions().idempotency_level == MethodOptions.NO_SIDE_EFFECTS
 )
+
+
+def _read_inputs(method: MethodDescriptor) -> options_pb2.ReadInputs:
+    options: Any = method.GetOptions().Extensions
+    inputs: options_pb2.ReadInputs = options[options_pb2.reads]
+    return inputs
+
+
+#: The `reads` option by full method name. It is empty for writes.
+READ_INPUTS: Final = {
+    _full_method_name(method): _read_inputs(method) for method in _METHODS_BY_REQUEST_TYPE.values()
+}
 
 
 def method_for_request(request: Message) -> str:

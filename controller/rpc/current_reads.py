@@ -19,7 +19,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 
 from controller.auth.authorizer import DomainVisibility
-from controller.auth.methods import METHODS, OPEN_SERVICES
+from controller.auth.methods import METHODS, OPEN_SERVICES, READ_INPUTS
 from controller.auth.scope import ScopeRule, affected_domains
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
@@ -67,52 +67,6 @@ NODE_INDEX_TIMEOUT_S = 3.0
 
 #: Maximum number of unreachable domains listed in an error or in metadata.
 MAX_LISTED_DOMAINS = 5
-
-
-#: Reads whose results depend on policies inherited from ancestor domains. Other reads return declared or reported data
-#: as it is.
-POLICY_DEPENDENT_METHODS: Final = frozenset(
-    {
-        "CountNodes",
-        "ExplainNode",
-        "GetArtifact",
-        "GetAttestation",
-        "GetAttestationPolicy",
-        "GetDomain",
-        "GetNode",
-        "ListArtifacts",
-        "ListAttentionItems",
-        "ListDomains",
-        "ListEvents",
-        "ListNodes",
-        "ListUnverifiedNodes",
-        "PreviewJob",
-        "PreviewNode",
-        "PreviewPolicy",
-        "VerifyArtifact",
-        "WatchArtifacts",
-        "WatchAttentionItems",
-        "WatchDomains",
-        "WatchNodes",
-    }
-)
-
-#: Reads that search or count nodes using an index that can lag behind the log (`controller/readmodel/live_columns.py`).
-NODE_INDEX_METHODS: Final = frozenset(
-    {
-        "CountNodes",
-        "FindAffectedNodes",
-        "FindVulnerableNodes",
-        "GetDomain",
-        "GetGroupedGraph",
-        "ListDomains",
-        "ListEvents",
-        "ListNodeVulnerabilities",
-        "ListNodes",
-        "ListUnverifiedNodes",
-        "ListVulnerabilities",
-    }
-)
 
 #: Node fields that are computed from policies. A read of only other fields is unaffected by stale policies.
 POLICY_DERIVED_FIELDS: Final = frozenset(
@@ -339,7 +293,7 @@ def _uses_node_index(method: str, request: Any) -> bool:
     if getattr(request, "node_filter", ""):
         return True
     is_summary = not _has_domain_view(request) or request.view == domain_pb2.DOMAIN_VIEW_SUMMARY
-    return is_summary and method.rpartition("/")[2] in NODE_INDEX_METHODS
+    return is_summary and READ_INPUTS[method].node_index
 
 
 def _has_domain_view(request: Any) -> bool:
@@ -348,7 +302,7 @@ def _has_domain_view(request: Any) -> bool:
 
 
 def _depends_on_policies(method: str, request: Any) -> bool:
-    if method.rpartition("/")[2] not in POLICY_DEPENDENT_METHODS:
+    if not READ_INPUTS[method].inherited_policies:
         return _references_policy_derived_field(getattr(request, "node_filter", ""))
     if _has_domain_view(request):
         return bool(request.view == domain_pb2.DOMAIN_VIEW_SUMMARY)

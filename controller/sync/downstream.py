@@ -8,32 +8,15 @@ from typing import Final
 
 from controller.config.sections import ControllerConfig, DownstreamRules
 from controller.fleet.connectivity.schedule import grace_s
-from federation.events import aspects
-from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
 from federation.sync.session import SyncSession
+from souverix.internal.v1.aspect_pb2 import URGENCY_IMMEDIATE, URGENCY_PUSHED
 
-#: The control events that "batch" mode defers. All others are time-sensitive or affect trust or authority.
-_BATCHED: Final = frozenset(
-    {
-        aspects.POLICY, aspects.DOMAIN_SPEC, aspects.EXISTENCE, aspects.DELIVERY,
-        aspects.JOB, aspects.ROLLOUT_RUN, aspects.POLICY_REVISION, aspects.POLICY_HISTORY,
-    }
-)  # fmt: skip
-
-_CONTROL: Final = frozenset(aspect for aspect in aspects.DECLARED if aspect.lane is Lane.CONTROL)
-
-#: Events outside the control lane that affect trust, such as quarantines, agent keys and artifact rejections.
-_TRUST: Final = frozenset(
-    {
-        aspects.LIFECYCLE, aspects.AGENT_KEY, aspects.RECONNECT_INCIDENT, aspects.ATTESTATION_TRIGGER,
-        aspects.ATTESTATION_BASELINE, aspects.ARTIFACT, aspects.ARTIFACT_VERDICT, aspects.TPM_BINDING,
-        aspects.ENDORSEMENT_KEY, aspects.TPM_MANUFACTURER,
-    }
-)  # fmt: skip
-
-#: For each mode, the events that trigger an immediate flush of all deferred changes.
-_URGENT: Final = {"push": _CONTROL | _TRUST, "batch": (_CONTROL - _BATCHED) | _TRUST}
+#: For each mode, the urgencies that trigger an immediate flush of all deferred changes.
+_FLUSHING_URGENCIES: Final = {
+    "push": (URGENCY_IMMEDIATE, URGENCY_PUSHED),
+    "batch": (URGENCY_IMMEDIATE,),
+}
 
 
 class DownstreamBatcher:
@@ -72,9 +55,9 @@ class DownstreamBatcher:
             stream for stream in applied_commit.streams if stream.origin.controller != session.peer
         )
         if section.frequency_s and any(map(session.scope.is_sent, other_origin_streams)):
-            urgent_aspects = _URGENT[section.mode]
+            urgencies = _FLUSHING_URGENCIES[section.mode]
             if any(
-                key.aspect in urgent_aspects and session.is_shared(key.domain)
+                key.aspect.options.urgency in urgencies and session.is_shared(key.domain)
                 for key in applied_commit.keys
             ):
                 self.flush()

@@ -45,6 +45,9 @@ def test_every_aspect_has_all_required_declarations() -> None:
     for aspect in DECLARED:
         options = aspect.options
         assert all((options.lane, options.backlog, options.merge, options.owner)), aspect
+        assert options.urgency, aspect
+        if aspect.lane is Lane.CONTROL:
+            assert options.urgency != aspect_pb2.URGENCY_DEFERRED, aspect
         assert bool(options.deletion) == (aspect in STRATEGY_ASPECTS), aspect
         assert bool(options.retention) == (aspect.lane in PRUNABLE_LANES), aspect
         assert bool(options.write.role) == options.HasField("write"), aspect

@@ -1,0 +1,56 @@
+"""Every public method declares the properties that `--current` and the audit log rely on."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from controller.auth import methods
+from controller.auth.scope import ScopeRule
+from controller.fleet.audit.verbs import action_verb, request_verb
+from souverix.v1 import options_pb2
+from souverix.v1.attention_pb2 import MarkAttentionItemRequest
+from souverix.v1.node_pb2 import TransitionNodeRequest
+from tests.unit.controller.features.audit.auditor import METHODS, READS
+
+
+def list_methods_with(option: Any) -> set[str]:
+    return {name for name, method in METHODS.items() if method.GetOptions().HasExtension(option)}
+
+
+def test_every_read_declares_its_inputs() -> None:
+    assert list_methods_with(options_pb2.reads) == set(READS)
+
+
+def test_reads_of_inherited_policies_have_a_domain_whose_ancestors_can_be_checked() -> None:
+    for name, inputs in methods.READ_INPUTS.items():
+        if inputs.inherited_policies:
+            assert methods.METHODS[name].scope is not ScopeRule.ANYWHERE, name
+
+
+def test_every_custom_write_declares_its_audit_verb() -> None:
+    undeclared = METHODS.keys() - READS - list_methods_with(options_pb2.audit_verb)
+    assert not [name for name in undeclared if not name.startswith(("Create", "Update", "Delete"))]
+
+
+@pytest.mark.parametrize(
+    ("action", "verb"),
+    [
+        ("souverix.v1.NodeService/ResetAgentKey", "reset-key"),
+        ("souverix.v1.NodeService/UpdateNode", "update"),
+        ("souverix.v1.FutureService/PaintNode", "paint"),
+        ("node.quarantined", "quarantine"),
+    ],
+)
+def test_verb_of_an_action(action: str, verb: str) -> None:
+    assert action_verb(action) == verb
+
+
+def test_action_field_selects_the_verb() -> None:
+    assert request_verb(MarkAttentionItemRequest(state="ATTENTION_STATE_OPEN")) == "reopen"
+    request: Any = TransitionNodeRequest(transition="LIFECYCLE_TRANSITION_ENTER_MAINTENANCE")
+    assert request_verb(request) == "enter-maintenance"
+    for invalid_value in (0, 999):
+        request.transition = invalid_value
+        assert request_verb(request) == ""
