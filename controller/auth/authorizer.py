@@ -18,6 +18,7 @@ from controller.auth.scope import (
     ScopeRule,
     affected_domains,
     explicit_domains,
+    find_listed_node_domain,
     find_root_domain,
 )
 from controller.errors.exceptions import AccessDenied
@@ -284,6 +285,11 @@ class Authorizer:
         root = find_root_domain(self._state, self._own_domain)
         if root in visible_roots:
             return
+        if node_domain := find_listed_node_domain(request, self._state):
+            is_within = self._state.authority.is_within
+            visible_roots = [
+                domain for domain in visible_roots if is_within(node_domain, domain)
+            ] or visible_roots
         if len(visible_roots) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
             message = (
                 f"{principal.principal} is not allowed to list across all domains; specify one of "

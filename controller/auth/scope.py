@@ -116,6 +116,13 @@ def affected_domains(
             return _get_target_domains(request.targets, state, own_domain)
 
 
+def find_listed_node_domain(request: Any, state: FederationState) -> str:
+    """Returns the domain of the node to which a list request is limited, or `UNKNOWN_DOMAIN` if there is none."""
+    node = getattr(request, "node", "")
+    placement = find_node_placement(state, _get_node_name(node)) if node else None
+    return placement.domain if placement is not None else UNKNOWN_DOMAIN
+
+
 def explicit_domains(scope: ScopeRule, request: Any, own_domain: str) -> set[str]:
     """Returns the affected domains that the request itself reveals, which are safe to include in an error."""
     match scope:

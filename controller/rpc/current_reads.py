@@ -20,9 +20,10 @@ from google.protobuf.message import Message
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.methods import METHODS, OPEN_SERVICES, READ_INPUTS
-from controller.auth.scope import ScopeRule, affected_domains
+from controller.auth.scope import ScopeRule, affected_domains, find_listed_node_domain
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
+from controller.fleet.state_view import get_subject_domains
 from controller.readmodel.fields import resolve_field
 from controller.readmodel.node_summary import BACKLOG
 from controller.replica.log_freshness import ReplicaStale
@@ -263,10 +264,19 @@ def requested_domains(
 ) -> set[str]:
     """Returns the domains that a read covers, which may be none.
 
-    A list request without a domain covers every domain for which `can_read` is true.
+    A list request without a domain covers every domain for which `can_read` is true, unless it names a node.
     """
     domains = affected_domains(scope, request, state, own_domain)
     if not domains and scope is ScopeRule.LISTED:
+        node_domain = find_listed_node_domain(request, state)
+        if node_domain and can_read(node_domain):
+            # A node's commands can also be stored in its former domains, and in any ancestor.
+            subject = f"nodes/{request.node.removeprefix('nodes/')}"
+            return {
+                ancestor
+                for domain in get_subject_domains(state, subject)
+                for ancestor in filter(can_read, state.authority.get_path(domain) or ())
+            }
         domains = set(filter(can_read, state.authority.records))
     if getattr(request, "include_subtree", False):
         domains = {

@@ -46,6 +46,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.events.aspects import AUTHORITY, PEER_LINK, SUPPLY_POLICY
+from federation.events.causality import has_seen
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, StreamId
 from federation.events.merge import Siblings, conflicting_writes, pick_winner
@@ -135,7 +136,7 @@ class HistoryReader:
     async def read_event(self, ref: EventRef) -> HistoricalEvent | None:
         """Reads an event, or returns None if it is no longer in the log. Raises `ReadLimitExceeded` or `LogError`."""
         event = await self.read_event_by_position(ref.stream, ref.dot.sequence)
-        # The reference is untrusted: it may come from a page token or from a compromised controller's event.
+        # The reference is untrusted: it may come from a compromised controller's event.
         if event is not None and event.ref.key != ref.key:
             self.missing_count += 1
             return None
@@ -235,13 +236,8 @@ class HistoryWalk:
         self._heap: list[tuple[int, EventRef]] = []
         self._push(start_refs)
 
-    @property
-    def pending(self) -> list[EventRef]:
-        """The events from which the traversal will continue."""
-        return [ref for _, ref in self._heap]
-
     async def events(self) -> AsyncGenerator[HistoricalEvent, None]:
-        """Yields events, newest first, after removing them from `pending`. Raises `ReadLimitExceeded` or `LogError`."""
+        """Yields events, newest first. Raises `ReadLimitExceeded` or `LogError`."""
         while self._heap:
             event = await self._reader.read_event(self._heap[0][1])
             _, ref = heapq.heappop(self._heap)
@@ -484,6 +480,7 @@ async def read_past_siblings(
     pending_refs = head_refs(key, current)
     visited_refs = set(pending_refs)
     writes: list[Write] = []
+    missing_dots: list[Dot] = []
     while pending_refs:
         ref = pending_refs.pop()
         commit_ms = reader.time_ms(ref)
@@ -494,6 +491,7 @@ async def read_past_siblings(
             await asyncio.sleep(0)
         historical_event = await reader.read_event(ref)
         if historical_event is None:
+            missing_dots.append(ref.dot)
             continue
         if historical_event.time_ms <= time_ms and ref.dot != excluded_write:
             writes.append(historical_event.write)
@@ -505,6 +503,11 @@ async def read_past_siblings(
         ]
         visited_refs.update(predecessors)
         pending_refs.extend(predecessors)
+    # Events keep referring to the last write of every former writer, long after retention has removed it. Such a write
+    # is not needed if a value that was found had already replaced it.
+    reader.missing_count -= sum(
+        any(has_seen(write.context, *dot) for write in writes) for dot in missing_dots
+    )
     return merge_writes(writes)
 
 

@@ -281,12 +281,11 @@ class Agent:
             "previous_version": update.previous.version,
             "state": update.state,
         }
-        self._reporter.events.emit(
-            "component_updated",
-            update.reason,
-            values,
-            INFO if update.has_passed_verification else WARNING,
-        )
+        if update.has_passed_verification:
+            event_type, severity = "component_updated", INFO
+        else:
+            event_type, severity = f"update_{update.state.lower()}", WARNING
+        self._reporter.events.emit(event_type, update.reason, values, severity)
 
     def _apply_effect(self, effect: effects.Effect) -> None:
         """Executes one side effect requested by the link state machine."""

@@ -36,7 +36,7 @@ def test_a_changed_file_quarantines_the_node_until_it_is_verified_again(fleet: F
     assert zone.node_ids("phase = ACTIVE") == ["edge-1"]
 
     history = root.ctl("get history edge-1 --type attestation -o json").json["events"]
-    states = [event["document"]["state"].removeprefix("INTEGRITY_STATE_") for event in history]
+    states = [event["state"] for event in history]
     assert states == ["VERIFIED", "FAILED", "VERIFIED"]
     entries = zone.ctl("get audit --outcome denied -o json").json["entries"]
     [denial] = [entry["record"] for entry in entries if entry["record"]["action"] == "node.attest"]

@@ -16,9 +16,9 @@ from tests.fleet.fleet import Controller, Fleet
 
 
 def mode_history(controller: Controller) -> list[str]:
-    request = node_pb2.ListNodeEventsRequest(name="nodes/edge-1", aspects=["link_state"])
-    events = reversed(controller.api.ListNodeEvents(request).events)
-    return [event.document["mode"].removeprefix("CONNECTIVITY_MODE_") for event in events]
+    request = node_pb2.ListEventsRequest(node="edge-1", aspects=["link_state"])
+    events = reversed(controller.api.ListEvents(request).events)
+    return [event.record.document["mode"].removeprefix("CONNECTIVITY_MODE_") for event in events]
 
 
 def test_a_partitioned_node_is_autonomous_until_it_has_replayed(fleet: Fleet) -> None:

@@ -13,8 +13,8 @@ from tests.fleet.fleet import Controller, Fleet
 
 
 def timeline(controller: Controller) -> list[Any]:
-    request = node_pb2.ListNodeEventsRequest(name="nodes/edge-1", aspects=["lifecycle"])
-    return [event.document for event in reversed(controller.api.ListNodeEvents(request).events)]
+    request = node_pb2.ListEventsRequest(node="edge-1", aspects=["lifecycle"])
+    return [event.record.document for event in reversed(controller.api.ListEvents(request).events)]
 
 
 def test_a_node_is_activated_automatically_and_quarantined_from_the_root(fleet: Fleet) -> None:

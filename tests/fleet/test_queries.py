@@ -61,8 +61,8 @@ def test_past_values_are_readable_and_current_ones_are_explained(fleet: Fleet) -
     [count] = zone.api.GetDomain(summary).domain.summary.modes
     assert (count.mode, count.node_count) == (CONNECTIVITY_MODE_LIVE, 1)
 
-    history = node_pb2.ListNodeEventsRequest(name="nodes/edge-1", aspects=["node_spec"])
-    latest = zone.api.ListNodeEvents(history).events[0]
+    history = node_pb2.ListEventsRequest(node="edge-1", aspects=["node_spec"])
+    latest = zone.api.ListEvents(history).events[0].record
     assert latest.document["zone"] == "north"
     assert latest.status == history_pb2.EVENT_STATUS_CURRENT
 

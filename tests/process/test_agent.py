@@ -82,12 +82,10 @@ class Fleet:
 
     def events(self) -> list[observation_pb2.LocalEvent]:
         """What the node told, as the top knows it, oldest first."""
-        request = node_pb2.ListNodeEventsRequest(
-            name=f"nodes/{NODE}", aspects=["local_event"], page_size=1000
-        )
-        found = self.top.stub.ListNodeEvents(request, timeout=DEADLINE_S).events
+        request = node_pb2.ListEventsRequest(node=NODE, aspects=["local_event"], page_size=1000)
+        found = self.top.stub.ListEvents(request, timeout=DEADLINE_S).events
         return [
-            ParseDict(MessageToDict(e.document), observation_pb2.LocalEvent())
+            ParseDict(MessageToDict(e.record.document), observation_pb2.LocalEvent())
             for e in reversed(found)
         ]
 

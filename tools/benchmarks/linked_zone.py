@@ -96,12 +96,12 @@ class LinkedZone:
         if counters.acknowledged_reports != self.swarm.ordered_reports:
             raise RuntimeError(f"not all reports are acknowledged: {counters}")
         for number in nodes[:: max(1, len(nodes) // CHECKED_NODES)]:
-            request = node_pb2.ListNodeEventsRequest(
-                name=f"nodes/{node_id(number)}",
+            request = node_pb2.ListEventsRequest(
+                node=node_id(number),
                 aspects=[aspect_names.ACTUAL_STATE, aspect_names.INVENTORY],
                 page_size=1000,
             )
             events = self.deployment.call(at or self.domain, request, self.leader).events
-            found = sorted(event.report_sequence for event in events)
+            found = sorted(event.record.report_sequence for event in events)
             if found != list(range(1, self.swarm.reports_of(number) + 1)):
                 raise RuntimeError(f"the log has the reports {found} of {request.name}")

@@ -6,7 +6,6 @@ from controller.features.nodes.batches import NodeBatches
 from controller.features.nodes.counts import NodeCounting
 from controller.features.nodes.events import FleetEvents
 from controller.features.nodes.explanations import NodeExplanations
-from controller.features.nodes.history import NodeHistory
 from controller.features.nodes.late_writes import LateWriteReconciler
 from controller.features.nodes.lifecycle import NodeLifecycle
 from controller.features.nodes.reads import NodeReads
@@ -27,7 +26,6 @@ def install(host: Host) -> None:
         NodeWrites(replica),
         NodeBatches(host),
         NodeLifecycle(replica),
-        NodeHistory(replica),
         FleetEvents(replica),
         NodeExplanations(replica),
         BlobDownloads(replica, host.blobs),

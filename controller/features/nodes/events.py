@@ -15,17 +15,25 @@ import numpy as np
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.auth.caller import Caller
+from controller.features.nodes.history import build_event_message
 from controller.features.nodes.periods import START_OF_HISTORY, StatePeriod
 from controller.features.nodes.reads import NodeSelector, take_node_snapshot
+from controller.features.nodes.report_shortcuts import ReportShortcuts
 from controller.features.nodes.timeline import (
     TIMELINE_SOURCES,
     HistoricalNode,
     compare_drift,
+    find_new_write,
     find_report_time,
 )
-from controller.fleet.state_view import get_subject_domains, set_time, timestamp
+from controller.fleet.state_view import (
+    find_node_placement,
+    get_subject_domains,
+    set_time,
+    timestamp,
+)
 from controller.fleet.twin.fields import check_id
-from controller.fleet.twin.node import LocatedNode, find_node
+from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS, LocatedNode
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.history import (
@@ -40,12 +48,15 @@ from controller.rpc.paging import PageBudget, build_invalid_token_error, parse_p
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound
-from federation.events.aspects import EXISTENCE, PLACEMENT
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LOCAL_EVENT, PLACEMENT
+from federation.events.codec import UNKNOWN_ASPECTS, Write
 from federation.events.identifiers import Key
 from federation.state.data_policy import OBSERVATIONS
-from federation.state.state import FederationState
 from souverix.v1 import history_pb2, node_pb2
-from souverix.v1.history_pb2 import EVENT_KIND_DRIFT, EVENT_KIND_LOCAL, TimelineEvent
+from souverix.v1.history_pb2 import EVENT_KIND_DRIFT, EVENT_KIND_RECORD, TimelineEvent
+
+#: The aspects whose stored events can be listed.
+RECORD_ASPECTS = (*NODE_ASPECTS, *HISTORY_ASPECTS, *UNKNOWN_ASPECTS.values())
 
 #: Seconds after which a partial page is returned. Most reports produce no event, so filling a page could exceed the
 #: client's timeout.
@@ -92,13 +103,60 @@ class _EventCursor(NamedTuple):
         return cursor
 
 
+class _EventFilter(NamedTuple):
+    """The events that a request asks for."""
+
+    #: The kinds other than RECORD, in the order of `TIMELINE_SOURCES`.
+    kinds: list[history_pb2.EventKind]
+    #: The aspects whose stored events are listed as RECORD.
+    record_aspects: frozenset[str]
+    min_severity: int
+
+    @classmethod
+    def parse(cls, request: node_pb2.ListEventsRequest) -> _EventFilter:
+        """Raises `InvalidField` for an unknown kind or aspect."""
+        kinds = set(request.kinds if request.kinds or request.aspects else TIMELINE_SOURCES)
+        if not kinds <= {*TIMELINE_SOURCES, EVENT_KIND_RECORD}:
+            raise InvalidField("kinds", "contains an unknown event kind")
+        for aspect in request.aspects:
+            if aspect not in RECORD_ASPECTS:
+                raise InvalidField(
+                    "aspects",
+                    f"contains unknown aspect {aspect[:80]!r}; expected one of: {', '.join(RECORD_ASPECTS)}",
+                )
+        return cls(
+            [kind for kind in TIMELINE_SOURCES if kind in kinds],
+            frozenset(request.aspects or (RECORD_ASPECTS if EVENT_KIND_RECORD in kinds else ())),
+            request.min_severity,
+        )
+
+    @property
+    def input_aspects(self) -> frozenset[str]:
+        """The node aspects whose history must be read."""
+        return self.record_aspects.union(*(TIMELINE_SOURCES[kind].aspects for kind in self.kinds))
+
+    @property
+    def needs_every_report(self) -> bool:
+        """Whether a node report can produce an event even if its updates are unchanged."""
+        return EVENT_KIND_DRIFT in self.kinds or ACTUAL_STATE in self.record_aspects
+
+    def is_below_severity(self, write: Write) -> bool:
+        """Returns whether a write is a local event that is not severe enough to be listed."""
+        return (
+            write.aspect == LOCAL_EVENT and write.body_as(LOCAL_EVENT).severity < self.min_severity
+        )
+
+
 class FleetEvents(ServicePart):
     """Implements ListEvents."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        #: Cached searches by next page token, oldest first.
-        self._cached_searches: dict[str, _EventSearch] = {}
+        #: Cached searches by next page token, oldest first. Those for one node are frequent and often abandoned, so
+        #: they are kept apart, where they cannot evict a search that is expensive to rebuild.
+        self._fleet_searches: dict[str, _EventSearch] = {}
+        self._node_searches: dict[str, _EventSearch] = {}
+        self._shortcuts = ReportShortcuts()
 
     async def list_events(
         self, request: node_pb2.ListEventsRequest, caller: Caller
@@ -112,27 +170,29 @@ class FleetEvents(ServicePart):
             if request.end_time.ToMilliseconds() < start_ms:
                 raise InvalidField("end_time", "must not be before start_time")
             last_ms = min(last_ms, request.end_time.ToMilliseconds() - 1)
-        if not TIMELINE_SOURCES.keys() >= set(request.kinds):
-            raise InvalidField("kinds", "contains an unknown event kind; omit it to list all kinds")
-        kinds = [kind for kind in TIMELINE_SOURCES if kind in request.kinds or not request.kinds]
+        wanted = _EventFilter.parse(request)
         start_cursor = _EventCursor.parse(page.after) if page.after else _EventCursor(last_ms)
-        domains = selector.domains()
-        search = self._cached_searches.pop(request.page_token, None)
-        if search is None or search.domains != set(domains):
-            if start_cursor.steps:  # Restarting an interrupted rewind might never make progress.
-                raise InvalidField("page_token", "has expired; restart from the first page")
-            node_names = await self._select_node_names(request, selector)
-            search = _EventSearch(
-                self._replica, node_names, set(domains), kinds, start_cursor, start_ms
-            )
-        if request.node:  # Only the node's own domains affect the freshness of its events.
-            domains = [
+        domains = (
+            [
                 *filter(
                     selector.covers_domain,
                     get_subject_domains(self._state, f"nodes/{request.node}"),
                 )
             ]
-        reply = self._empty_reply(domains, kinds)
+            if request.node
+            else selector.domains()
+        )
+        searches = self._node_searches if request.node else self._fleet_searches
+        search = searches.pop(request.page_token, None)
+        if search is None or search.domains != set(domains):
+            if start_cursor.steps:  # Restarting an interrupted rewind might never make progress.
+                raise InvalidField("page_token", "has expired; restart from the first page")
+            node_names = await self._select_node_names(request, selector)
+            shortcuts = self._shortcuts if request.node and not wanted.needs_every_report else None
+            search = _EventSearch(
+                self._replica, node_names, set(domains), wanted, start_cursor, start_ms, shortcuts
+            )
+        reply = self._empty_reply(domains, wanted)
         try:
             await search.fill(reply, page.size)
         except ReadLimitExceeded as error:
@@ -145,13 +205,13 @@ class FleetEvents(ServicePart):
         else:
             if not search.is_done:
                 reply.next_page_token = page.token(" ".join(map(str, search.cursor)))
-                self._cache_search(reply.next_page_token, search)
+                self._cache_search(searches, reply.next_page_token, search)
         if search.cursor.incomplete_ms:
             set_time(reply.incomplete_until_time, search.cursor.incomplete_ms)
         return reply
 
-    def _cache_search(self, token: str, search: _EventSearch) -> None:
-        searches = self._cached_searches
+    @staticmethod
+    def _cache_search(searches: dict[str, _EventSearch], token: str, search: _EventSearch) -> None:
         searches[token] = search
         asyncio.get_running_loop().call_later(SEARCH_TTL_S, searches.pop, token, None)
         while (
@@ -160,14 +220,12 @@ class FleetEvents(ServicePart):
         ):
             del searches[next(iter(searches))]
 
-    def _empty_reply(
-        self, domains: list[str], kinds: Collection[int]
-    ) -> node_pb2.ListEventsResponse:
+    def _empty_reply(self, domains: list[str], wanted: _EventFilter) -> node_pb2.ListEventsResponse:
         """Builds a response without events that reports data freshness and any data restrictions."""
         freshness = get_current_freshness(self._replica)
         restrictions = {
             restriction.domain: restriction
-            for domain in (domains if EVENT_KIND_LOCAL in kinds else ())
+            for domain in (domains if LOCAL_EVENT in wanted.input_aspects else ())
             for restriction in freshness.restricted_data(domain)
             if restriction.kind == OBSERVATIONS
         }
@@ -217,13 +275,14 @@ class _EventSearch:
         replica: Replica,
         subjects: list[str],
         domains: set[str],
-        kinds: list[history_pb2.EventKind],
+        wanted: _EventFilter,
         start_cursor: _EventCursor,
         start_ms: int,
+        shortcuts: ReportShortcuts | None,
     ) -> None:
-        self._state, self._reader = replica.state, HistoryReader(replica)
-        self.domains, self._kinds, self._start_ms = domains, kinds, max(1, start_ms)
-        self._aspects = {aspect for kind in kinds for aspect in TIMELINE_SOURCES[kind].aspects}
+        self._replica, self._reader, self._shortcuts = replica, HistoryReader(replica), shortcuts
+        self.domains, self._wanted, self._start_ms = domains, wanted, max(1, start_ms)
+        self._aspects = wanted.input_aspects
         self.cursor = start_cursor
         self._unloaded_nodes = subjects
         self._policy_periods: dict[str, StatePeriod] = {}
@@ -278,6 +337,11 @@ class _EventSearch:
         except ReadLimitExceeded:  # Skip this node instead of failing the whole listing.
             self.record_gap(time_ms)
             return
+        if any(
+            event.record.moved_from_domain and event.record.moved_from_domain not in self.domains
+            for event in events
+        ):
+            self.record_gap(time_ms)
         if self.cursor[:2] == (time_ms, subject):
             self._buffered_events.extend(events[self.cursor.returned_count :])
         self._push(subject, timeline, time_ms)
@@ -296,7 +360,7 @@ class _EventSearch:
 
     async def _load_timeline(self, subject: str, time_ms: int) -> None:
         """Loads a node's state as of `time_ms` and adds its timeline to the merge heap."""
-        state, reader, policy_periods = self._state, self._reader, self._policy_periods
+        state, reader, policy_periods = self._replica.state, self._reader, self._policy_periods
         node_domains = get_subject_domains(state, subject)
         selected_domains = [domain for domain in node_domains if domain in self.domains]
         if not selected_domains:
@@ -308,19 +372,21 @@ class _EventSearch:
             if aspect in (PLACEMENT, EXISTENCE)
             or (domain in selected_domains and aspect in self._aspects)
         ]
-        periods = [await StatePeriod.read_at(reader, keys, time_ms)]
+        periods = [await StatePeriod.read_at(reader, keys, time_ms, self._shortcuts)]
         ancestors = {
             ancestor
             for domain in selected_domains
             for ancestor in state.authority.get_path(domain) or ()
         }
-        for domain in ancestors if EVENT_KIND_DRIFT in self._kinds else ():
+        for domain in ancestors if EVENT_KIND_DRIFT in self._wanted.kinds else ():
             if domain not in policy_periods:
                 policy_periods[domain] = await StatePeriod.read_at(
                     reader, find_governing_keys(state, domain), time_ms
                 )
             periods.append(policy_periods[domain])
-        timeline = _Timeline(state, subject, selected_domains, self._kinds, periods, time_ms)
+        timeline = _Timeline(
+            self._replica, subject, selected_domains, self._wanted, periods, time_ms
+        )
         self._push(subject, timeline, time_ms)
 
     def _push(self, subject: str, timeline: _Timeline, time_ms: int) -> None:
@@ -340,14 +406,15 @@ class _Timeline:
 
     def __init__(
         self,
-        state: FederationState,
+        replica: Replica,
         subject: str,
         domains: Collection[str],
-        kinds: list[history_pb2.EventKind],
+        wanted: _EventFilter,
         periods: list[StatePeriod],
         time_ms: int,
     ) -> None:
-        self._state, self._subject, self._domains, self._kinds = state, subject, domains, kinds
+        self._replica, self._subject = replica, subject
+        self._domains, self._wanted = domains, wanted
         self._set_periods(periods, time_ms)
 
     @property
@@ -376,6 +443,8 @@ class _Timeline:
                     timestamp(time_ms),
                 )
             else:
+                node_period = self._periods[0]
+                new_writes = node_period.opening_writes if node_period.since == since else {}
                 earlier_periods = [
                     await period.read_previous() if period.since == since else period
                     for period in self._periods
@@ -384,21 +453,63 @@ class _Timeline:
                 default_time = find_report_time(self.node, later_node) or timestamp(
                     min(since.write_ms, time_ms)
                 )
-                for kind in self._kinds:
-                    events += _fill_common_fields(
-                        TIMELINE_SOURCES[kind].events(self.node, later_node),
-                        later_node.location or self.node.location,
-                        kind,
-                        time_ms,
-                        default_time,
-                    )
+                events += self._derive_events(later_node, time_ms, default_time)
+                events += self._list_records(new_writes)
             if self.next_ms < time_ms:
                 return events
         raise ReadLimitExceeded
 
+    def _derive_events(
+        self, later_node: HistoricalNode, time_ms: int, default_time: Timestamp
+    ) -> Iterator[TimelineEvent]:
+        """Yields the events that lead from the current position to `later_node`."""
+        location = later_node.location or self.node.location
+        for kind in self._wanted.kinds:
+            source = TIMELINE_SOURCES[kind]
+            write = (
+                find_new_write(self.node, later_node, source.recorded_in)
+                if source.recorded_in
+                else None
+            )
+            if write is not None and self._wanted.is_below_severity(write):
+                continue
+            events = source.events(self.node, later_node)
+            for event in _fill_common_fields(events, location, kind, time_ms, default_time):
+                if write is not None:
+                    key = Key(event.domain, self._subject, write.aspect)
+                    event.record.CopyFrom(
+                        build_event_message(self._replica, key, write, write.event())
+                    )
+                yield event
+
+    def _list_records(self, writes: dict[Key, Write]) -> Iterator[TimelineEvent]:
+        """Yields the requested RECORD events of simultaneous writes, in an order that page tokens can rely on."""
+        for key, write in sorted(writes.items()):
+            is_wanted = key.domain in self._domains and key.aspect in self._wanted.record_aspects
+            if is_wanted and not self._wanted.is_below_severity(write):
+                record = build_event_message(self._replica, key, write, write.event())
+                yield TimelineEvent(
+                    node=self._subject.removeprefix("nodes/"),
+                    domain=key.domain,
+                    kind=EVENT_KIND_RECORD,
+                    text=key.aspect,
+                    principal=write.principal,
+                    event_time=record.write_time,
+                    receive_time=record.receive_time,
+                    record=record,
+                )
+
+    def _locate(self, state_view: HistoricalView) -> LocatedNode | None:
+        """Finds the node in the selected domains. Unlike `find_node`, this includes domains that are now retired."""
+        placement = find_node_placement(state_view, self._subject)
+        if placement is None or placement.domain not in self._domains:
+            return None
+        existence = EXISTENCE.read(state_view, placement.domain, self._subject)
+        return LocatedNode(self._subject, placement) if existence and existence.exists else None
+
     def _set_periods(self, periods: list[StatePeriod], until_ms: int) -> None:
         """Reconstructs the node's state during the given periods, up to `until_ms`."""
-        state, self._periods = self._state, periods
+        state, self._periods = self._replica.state, periods
         # Policy changes before the node's first event are irrelevant.
         self._since = (
             START_OF_HISTORY
@@ -407,19 +518,14 @@ class _Timeline:
         )
         siblings = ChainMap(*(period.siblings for period in periods))
         state_view = HistoricalView(state, siblings, state.authority, state.conflicts)
-        location = find_node(state_view, self._subject)
-        location = (
-            location
-            if location is not None and location.placement.domain in self._domains
-            else None
-        )
+        location = self._locate(state_view)
         missing_aspects = {key.aspect for period in periods for key in period.missing_keys}
         self.node = HistoricalNode(
             state_view, location, self._since.receive_ms, until_ms, missing_aspects
         )
         #: (before, after) pairs for drift changes caused only by the passage of time, oldest first.
         self._timed_drift_changes = (
-            list(pairwise(self.node.drifts)) if EVENT_KIND_DRIFT in self._kinds else []
+            list(pairwise(self.node.drifts)) if EVENT_KIND_DRIFT in self._wanted.kinds else []
         )
 
 

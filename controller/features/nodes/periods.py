@@ -7,8 +7,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from controller.features.nodes.report_shortcuts import ReportShortcuts
 from controller.readmodel.lineage import EventRef
 from controller.rpc.history import KEYS_PER_SLICE, HistoryReader, read_past_siblings
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key
@@ -36,6 +38,8 @@ class StatePeriod:
     """The values of a set of keys during an interval in which none of them changed."""
 
     reader: HistoryReader
+    #: If set, a node report counts as a change only if its updates differ from those of the previous report.
+    shortcuts: ReportShortcuts | None
     siblings: dict[Key, Siblings] = field(default_factory=dict)
     #: The keys whose values for this period are no longer in the event log.
     missing_keys: set[Key] = field(default_factory=set)
@@ -46,24 +50,38 @@ class StatePeriod:
     _previous_period: StatePeriod | None = None
 
     @classmethod
-    async def read_at(cls, reader: HistoryReader, keys: Iterable[Key], time_ms: int) -> StatePeriod:
+    async def read_at(
+        cls,
+        reader: HistoryReader,
+        keys: Iterable[Key],
+        time_ms: int,
+        shortcuts: ReportShortcuts | None = None,
+    ) -> StatePeriod:
         """Returns the period that contains `time_ms` (since the epoch). Raises `ReadLimitExceeded` or `LogError`."""
-        period = cls(reader)
+        period = cls(reader, shortcuts)
         await period._rewind({key: reader.current_state.siblings(key) for key in keys}, time_ms, {})
         return period
+
+    @property
+    def opening_writes(self) -> dict[Key, Write]:
+        """The writes that started the period, including any that lost to a concurrent write."""
+        return {
+            key: write
+            for key, (position, dot) in self._last_writes.items()
+            if position == self.since
+            for write in self.siblings[key]
+            if write.dot == dot
+        }
 
     async def read_previous(self) -> StatePeriod:
         """Returns the preceding period, which is cached after the first call. Raises `ReadLimitExceeded` or
         `LogError`.
         """
         if self._previous_period is None:
-            dots_to_undo = {
-                key: dot
-                for key, (position, dot) in self._last_writes.items()
-                if position == self.since
-            }
+            dots_to_undo = {key: write.dot for key, write in self.opening_writes.items()}
             period = StatePeriod(
                 self.reader,
+                self.shortcuts,
                 {**self.siblings},
                 {*self.missing_keys},
                 _last_writes={**self._last_writes},
@@ -86,6 +104,8 @@ class StatePeriod:
             if reader.missing_count > missing_before:
                 self.missing_keys.add(key)
                 writes = ()
+            elif self.shortcuts and key.aspect == ACTUAL_STATE and len(writes) == 1:
+                writes = (await self.shortcuts.skip_repeats(reader, key, writes[0]),)
             self.siblings[key] = writes
             self._last_writes.pop(key, None)
             if writes:

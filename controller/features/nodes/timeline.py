@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.lifecycle.updates import display_lifecycle, format_update
-from controller.fleet.state_view import StateView, summarize_names, timestamp
+from controller.fleet.state_view import StateView, is_retired, summarize_names, timestamp
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode
 from federation.events.aspects import (
@@ -67,7 +67,11 @@ class HistoricalNode:
 
     @property
     def is_drift_unknown(self) -> bool:
-        """Whether an input to the drift computation is no longer in the event log."""
+        """Whether an input to the drift computation is no longer in the event log, or its domain is retired."""
+        if self.location is not None and is_retired(
+            self.state_view, self.location.placement.domain
+        ):
+            return True
         return any(aspect not in _NON_DRIFT_ASPECTS for aspect in self.missing_aspects)
 
     @cached_property
@@ -117,7 +121,7 @@ def _derive_drift_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
         yield from compare_drift(old.drifts[-1] if old.drifts else None, new.drifts[0])
 
 
-def _find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B]) -> Write[B] | None:
+def find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B]) -> Write[B] | None:
     """Returns an aspect's new winning write, or None if it is unchanged or was merely copied by a move."""
     write = new.winning_write(aspect)
     if new.location is None or write is None or write.event().HasField("moved_from"):
@@ -150,7 +154,7 @@ def _derive_phase_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
     )
     if new_lifecycle is None:
         return
-    if (write := _find_new_write(old, new, LIFECYCLE)) is not None:
+    if (write := find_new_write(old, new, LIFECYCLE)) is not None:
         event = _build_transition_event(new, write, "phase")
         event.text = "; ".join(
             filter(None, dict.fromkeys((new_lifecycle.state, event.text, new_lifecycle.reason)))
@@ -175,17 +179,17 @@ def _derive_phase_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
 def _derive_connectivity_events(
     old: HistoricalNode, new: HistoricalNode
 ) -> Iterator[TimelineEvent]:
-    if (write := _find_new_write(old, new, LINK_STATE)) is not None:
+    if (write := find_new_write(old, new, LINK_STATE)) is not None:
         yield _build_transition_event(new, write, "mode")
 
 
 def _derive_attestation_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
-    if (write := _find_new_write(old, new, ATTESTATION)) is not None and not write.body().renewal:
+    if (write := find_new_write(old, new, ATTESTATION)) is not None and not write.body().renewal:
         yield _build_transition_event(new, write, "state")
 
 
 def _derive_local_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
-    if (write := _find_new_write(old, new, LOCAL_EVENT)) is not None:
+    if (write := find_new_write(old, new, LOCAL_EVENT)) is not None:
         event = write.body()
         values = (f"{name}={value}" for name, value in sorted(event.values.items()))
         yield TimelineEvent(
@@ -197,7 +201,7 @@ def _derive_local_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
 
 def _derive_update_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     """Yields an event for each component update that started or finished between two node reports."""
-    if ACTUAL_STATE in old.missing_aspects or _find_new_write(old, new, ACTUAL_STATE) is None:
+    if ACTUAL_STATE in old.missing_aspects or find_new_write(old, new, ACTUAL_STATE) is None:
         return
     old_updates, new_updates = (
         {}
@@ -255,7 +259,7 @@ def find_report_time(old: HistoricalNode, new: HistoricalNode) -> Timestamp | No
     """Returns the timestamp of the node report that caused the change from `old` to `new`, or None if no report caused
     it.
     """
-    write = _find_new_write(old, new, ACTUAL_STATE)
+    write = find_new_write(old, new, ACTUAL_STATE)
     return write.body().report_time if write and write.body().HasField("report_time") else None
 
 
@@ -264,6 +268,8 @@ class TimelineSource(NamedTuple):
 
     aspects: Collection[Aspect]
     events: Callable[[HistoricalNode, HistoricalNode], Iterator[TimelineEvent]]
+    #: The aspect in which such events are stored, if any.
+    recorded_in: Aspect | None = None
 
 
 #: Effects are listed before their causes, because timelines are ordered newest first.
@@ -271,9 +277,15 @@ TIMELINE_SOURCES: Final = {
     history_pb2.EVENT_KIND_DRIFT: TimelineSource(
         {*NODE_ASPECTS} - {*_NON_DRIFT_ASPECTS}, _derive_drift_events
     ),
-    history_pb2.EVENT_KIND_PHASE: TimelineSource((LIFECYCLE, ACTUAL_STATE), _derive_phase_events),
+    history_pb2.EVENT_KIND_PHASE: TimelineSource(
+        (LIFECYCLE, ACTUAL_STATE), _derive_phase_events, LIFECYCLE
+    ),
     history_pb2.EVENT_KIND_UPDATE: TimelineSource((ACTUAL_STATE,), _derive_update_events),
-    history_pb2.EVENT_KIND_ATTESTATION: TimelineSource((ATTESTATION,), _derive_attestation_events),
-    history_pb2.EVENT_KIND_LOCAL: TimelineSource((LOCAL_EVENT,), _derive_local_events),
-    history_pb2.EVENT_KIND_CONNECTIVITY: TimelineSource((LINK_STATE,), _derive_connectivity_events),
+    history_pb2.EVENT_KIND_ATTESTATION: TimelineSource(
+        (ATTESTATION,), _derive_attestation_events, ATTESTATION
+    ),
+    history_pb2.EVENT_KIND_LOCAL: TimelineSource((LOCAL_EVENT,), _derive_local_events, LOCAL_EVENT),
+    history_pb2.EVENT_KIND_CONNECTIVITY: TimelineSource(
+        (LINK_STATE,), _derive_connectivity_events, LINK_STATE
+    ),
 }

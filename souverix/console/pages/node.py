@@ -27,7 +27,6 @@ from souverix.formatting import format_count
 from souverix.v1 import (
     aspect_names,
     command_pb2,
-    connectivity_pb2,
     domain_pb2,
     history_pb2,
     lifecycle_pb2,
@@ -40,8 +39,8 @@ from souverix.v1 import (
 #: Maximum number of entries in each list on the page.
 MAX_EVENTS = 20
 
-#: Maximum number of changes in the connectivity timeline. A live page reads them from the event log every second.
-MAX_MODE_CHANGES = 100
+#: Maximum number of changes in each timeline. A live page reads them from the event log every second.
+MAX_STATE_CHANGES = 100
 
 #: Maximum number of rollouts to search. Active rollouts are listed first.
 MAX_ROLLOUTS = 1000
@@ -57,6 +56,12 @@ DECLARED_ASPECTS = (
     *UNKNOWN_ASPECTS,
 )
 
+#: The kinds of events that the history page lists, in addition to the changes of `DECLARED_ASPECTS`.
+HISTORY_KINDS = (
+    history_pb2.EVENT_KIND_PHASE,
+    history_pb2.EVENT_KIND_CONNECTIVITY,
+    history_pb2.EVENT_KIND_LOCAL,
+)
 
 #: Display labels for aspects whose names are unclear to users.
 _ASPECT_LABELS = {
@@ -82,19 +87,23 @@ async def show_node(
 ) -> PageView:
     """Shows a node's current state, or its state at the time given by `at`."""
     name, as_of_time = f"nodes/{path['node']}", parse_time(query.get("at", ""))
-    (
-        (node, live_details),
-        change_events,
-        lifecycle_events,
-        link_events,
-        local_events,
-    ) = await asyncio.gather(
-        _load_node(client, name, as_of_time),
-        _list_events(client, name, DECLARED_ASPECTS, as_of_time),
-        _list_events(client, name, (aspect_names.LIFECYCLE,), as_of_time),
-        _list_events(client, name, (aspect_names.LINK_STATE,), as_of_time, MAX_MODE_CHANGES),
-        _list_events(client, name, (aspect_names.LOCAL_EVENT,), as_of_time),
+
+    async def list_events(limit: int, **selection: Any) -> node_pb2.ListEventsResponse:
+        return await client.call(
+            node_pb2.ListEventsRequest(
+                node=path["node"], end_time=as_of_time, page_size=limit, **selection
+            )
+        )
+
+    # The node is read first, because its errors explain a deleted node or a missing role.
+    node, live_details = await _load_node(client, name, as_of_time)
+    changes, phases, modes, local = await asyncio.gather(
+        list_events(MAX_EVENTS, aspects=DECLARED_ASPECTS),
+        list_events(MAX_STATE_CHANGES, kinds=[history_pb2.EVENT_KIND_PHASE]),
+        list_events(MAX_STATE_CHANGES, kinds=[history_pb2.EVENT_KIND_CONNECTIVITY]),
+        list_events(MAX_EVENTS, kinds=[history_pb2.EVENT_KIND_LOCAL]),
     )
+    change_events = [event.record for event in changes.events]
     authors = (
         event.principal for event in change_events if event.aspect == aspect_names.DESIRED_STATE
     )
@@ -107,13 +116,14 @@ async def show_node(
         "steps": [(step, describe_step_targets(step)) for step in node.steps],
         "events": [build_event_row(event) for event in change_events],
         "lifecycle_events": [
-            (event, _parse_document(event, lifecycle_pb2.LifecycleState()))
-            for event in lifecycle_events
+            (event, _parse_document(event.record, lifecycle_pb2.LifecycleState()))
+            for event in phases.events[:MAX_EVENTS]
         ],
+        "phases_incomplete_until_time": phases.incomplete_until_time,
         "local_events": [
-            _parse_document(event, observation_pb2.LocalEvent()) for event in local_events
+            _parse_document(event.record, observation_pb2.LocalEvent()) for event in local.events
         ],
-        **_build_timelines(node, link_events, lifecycle_events, query.get("span", ""), as_of_time),
+        **_build_timelines(node, modes.events, phases.events, query.get("span", ""), as_of_time),
         "quote_filter_value": quote_filter_value,
         "counted": format_count,
         "as_of_time": as_of_time,
@@ -174,31 +184,18 @@ def _action_buttons(reply: node_pb2.GetNodeResponse, disabled_reason: str) -> li
     return buttons
 
 
-async def _list_events(
-    client: AsyncClient,
-    name: str,
-    aspects: Iterable[str],
-    as_of_time: Timestamp | None,
-    limit: int = MAX_EVENTS,
-) -> list[history_pb2.NodeEvent]:
-    """Fetches a node's latest events for the given aspects (categories of state), up to `as_of_time` if set."""
-    request = node_pb2.ListNodeEventsRequest(
-        name=name, aspects=aspects, end_time=as_of_time, page_size=limit
-    )
-    return list((await client.call(request)).events)
-
-
 async def list_history(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
     """Lists a node's full event history."""
     node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
-    aspects = (aspect_names.LIFECYCLE, aspect_names.LINK_STATE, aspect_names.LOCAL_EVENT)
-    request = node_pb2.ListNodeEventsRequest(name=node.name, aspects=(*DECLARED_ASPECTS, *aspects))
+    request = node_pb2.ListEventsRequest(
+        node=node.id, kinds=HISTORY_KINDS, aspects=DECLARED_ASPECTS
+    )
     columns: Columns = {
-        "Time": lambda event: event.write_time,
-        "Event": lambda event: build_event_row(event)["text"],
-        "Principal": lambda event: event.principal,
+        "Time": lambda event: event.event_time,
+        "Event": _summarize_timeline_event,
+        "Principal": lambda event: event.record.principal,
     }
     values = {"node": node, "events": await fetch_page(client, request, query, columns)}
     return PageView("node-history", f"History of {node.id}", values, node.domain)
@@ -226,34 +223,44 @@ async def explain_value(
 
 def _build_timelines(
     node: node_pb2.Node,
-    link_events: Iterable[history_pb2.NodeEvent],
-    lifecycle_events: Iterable[history_pb2.NodeEvent],
+    link_events: Iterable[history_pb2.TimelineEvent],
+    lifecycle_events: Iterable[history_pb2.TimelineEvent],
     span: str,
     as_of_time: Timestamp | None,
 ) -> dict[str, Any]:
     """Builds the connectivity and lifecycle timelines. Both show "unknown" while the node's controller is
     unreachable.
     """
-    unreachable_since_s = node.connectivity.unreachable_since_time.seconds
-
-    def list_changes(
-        events: Iterable[history_pb2.NodeEvent], kind: Any, field: str
-    ) -> list[StateChange]:
-        recorded_changes = [
-            (event.write_time.seconds, enum_label(_parse_document(event, kind()), field))
-            for event in events
-        ]
-        return [
-            *([(unreachable_since_s, "unknown")] if unreachable_since_s else []),
-            *recorded_changes,
-        ]
-
-    modes = list_changes(link_events, connectivity_pb2.LinkState, "mode")
-    phases = list_changes(lifecycle_events, lifecycle_pb2.LifecycleState, "phase")
+    modes, phases = _list_state_changes(link_events), _list_state_changes(lifecycle_events)
+    # The report that started the current phase may no longer be retained.
+    phase, since_s = (
+        enum_label(node.lifecycle, "phase"),
+        node.lifecycle.last_transition_time.seconds,
+    )
+    if since_s and (not phases or phases[0][1] != phase):
+        phases.insert(0, (since_s, phase))
+    if unreachable_since_s := node.connectivity.unreachable_since_time.seconds:
+        for changes in (modes, phases):
+            changes.insert(0, (unreachable_since_s, "unknown"))
     now_s = as_of_time.seconds if as_of_time else time.time()
     axis = TimeAxis.for_span(span, modes[-1][0] if modes else now_s, now_s)
     bars = {"Connectivity": axis.periods(modes), "Lifecycle": axis.periods(phases)}
     return {"axis": axis, "bars": bars, "spans": SPANS}
+
+
+def _list_state_changes(events: Iterable[history_pb2.TimelineEvent]) -> list[StateChange]:
+    return [(event.event_time.seconds, _format_state(event)) for event in events]
+
+
+def _format_state(event: history_pb2.TimelineEvent) -> str:
+    return event.state.replace("_", " ").lower()
+
+
+def _summarize_timeline_event(event: history_pb2.TimelineEvent) -> str:
+    content = MessageToDict(event.record.document)
+    if event.kind == history_pb2.EVENT_KIND_PHASE:
+        return f"{_format_state(event)}: {content.get('reason', event.text).replace('_', ' ')}"
+    return _summarize_event(event.record.aspect, content)
 
 
 def _parse_document(event: history_pb2.NodeEvent, message: Any) -> Any:

@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl
 
 from souverix import v1
 from souverix.client import Client
-from souverix.console.pages.node import DECLARED_ASPECTS
+from souverix.console.pages.node import DECLARED_ASPECTS, HISTORY_KINDS
 from souverix.v1 import artifact_pb2, node_pb2
 
 #: The messages and enums of the API.
@@ -228,8 +228,9 @@ class Figures:
         return len(self._ask("ExplainOutage", name=f"domains/{domain}", time=time).decisions)
 
     def events(self, node: str) -> int:
-        aspects = (*DECLARED_ASPECTS, "lifecycle", "link_state", "local_event")
-        return len(self._ask("ListNodeEvents", name=f"nodes/{node}", aspects=aspects).events)
+        return len(
+            self._ask("ListEvents", node=node, kinds=HISTORY_KINDS, aspects=DECLARED_ASPECTS).events
+        )
 
     def deliveries(self, name: str, state: str = "") -> int:
         states = [f"DELIVERY_STATE_{state.upper()}"] if state else []

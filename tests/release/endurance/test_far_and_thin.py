@@ -110,9 +110,11 @@ class Site:
     def past_modes(self, node: str) -> list[int]:
         """The modes that the zone has recorded, the newest first."""
         with self.clients(ZONE) as zone:
-            request = node_pb2.ListNodeEventsRequest(name=f"nodes/{node}", aspects=["link_state"])
-            events = zone.stub.ListNodeEvents(request).events
-        return [connectivity_pb2.ConnectivityMode.Value(each.document["mode"]) for each in events]
+            request = node_pb2.ListEventsRequest(node=node, aspects=["link_state"])
+            events = zone.stub.ListEvents(request).events
+        return [
+            connectivity_pb2.ConnectivityMode.Value(each.record.document["mode"]) for each in events
+        ]
 
     def start_agent(self, node: str, server: str) -> None:
         directory = self.federation.directory / f"gateway-{node}"

@@ -158,11 +158,11 @@ def test_souverix_updates_itself_and_rolls_back(
         events = ctl("get", "history", NODE, "--type", "events", "-o", "json").json.get(
             "events", []
         )
-        told = [each["document"] for each in events]
+        told = [each["record"]["document"] for each in events]
         return {
             tuple(each["values"][name] for name in ("component", "version", "state"))
             for each in told
-            if each["type"] == "component_updated"
+            if each["type"].startswith(("component_updated", "update_"))
         }
 
     def components() -> list[dict[str, str]]:

@@ -156,17 +156,15 @@ def test_register_names_match_the_agent(tmp_path: Path) -> None:
 async def test_history_shows_one_row_per_state(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    reply = node_pb2.ListNodeEventsResponse()
-    for state, renewal in (("FAILED", False), ("EXPIRED", True), ("VERIFIED", False)):
-        event = reply.events.add(aspect="attestation")
-        event.document.update({"state": f"INTEGRITY_STATE_{state}", "renewal": renewal})
-    controller.on(node_pb2.ListNodeEventsRequest, reply)
+    reply = node_pb2.ListEventsResponse()
+    for state in ("FAILED", "VERIFIED"):
+        reply.events.add(kind="EVENT_KIND_ATTESTATION", state=state)
+    controller.on(node_pb2.ListEventsRequest, reply)
     ran = await ctl(
         "get", "history", "n1", "--type", "attestation", "--server", await serve(controller)
     )
     assert ran.exit_code == ExitCode.OK
     assert ran.out.index("VERIFIED") < ran.out.index("FAILED")
-    assert "EXPIRED" not in ran.out
 
 
 async def test_release_from_quarantine_can_override_attestation(

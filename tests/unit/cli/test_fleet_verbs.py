@@ -443,10 +443,12 @@ async def test_resource_name_of_another_kind_is_detected(verb: str, name: str, k
 
 async def test_observations_are_listed(serve: Serve, controller: ScriptedController) -> None:
     seen = history_pb2.NodeEvent(aspect="inventory", document={"kernel": "Linux"})
-    controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse(events=[seen]))
+    controller.on(
+        node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": seen}])
+    )
     ran = await ctl("get", "observations", "n1", "--server", await serve(controller))
     assert "kernel=Linux" in ran.out
-    (asked,) = controller.requests(node_pb2.ListNodeEventsRequest)
+    (asked,) = controller.requests(node_pb2.ListEventsRequest)
     assert "inventory" in asked.aspects
 
 

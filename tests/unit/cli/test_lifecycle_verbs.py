@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.exit_codes import ExitCode
+from souverix.formatting import enum_field_name
 from souverix.v1 import (
     connectivity_pb2,
     domain_pb2,
@@ -125,10 +126,21 @@ async def test_rejection_shows_the_allowed_transitions(
 
 def transition(
     aspect: str, body: Message, age_s: int, principal: str = ""
-) -> history_pb2.NodeEvent:
+) -> history_pb2.TimelineEvent:
     event = history_pb2.NodeEvent(aspect=aspect, write_time=ago(age_s), principal=principal)
     event.document.update(MessageToDict(body, preserving_proto_field_name=True))
-    return event
+    kind, field = {
+        "lifecycle": ("PHASE", "phase"),
+        "link_state": ("CONNECTIVITY", "mode"),
+        "local_event": ("LOCAL", "severity"),
+    }[aspect]
+    return history_pb2.TimelineEvent(
+        kind=f"EVENT_KIND_{kind}",
+        state=enum_field_name(body, field),
+        event_time=getattr(body, "event_time", event.write_time),
+        principal=principal,
+        record=event,
+    )
 
 
 async def test_histories_are_shown_oldest_first(
@@ -158,7 +170,7 @@ async def test_histories_are_shown_oldest_first(
         transition("link_state", lost, 60),
         transition("link_state", live, 600),
     ]
-    controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse(events=events))
+    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=events))
     address = await serve(controller)
     both = (await ctl("get", "history", "n1", "--server", address)).out
     for shown in ("connection_lost", "45ms", "limit 10 s", "user:alice", "1/4", "GRACEFUL"):
@@ -167,15 +179,19 @@ async def test_histories_are_shown_oldest_first(
     assert (
         await ctl("get", "history", "n1", "--type", "connectivity", "--server", address)
     ).exit_code == 0
-    asked = controller.requests(node_pb2.ListNodeEventsRequest)
-    assert [list(each.aspects) for each in asked] == [
-        ["lifecycle", "link_state", "local_event"],
-        ["link_state"],
+    asked = controller.requests(node_pb2.ListEventsRequest)
+    assert [list(each.kinds) for each in asked] == [
+        [
+            history_pb2.EVENT_KIND_PHASE,
+            history_pb2.EVENT_KIND_CONNECTIVITY,
+            history_pb2.EVENT_KIND_LOCAL,
+        ],
+        [history_pb2.EVENT_KIND_CONNECTIVITY],
     ]
     document = json.loads(
         (await ctl("get", "history", "n1", "-o", "json", "--server", address)).out
     )
-    assert document["events"][1]["document"]["reason"] == "connection_lost"
+    assert document["events"][1]["record"]["document"]["reason"] == "connection_lost"
 
 
 async def test_node_events_are_shown_with_node_timestamps(
@@ -189,10 +205,9 @@ async def test_node_events_are_shown_with_node_timestamps(
         text="no space left",
         values={"size_gb": "3"},
     )
-    reply = node_pb2.ListNodeEventsResponse(events=[transition("local_event", told, 5)])
-    controller.on(node_pb2.ListNodeEventsRequest, reply)
+    reply = node_pb2.ListEventsResponse(events=[transition("local_event", told, 5)])
+    controller.on(node_pb2.ListEventsRequest, reply)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
-    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     address = await serve(controller)
     command = (
         "get",
@@ -209,7 +224,7 @@ async def test_node_events_are_shown_with_node_timestamps(
     assert shown.split() == [
         "2h", "ERROR", "backup_failed", "no", "space", "left", "size_gb=3", "backup",
     ]  # fmt: skip
-    [asked] = controller.requests(node_pb2.ListNodeEventsRequest)
+    [asked] = controller.requests(node_pb2.ListEventsRequest)
     assert asked.min_severity == observation_pb2.EVENT_SEVERITY_WARNING
     timeline = (await ctl("describe", "node", "n1", "--server", address)).out
     assert "ERROR backup: backup_failed no space left" in timeline

@@ -31,7 +31,6 @@ def known(controller: ScriptedController) -> ScriptedController:
     )
     twin.drift.component_drifts.add(field="components.agent.configuration", desired="sha256:1")
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
-    controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     event = history_pb2.NodeEvent(
         aspect="actual_state",
         principal="node:n1",
@@ -41,8 +40,8 @@ def known(controller: ScriptedController) -> ScriptedController:
     )
     event.document["reported_version"] = "1.4.6"
     controller.on(
-        node_pb2.ListNodeEventsRequest,
-        node_pb2.ListNodeEventsResponse(events=[event], next_page_token="more"),
+        node_pb2.ListEventsRequest,
+        node_pb2.ListEventsResponse(events=[{"record": event}], next_page_token="more"),
     )
     return controller
 
@@ -63,7 +62,7 @@ async def test_node_shows_desired_state_actual_state_and_timeline(
         (await ctl("describe", "node", "n1", "-o", "json", "--server", address)).out
     )
     assert document["node"]["id"] == "n1"
-    assert document["events"][0]["aspect"] == "actual_state"
+    assert document["events"][0]["record"]["aspect"] == "actual_state"
 
 
 async def test_components_are_shown_with_their_health_and_last_update(
@@ -83,7 +82,6 @@ async def test_components_are_shown_with_their_health_and_last_update(
     gateway.updates.add(version="2.0.0", state=node_pb2.UPDATE_STATE_SUCCEEDED)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
-    controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     address = await serve(controller)
     whole = await ctl("describe", "node", "n1", "--server", address)
     row = r"gateway +2\.0\.0 +DEGRADED +disk almost full +2\.0\.1 ROLLED_BACK 5m ago: port 5060 is closed"
@@ -111,7 +109,6 @@ async def test_software_shows_measurement_and_verification_status(
     twin.actual_state.components.add(name="web").verification.SetInParent()
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
-    controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     shown = (await ctl("describe", "node", "n1", "--server", await serve(controller))).out
     assert re.search(
         r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +not verified: ", shown
@@ -151,7 +148,7 @@ async def test_past_time_can_be_absolute_or_relative(
     written, ago = known.requests(node_pb2.GetNodeRequest)
     assert written.as_of_time.ToJsonString() == "2026-02-27T03:45:00Z"
     assert abs(time.time() - 7200 - ago.as_of_time.seconds) < 60
-    assert known.requests(node_pb2.ListNodeEventsRequest)[0].end_time == written.as_of_time
+    assert known.requests(node_pb2.ListEventsRequest)[0].end_time == written.as_of_time
     for wrong in (["--as-of", "yesterday"], ["--as-of", "2h", "--watch"]):
         assert (
             await ctl("describe", "node", "n1", *wrong, "--server", address)
@@ -164,7 +161,7 @@ async def test_timeline_omits_reports_unless_requested(
     address = await serve(known)
     await ctl("describe", "node", "n1", "--server", address)
     await ctl("describe", "node", "n1", "--reports", "--server", address)
-    short, whole = known.requests(node_pb2.ListNodeEventsRequest)
+    short, _, whole, _ = known.requests(node_pb2.ListEventsRequest)
     assert "actual_state" not in short.aspects
     assert "link_state" in short.aspects
     assert not whole.aspects
@@ -177,7 +174,10 @@ async def test_events_show_their_domain_after_a_move(
     in_one_domain = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"RECEIVED +TIME +ASPECT", in_one_domain.out)
     moved = [history_pb2.NodeEvent(aspect="placement", domain=each) for each in ("a2", "a1")]
-    known.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse(events=moved))
+    known.on(
+        node_pb2.ListEventsRequest,
+        node_pb2.ListEventsResponse(events=[{"record": event} for event in moved]),
+    )
     for verb in (("describe", "node"), ("get", "observations")):
         ran = await ctl(*verb, "n1", "--server", address)
         assert re.search(r"RECEIVED +TIME +DOMAIN +ASPECT", ran.out)
@@ -196,7 +196,6 @@ async def test_active_policy_is_shown_next_to_the_desired_policy(
     stale.node.drift.policy_drift.policy_version = "v2.1"
     controller.on(node_pb2.GetNodeRequest, level, stale)
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
-    controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     address = await serve(controller)
     same = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"policy +base +base v2.0 +-", same.out)

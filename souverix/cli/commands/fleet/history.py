@@ -104,24 +104,26 @@ EVENT_COLUMNS: Columns = {
     Minor("CONTROLLER"): "controller",
     Abridged("CONTENT"): format_event_content,
 }
-#: The message type and table columns used to display each aspect's history.
-HISTORY_TABLES: dict[str, tuple[type[Any], Columns]] = {
-    aspect_names.LIFECYCLE: (
+_TRANSITION_COLUMNS: Columns = {
+    "FROM": lambda event: build_status_cell(event.previous_state),
+    "TO": lambda event: build_status_cell(event.state),
+}
+#: For each value of `get history --type`: the event kind, the type of its stored record, and that record's columns.
+HISTORY_TYPES: dict[str, tuple[history_pb2.EventKind, type[Any], Columns]] = {
+    "lifecycle": (
+        history_pb2.EVENT_KIND_PHASE,
         lifecycle_pb2.LifecycleState,
         {
-            "FROM": "previous_phase",
-            "TO": "phase",
             "STATE": "state",
             "REASON": "reason",
             "UNTIL": exact_time("expire_time"),
             "DONE": _format_decommission_progress,
         },
     ),
-    aspect_names.LINK_STATE: (
+    "connectivity": (
+        history_pb2.EVENT_KIND_CONNECTIVITY,
         connectivity_pb2.LinkState,
         {
-            "FROM": "previous_mode",
-            "TO": "mode",
             "REASON": "reason",
             "RTT": "quality.rtt",
             "INTERVAL": "sync_interval",
@@ -129,16 +131,16 @@ HISTORY_TABLES: dict[str, tuple[type[Any], Columns]] = {
             "EVIDENCE": "evidence",
         },
     ),
-    aspect_names.ATTESTATION: (
+    "attestation": (
+        history_pb2.EVENT_KIND_ATTESTATION,
         attestation_pb2.NodeAttestation,
         {
-            "FROM": "previous_state",
-            "TO": "state",
             "REASON": "reason",
             "MISMATCHES": lambda entry: ", ".join(finding.register for finding in entry.findings),
         },
     ),
-    aspect_names.LOCAL_EVENT: (
+    "events": (
+        history_pb2.EVENT_KIND_LOCAL,
         observation_pb2.LocalEvent,
         {"SEVERITY": "severity", "EVENT": "type", "MESSAGE": "text", "VALUES": _format_values},
     ),
@@ -152,39 +154,23 @@ def build_event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
     return {name: source for name, source in EVENT_COLUMNS.items() if name != "DOMAIN"}
 
 
-def _show_history(
-    session: Session, name: str, limit: int, *aspects: str, severity: str | None = None
+def _show_history_table(
+    session: Session, history_type: str, events: Sequence[history_pb2.TimelineEvent]
 ) -> None:
-    """Prints a node's history, oldest first, with one table per aspect (category of node state). Raises ApiError."""
-    request = node_pb2.ListNodeEventsRequest(name=name, aspects=aspects)
-    apply_options(request, {"min_severity": severity})
-    reply = session.connection.fetch_all(request, limit)
-
-    def show() -> None:
-        for aspect in aspects:
-            message_type, columns = HISTORY_TABLES[aspect]
-            rows = []
-            # Skip attestation renewals, and the copy of the last transition that is written when a node moves.
-            for event in (entry for entry in reversed(reply.events) if not entry.moved_from_domain):
-                document = MessageToDict(event.document)
-                if event.aspect == aspect and not document.get("renewal"):
-                    body = ParseDict(document, message_type(), ignore_unknown_fields=True)
-                    author = body.program if aspect == aspect_names.LOCAL_EVENT else event.principal
-                    rows.append([_format_event_age(event), *format_row(columns, body), author])
-            empty_note = f"no {aspect} events recorded for this node"
-            session.output.table(("SINCE", *columns, "BY"), rows, empty_note)
-
-    present(session, reply, show)
-    print_data_age(session, reply)
-
-
-#: Maps each value of `get history --type` to its aspect.
-HISTORY_TYPES = {
-    "lifecycle": aspect_names.LIFECYCLE,
-    "connectivity": aspect_names.LINK_STATE,
-    "events": aspect_names.LOCAL_EVENT,
-    "attestation": aspect_names.ATTESTATION,
-}
+    """Prints the events of one of `HISTORY_TYPES`, oldest first. `events` are ordered newest first."""
+    kind, message_type, columns = HISTORY_TYPES[history_type]
+    is_local = kind == history_pb2.EVENT_KIND_LOCAL
+    common_columns: Columns = {"SINCE": "event_time", **({} if is_local else _TRANSITION_COLUMNS)}
+    rows = []
+    for event in reversed(events):
+        if event.kind == kind:
+            # A phase that follows from an update has no stored record.
+            document = MessageToDict(event.record.document) or {"reason": event.text}
+            body = ParseDict(document, message_type(), ignore_unknown_fields=True)
+            author = body.program if is_local else event.principal
+            rows.append([*format_row(common_columns, event), *format_row(columns, body), author])
+    empty_note = f"no {'local' if is_local else history_type} events recorded for this node"
+    session.output.table((*common_columns, *columns, "BY"), rows, empty_note)
 
 
 @verbs.get.command("history")
@@ -209,19 +195,24 @@ def get_history(
 ) -> None:
     """Show a node's lifecycle changes, connectivity changes and local events, oldest first.
 
-    Use `get events` to also see updates, the resulting phase changes, and drift.
+    Use `get events` to also see individual updates and drift.
 
     \b
     souverixctl get history a1-gw-1 --type connectivity
     souverixctl get history a1-gw-1 --type events --severity warning
     """
-    _show_history(
-        session,
-        name,
-        limit,
-        *(HISTORY_TYPES[history_type] for history_type in types),
-        severity=severity,
-    )
+    kinds = [HISTORY_TYPES[history_type][0] for history_type in types]
+    request = node_pb2.ListEventsRequest(node=options.short_name(name), kinds=kinds)
+    apply_options(request, {"min_severity": severity})
+    reply = session.connection.fetch_all(request, limit)
+
+    def show() -> None:
+        for history_type in types:
+            _show_history_table(session, history_type, reply.events)
+
+    present(session, reply, show)
+    print_gap_notes(session, reply)
+    print_data_age(session, reply)
 
 
 @verbs.get.command("observations")
@@ -237,16 +228,17 @@ def get_history(
 )
 @options.limit_option
 @listing.options(formats=[Format.CSV])
-def get_observations(session: Session, **option_values: Any) -> None:
+def get_observations(session: Session, name: str, aspects: Sequence[str], limit: int) -> None:
     """List the observations reported by a node, newest first.
 
     \b
     souverixctl get observations a1-gw-1 --type inventory --limit 5 -o yaml
     """
-    request = node_pb2.ListNodeEventsRequest()
-    apply_options(request, option_values)
-    reply = session.connection.fetch_all(request, option_values["limit"])
-    present_rows(session, reply, build_event_columns(reply.events), reply.events, "no observations")
+    request = node_pb2.ListEventsRequest(node=options.short_name(name), aspects=aspects)
+    reply = session.connection.fetch_all(request, limit)
+    records = [event.record for event in reply.events]
+    present_rows(session, reply, build_event_columns(records), records, "no observations")
+    print_gap_notes(session, reply)
     print_data_age(session, reply)
 
 
@@ -293,7 +285,7 @@ def get_events(session: Session, name: str, **option_values: Any) -> None:
     request = node_pb2.ListEventsRequest(node=options.short_name(name))
     empty_note = f"no events since {format_time(option_values['start_time'])}"
     reply = listing.send_list(session, request, option_values, TIMELINE_COLUMNS, empty_note)
-    _print_gap_notes(session, reply)
+    print_gap_notes(session, reply)
     print_data_age(session, reply)
 
 
@@ -318,15 +310,15 @@ def show_recent_changes(
         session.output.note(
             f"for earlier events, run: souverixctl get events {node.id} --since 30d"
         )
-    _print_gap_notes(session, reply)
+    print_gap_notes(session, reply)
 
 
-def _print_gap_notes(session: Session, reply: node_pb2.ListEventsResponse) -> None:
+def print_gap_notes(session: Session, reply: node_pb2.ListEventsResponse) -> None:
     """Prints a note if events may be missing because of retention limits or a data policy."""
     if reply.HasField("incomplete_until_time"):
         session.output.note(
             f"events before {format_time(reply.incomplete_until_time)} may be missing, because they "
-            "are no longer retained or too many events have been written since"
+            "are no longer retained, belong to another domain, or too many events have been written since"
         )
     for domain in sorted({restriction.domain for restriction in reply.restricted_data}):
         session.output.note(f"local events are restricted to {domain} by its data policy")

@@ -20,6 +20,7 @@ from souverix.cli.commands.fleet.drift import show_differences
 from souverix.cli.commands.fleet.history import (
     build_event_columns,
     format_event_content,
+    print_gap_notes,
     show_recent_changes,
 )
 from souverix.cli.commands.fleet.nodes import (
@@ -207,15 +208,14 @@ def describe_node(
         options.reject_other_options("--summary", "name", "summary", "as_of_time")
         events = 0
     reply, node = NODES.fetch(session, name, **as_of)
-    events_request = node_pb2.ListNodeEventsRequest(
-        name=name,
+    events_request = node_pb2.ListEventsRequest(
+        node=node.id,
+        kinds=[history_pb2.EVENT_KIND_RECORD],
         page_size=events,
         aspects=() if reports else TIMELINE_ASPECTS,
         end_time=as_of_time,
     )
-    timeline = (
-        session.connection.call(events_request) if events else node_pb2.ListNodeEventsResponse()
-    )
+    timeline = session.connection.call(events_request) if events else node_pb2.ListEventsResponse()
     if not session.output.is_table:
         session.output.document({"node": as_document(node), **as_document(timeline)})
         return
@@ -480,15 +480,13 @@ def _short_hash(digest: str) -> str:
     return digest.removeprefix("sha256:")[:12]
 
 
-def _show_timeline(session: Session, timeline: node_pb2.ListNodeEventsResponse) -> None:
+def _show_timeline(session: Session, timeline: node_pb2.ListEventsResponse) -> None:
     session.output.line()
-    show_table(
-        session, build_event_columns(timeline.events), timeline.events, "no events in the log"
-    )
+    records = [event.record for event in timeline.events]
+    show_table(session, build_event_columns(records), records, "no events in the log")
     if timeline.next_page_token:
         session.output.note("older events are not shown; use a larger --events to see them")
-    if timeline.earlier_events_missing:
-        session.output.note("the earliest events are no longer retained")
+    print_gap_notes(session, timeline)
 
 
 def _explain_field(session: Session, request: node_pb2.ExplainNodeRequest) -> None:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from controller.auth.authorizer import Authorizer, is_always_visible
+from controller.auth.authorizer import Authorizer
 from controller.auth.roles import Role
-from controller.features.nodes import history as node_history
+from controller.features.nodes.reads import NodeSelector
 from controller.fleet.revisions.history import PolicyHistory
-from controller.rpc import history as node_past
 from controller.rpc.blobs import BlobDownloads
-from controller.rpc.history import HistoryWalk
 from controller.rpc.rules import (
     approval_checks,
     freeze_checks,
@@ -44,20 +42,11 @@ def _without(*modules: Any) -> Callable[[], AbstractContextManager[Any]]:
     return lambda: patch.dict(RULES, rules)
 
 
-@contextmanager
-def _tokens_name_any_event() -> Iterator[None]:
-    async def event(reader: Any, ref: Any) -> Any:
-        past = await reader.read_event_by_position(ref.stream, ref.dot.sequence)
-        return past and past._replace(ref=ref)
+def _history_ignores_domains() -> AbstractContextManager[Any]:
+    def select_everywhere(replica: Any, request: Any) -> NodeSelector:
+        return NodeSelector(replica, type(request)())
 
-    def walk(reader: Any, starts: Any, sees: Any) -> Any:
-        return HistoryWalk(reader, starts, is_always_visible)
-
-    with (
-        patch.object(node_past.HistoryReader, "read_event", event),
-        patch.object(node_history, "HistoryWalk", walk),
-    ):
-        yield
+    return patch("controller.features.nodes.events.NodeSelector", select_everywhere)
 
 
 def _digests_give_rights() -> AbstractContextManager[Any]:
@@ -81,10 +70,10 @@ def _refusals_name_domains() -> AbstractContextManager[Any]:
 _OPERATOR = {"who": "operator", "at": "region"}
 
 FAULTS = {
-    "tokens-name-any-event": Fault(
-        _tokens_name_any_event,
-        "ListNodeEvents",
-        [("read_a_node", {**_OPERATOR, "node": "a1", "seed": seed}) for seed in range(20)],
+    "history-ignores-domains": Fault(
+        _history_ignores_domains,
+        "ListEvents",
+        [("read_a_node", {**_OPERATOR, "node": "b1", "seed": 0})],
     ),
     "digests-give-rights": Fault(
         _digests_give_rights,

@@ -174,8 +174,10 @@ class HostileZone(RuleBasedStateMachine):
         self._try(who, at, "GetNode", name=name)
         self._try(who, at, "ExplainNode", name=name, field="components.app.configuration")
         self._try(who, at, "PreviewNode", name=name)
-        request = request_for("ListNodeEvents", {"name": name, "page_size": 1})
-        self._turn_pages(who, at, "ListNodeEvents", request, random.Random(seed))
+        request = request_for(
+            "ListEvents", {"node": node, "kinds": ["EVENT_KIND_RECORD"], "page_size": 1}
+        )
+        self._turn_pages(who, at, "ListEvents", request, random.Random(seed))
         self._try(who, at, "ListEvents", node=node)
 
     @rule(

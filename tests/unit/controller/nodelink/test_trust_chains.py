@@ -33,8 +33,8 @@ async def greet(served: Controller, shown: Credentials) -> None:
 
 async def history(served: Controller) -> list[Any]:
     """What the node's events say of its certificates, newest first."""
-    request = node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["trust_chain"])
-    return list((await served.stub.ListNodeEvents(request)).events)
+    request = node_pb2.ListEventsRequest(node="n1", aspects=["trust_chain"])
+    return [event.record for event in (await served.stub.ListEvents(request)).events]
 
 
 async def test_chain_validation_and_each_rotation_create_node_events(

@@ -103,7 +103,7 @@ async def calling(root: Controller) -> AsyncIterator[Calling]:
     parse = policy_pb2.GetPolicyRequest.FromString
     serialise = policy_pb2.GetPolicyResponse.SerializeToString
     unary = grpc.unary_unary_rpc_method_handler(service.unary, parse, serialise)
-    parse_history = node_pb2.ListNodeEventsRequest.FromString
+    parse_history = node_pb2.ListEventsRequest.FromString
     handlers: dict[str, Any] = {
         "GetHistory": grpc.unary_unary_rpc_method_handler(service.unary, parse_history, serialise),
         "Talk": grpc.stream_stream_rpc_method_handler(service.talk, parse, serialise),
@@ -164,7 +164,7 @@ async def test_malformed_frame_closes_its_stream_with_a_reason(calling: Calling)
 
 
 async def test_invalid_timestamp_is_rejected_before_the_handler(calling: Calling) -> None:
-    request = node_pb2.ListNodeEventsRequest(name="nodes/n1")
+    request = node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])
     request.start_time.nanos = -1
     call: Any = calling.channel.unary_unary("/test.Service/GetHistory")
     code, _, message = await refusal(call(request.SerializeToString(), timeout=DEADLINE_S))

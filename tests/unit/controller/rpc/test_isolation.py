@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,6 @@ from google.protobuf.json_format import ParseDict, ParseError
 from controller.auth.methods import METHODS
 from controller.auth.roles import Role
 from controller.features.attention.feed import AttentionFeed
-from controller.features.nodes.history import LISTED_ASPECTS
 from controller.fleet.state_view import timestamp
 from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -194,12 +192,11 @@ async def test_page_token_cannot_expose_events_of_another_node(
 ) -> None:
     other = Key(domain, "nodes/other", DESIRED_STATE)
     await record(top, other, node_pb2.DesiredState(components=app("secret")))
-    (write,) = top.replica.state.siblings(other)
-    place = [0, LISTED_ASPECTS.index(other.aspect), 1, write.origin.incarnation, write.sequence]
-    request = node_pb2.ListNodeEventsRequest(name="nodes/own")
-    places = json.dumps([[domain, top.name], [place]])
-    request.page_token = encode_token(query_digest(request), places)
-    assert not (await top.stub.ListNodeEvents(request, **ALICE)).events
+    request = node_pb2.ListEventsRequest(node="own", domain=OURS, aspects=[DESIRED_STATE])
+    request.page_token = encode_token(
+        query_digest(request), f"{wall_clock_ms()} {other.subject} 0 0 0"
+    )
+    assert not (await top.stub.ListEvents(request, **ALICE)).events
 
 
 async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(top: Controller) -> None:
@@ -228,11 +225,11 @@ async def test_history_of_a_moved_node_stays_with_its_former_domain(top: Control
     await record(top, key, node_pb2.DesiredState(components=app("handed-over")))
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
 
-    events = node_pb2.ListNodeEventsRequest(name=key.subject)
-    assert "secret" in str(await top.stub.ListNodeEvents(events, **ADMIN))
-    shown = await top.stub.ListNodeEvents(events, **ALICE)
+    events = node_pb2.ListEventsRequest(node="foreign", kinds=["EVENT_KIND_RECORD"])
+    assert "secret" in str(await top.stub.ListEvents(events, **ADMIN))
+    shown = await top.stub.ListEvents(events, **ALICE)
     assert {event.domain for event in shown.events} == {OURS}
-    assert shown.earlier_events_missing
+    assert shown.HasField("incomplete_until_time")
     past = node_pb2.GetNodeRequest(name=key.subject, as_of_time=timestamp(then_ms))
     assert "secret" in str(await top.stub.GetNode(past, **ADMIN))
     code, _, _ = await refusal(top.stub.GetNode(past, **ALICE))

@@ -15,7 +15,7 @@ NO_TIME = node_pb2.Node(create_time=Timestamp(nanos=-1))
 
 
 def history(start: Timestamp) -> Message:
-    return node_pb2.ListNodeEventsRequest(start_time=start)
+    return node_pb2.ListEventsRequest(start_time=start)
 
 
 def issue(ttl: Duration) -> Message:
@@ -26,7 +26,7 @@ def issue(ttl: Duration) -> Message:
     "request_",
     [
         policy_pb2.GetPolicyRequest(name="x"),
-        node_pb2.ListNodeEventsRequest(),
+        node_pb2.ListEventsRequest(),
         history(Timestamp()),
         history(Timestamp(seconds=253_402_300_799, nanos=999_999_999)),
         history(Timestamp(seconds=-62_135_596_800)),

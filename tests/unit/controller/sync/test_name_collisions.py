@@ -46,7 +46,7 @@ async def siblings(tmp_path: Path) -> AsyncIterator[Tree]:
 
 
 async def call(place: Controller, method: str, **fields: Any) -> Any:
-    module = node_pb2 if "Node" in method else domain_pb2
+    module = node_pb2 if hasattr(node_pb2, f"{method}Request") else domain_pb2
     request = getattr(module, f"{method}Request")(**fields)
     return await getattr(place.stub, method)(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
 
@@ -259,7 +259,7 @@ async def test_duplicate_node_never_displaces_the_original_however_often_it_move
 
     assert await gateway(root) == ("b", "of b")
     assert await gateway(a) == ("sub", "of a")
-    events = (await call(root, "ListNodeEvents", name="nodes/gw-1")).events
+    events = (await call(root, "ListEvents", node="gw-1", kinds=["EVENT_KIND_RECORD"])).events
     assert {event.domain for event in events} == {"b"}
     for place in (root, a):
         [item] = await items(place, 1)

@@ -198,12 +198,20 @@ async def test_nodes_can_be_filtered_by_attestation_state_which_expires_automati
 async def test_history_contains_state_changes_but_not_renewals(controller: Controller) -> None:
     for number in (1, 1, 2, 1):
         await record(controller, number)
-    reply = await controller.stub.ListNodeEvents(
-        node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["attestation"])
+    reply = await controller.stub.ListEvents(
+        node_pb2.ListEventsRequest(node="n1", aspects=["attestation"])
     )
-    shown = [each.document["state"] for each in reply.events if "renewal" not in each.document]
+    shown = [
+        each.record.document["state"]
+        for each in reply.events
+        if "renewal" not in each.record.document
+    ]
     words = ["VERIFIED", "FAILED", "VERIFIED"]
     assert shown == [f"INTEGRITY_STATE_{word}" for word in words]
+    changes = await controller.stub.ListEvents(
+        node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_ATTESTATION"])
+    )
+    assert [event.state for event in changes.events] == words
     why = await controller.stub.ExplainNode(
         node_pb2.ExplainNodeRequest(name="nodes/n1", field="attestation")
     )

@@ -150,7 +150,9 @@ async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree
     assert await domains(top, as_of_time=before) == ["global", "region", "zone"]
     past = node_pb2.GetNodeRequest(name="nodes/n1", as_of_time=before)
     assert (await top.api.get_node(past, ALICE)).node.domain == "zone"
-    events = await top.api.list_node_events(node_pb2.ListNodeEventsRequest(name="nodes/n1"), ALICE)
+    events = await top.api.list_events(
+        node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"]), ALICE
+    )
     assert events.events
     audit = await top.api.list_audit_entries(
         audit_pb2.ListAuditEntriesRequest(domain="zone"), ALICE

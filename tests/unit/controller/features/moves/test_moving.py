@@ -76,7 +76,7 @@ async def test_move_preserves_acknowledged_writes_and_history(tree: Tree) -> Non
     assert (
         await call(root, "GetDomain", name="domains/zone")
     ).domain.retirement.successor == "zone-b"
-    events = (await call(root, "ListNodeEvents", name="nodes/n1")).events
+    events = (await call(root, "ListEvents", node="n1", kinds=["EVENT_KIND_RECORD"])).events
     assert {event.domain for event in events} == {"zone", "zone-b"}
     assert (await call(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
 

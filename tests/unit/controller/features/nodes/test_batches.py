@@ -115,9 +115,9 @@ async def test_callers_see_their_original_batch_request_id(root: Controller) -> 
     batch = node_pb2.BatchUpdateNodesRequest(items=declarations(1, "v1"), request_id="b-1")
     await root.stub.BatchUpdateNodes(batch)
 
-    history = node_pb2.ListNodeEventsRequest(name="nodes/n0", aspects=["desired_state"])
-    (event,) = (await root.stub.ListNodeEvents(history)).events
-    assert event.request_id == "b-1"
+    history = node_pb2.ListEventsRequest(node="n0", aspects=["desired_state"])
+    (event,) = (await root.stub.ListEvents(history)).events
+    assert event.record.request_id == "b-1"
 
     other = node_pb2.BatchUpdateNodesRequest(items=declarations(1, "v2"), request_id="b-1")
     (refused,) = (await root.stub.BatchUpdateNodes(other)).results

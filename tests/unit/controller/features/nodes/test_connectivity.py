@@ -43,9 +43,9 @@ async def test_history_contains_every_transition_even_within_one_commit(tmp_path
                 write_link(proposal, ROOT, AUTONOMOUS if number % 2 else LIVE, f"r{number}")
 
         await served.replica.journal().submit(flap)
-        request = node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["link_state"])
-        reply = await served.stub.ListNodeEvents(request)
-        reasons = [event.document["reason"] for event in reply.events]
+        request = node_pb2.ListEventsRequest(node="n1", aspects=["link_state"])
+        reply = await served.stub.ListEvents(request)
+        reasons = [event.record.document["reason"] for event in reply.events]
         assert reasons == [f"r{number}" for number in reversed(range(70))]
         assert reply.HasField("as_of_time")
 

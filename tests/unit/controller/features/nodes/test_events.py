@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from operator import methodcaller
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -21,6 +22,7 @@ from federation.errors import NotFound
 from federation.events.aspects import ACTUAL_STATE
 from federation.storage.retention import SupersededEventFinder, prune_commits
 from souverix.formatting import enum_field_name
+from souverix.internal.v1.event_pb2 import Event
 from souverix.v1 import domain_pb2, history_pb2, lifecycle_pb2, node_pb2
 from tests.components import app, running_app
 from tests.examples import seeds
@@ -327,3 +329,39 @@ async def test_invalid_queries_are_rejected(
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
     monkeypatch.setattr(fleet_events, "MAX_NODES", 0)
     assert (await refusal(listed(active)))[1].reason == "HISTORY_QUERY_TOO_LARGE"
+
+
+async def test_refreshing_the_phases_of_a_node_does_not_reread_its_routine_reports(
+    active: Controller,
+) -> None:
+    for updates in ("1:APPLYING", "1:ROLLED_BACK"):
+        for _ in range(150):
+            await report(active, state(app=updates))
+        await active.clock.advance(seconds=1)
+    from_every_report = (await listed(active, "PHASE", "UPDATE")).events
+    assert (await listed(active, "PHASE", "UPDATE", node="n1")).events == from_every_report
+
+    await report(active, state(app="1:ROLLED_BACK"))
+    with patch.object(active.replica, "read_commits", wraps=active.replica.read_commits) as read:
+        assert (await listed(active, "PHASE", "UPDATE", node="n1")).events == from_every_report
+    assert read.call_count < 20
+
+
+@seeds(3, thorough=12)
+async def test_records_are_exactly_the_stored_events_of_a_node(
+    root: Controller, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commits = random_past(root, seed, monkeypatch)
+    stored = [
+        (run.stream.domain, event.WhichOneof("body"), sequence)
+        for commit in commits
+        for run in commit.runs
+        for sequence, event in enumerate(map(Event.FromString, run.events), run.first_sequence)
+        if event.subject == "nodes/n000"
+    ]
+    records = [
+        event.record for event in (await listed(root, "RECORD", node="n000", page_size=7)).events
+    ]
+    assert sorted((record.domain, record.aspect, record.sequence) for record in records) == sorted(
+        stored
+    )

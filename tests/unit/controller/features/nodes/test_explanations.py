@@ -86,7 +86,9 @@ async def test_viewers_learn_nothing_about_a_domain_that_the_node_has_left(
     await report(upgraded, record, NODE_ASSIGNMENT)
     for reply in (
         await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE)),
-        await upgraded.stub.ListNodeEvents(node_pb2.ListNodeEventsRequest(name=NODE)),
+        await upgraded.stub.ListEvents(
+            node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])
+        ),
         await explain(upgraded, "steps"),
     ):
         assert "hidden" not in str(reply)

@@ -38,11 +38,11 @@ ERROR = observation_pb2.EVENT_SEVERITY_ERROR
 
 async def events(root: Controller, **query: Any) -> list[history_pb2.NodeEvent]:
     """All pages."""
-    request = node_pb2.ListNodeEventsRequest(name=NODE, **query)
+    request = node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"], **query)
     found: list[history_pb2.NodeEvent] = []
     while True:
-        reply = await root.stub.ListNodeEvents(request)
-        found.extend(reply.events)
+        reply = await root.stub.ListEvents(request)
+        found.extend(event.record for event in reply.events)
         if not reply.next_page_token:
             return found
         request.page_token = reply.next_page_token
@@ -133,7 +133,7 @@ async def test_time_filter_selects_events_by_receive_time(upgraded: Controller) 
     wanted = [t for t in received if received[1] <= t < received[0]]
     assert [e.receive_time.ToNanoseconds() for e in within] == wanted
     code, info, _ = await refusal(
-        upgraded.stub.ListNodeEvents(node_pb2.ListNodeEventsRequest(name=NODE, aspects=["colour"]))
+        upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"]))
     )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
 
@@ -162,16 +162,18 @@ async def test_slow_read_ends_the_page_early_and_the_next_page_continues(
     upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = await events(upgraded)
-    monkeypatch.setattr(node_past, "MAX_COMMITS_READ", 1)
-    reply = await upgraded.stub.ListNodeEvents(node_pb2.ListNodeEventsRequest(name=NODE))
+    monkeypatch.setattr("controller.features.nodes.events.PAGE_TIMEOUT_S", -1)
+    reply = await upgraded.stub.ListEvents(
+        node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])
+    )
     assert reply.next_page_token
-    assert 0 < len(reply.events) < len(whole)
+    assert len(reply.events) < len(whole)
     assert await events(upgraded) == whole
 
 
 async def test_forged_page_token_is_rejected(upgraded: Controller) -> None:
-    request = node_pb2.ListNodeEventsRequest(name=NODE, page_token="made-up")
-    code, info, _ = await refusal(upgraded.stub.ListNodeEvents(request))
+    request = node_pb2.ListEventsRequest(node="n1", page_token="made-up")
+    code, info, _ = await refusal(upgraded.stub.ListEvents(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 

@@ -56,9 +56,11 @@ async def move(controller: Controller, *transitions: str, **fields: Any) -> Any:
 
 async def timeline(controller: Controller) -> list[Any]:
     """The states that the node has entered, oldest first."""
-    request = node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["lifecycle"])
-    events = reversed((await controller.stub.ListNodeEvents(request)).events)
-    return [ParseDict(MessageToDict(e.document), lifecycle_pb2.LifecycleState()) for e in events]
+    request = node_pb2.ListEventsRequest(node="n1", aspects=["lifecycle"])
+    events = reversed((await controller.stub.ListEvents(request)).events)
+    return [
+        ParseDict(MessageToDict(e.record.document), lifecycle_pb2.LifecycleState()) for e in events
+    ]
 
 
 async def test_node_lists_its_allowed_transitions(controller: Controller) -> None:

@@ -134,8 +134,8 @@ async def test_reports_are_in_the_twin_and_listed_newest_first(root: Controller)
     await report(root, "n1", ACTUAL_STATE, node_pb2.ActualState(components=running_app("v1")))
 
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
-    seen = node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["inventory", "actual_state"])
-    report_event, inventory = (await root.stub.ListNodeEvents(seen)).events
+    seen = node_pb2.ListEventsRequest(node="n1", aspects=["inventory", "actual_state"])
+    report_event, inventory = (event.record for event in (await root.stub.ListEvents(seen)).events)
 
     assert node.inventory.hostname == "h1"
     assert node.actual_state.reported_version == "v1"

@@ -1,0 +1,113 @@
+"""The CLI and the console show the same node history, including the phases that follow from updates."""
+
+from __future__ import annotations
+
+import re
+import time
+from unittest.mock import patch
+
+from controller.rpc.history import HistoryReader
+from federation.events.identifiers import StreamId
+from souverix.node.updates.records import Target, Update
+from souverix.node.updates.states import UpdateState
+from souverix.node.work.components import Components
+from souverix.v1 import node_pb2
+from tests.fleet.console import console_page
+from tests.fleet.fleet import Fleet
+
+PHASES = ["PROVISIONING", "ENROLLED", "ACTIVE", "UPDATING", "DEGRADED"]
+
+
+def add_node_with_failed_update(fleet: Fleet) -> None:
+    """Adds the node n1, and plays the part of its updater service, which fleet tests cannot run."""
+    with patch.object(Components, "run") as run:
+        fleet.add_node("n1")
+    _, on_change, on_finished = run.call_args.args
+    till = node_pb2.ComponentState(name="till", version="1.0")
+    update = till.updates.add(version="2.0", start_time={"seconds": int(time.time())})
+    with patch.object(Components, "describe", lambda _, report: report.components.append(till)):
+        for state in (node_pb2.UPDATE_STATE_APPLYING, node_pb2.UPDATE_STATE_ROLLED_BACK):
+            update.state = state
+            on_change()
+            fleet.advance(seconds=20)
+        on_finished(
+            "till",
+            Update(
+                target=Target(version="2.0"),
+                previous=Target(version="1.0"),
+                state=UpdateState.ROLLED_BACK,
+            ),
+        )
+        fleet.advance(seconds=5)
+
+
+def list_phases(fleet: Fleet, user: str = "") -> list[str]:
+    table = fleet.root.ctl("get history n1 --type lifecycle", user=user).out
+    return re.findall(r"^\d\S* +\S+ +([A-Z]+)", table, re.MULTILINE)
+
+
+def test_history_includes_update_phases_even_after_deletion(fleet: Fleet) -> None:
+    add_node_with_failed_update(fleet)
+    assert list_phases(fleet) == PHASES
+
+    fleet.root.ctl("delete node n1")
+    assert list_phases(fleet) == PHASES
+
+
+def test_console_timeline_includes_update_phases(fleet: Fleet) -> None:
+    add_node_with_failed_update(fleet)
+
+    page = console_page(fleet, "/nodes/n1").text
+    assert {"active", "updating", "degraded"} <= set(re.findall(r'<rect class="phase (\w+)', page))
+    assert "degraded: update of till" in console_page(fleet, "/nodes/n1/history").text
+
+
+def test_rollback_is_not_called_an_update(fleet: Fleet) -> None:
+    add_node_with_failed_update(fleet)
+
+    page = console_page(fleet, "/nodes/n1").text
+    assert "component updated" not in page
+    assert "update rolled back (till 2.0)" in page
+
+
+def test_history_needs_only_the_domain_of_the_node(fleet: Fleet) -> None:
+    east, west = fleet.add_controller("east"), fleet.add_controller("west")
+    fleet.add_node("n1", west)
+    user = fleet.add_user("bob", "viewer", "east")
+    fleet.root.ctl("create role-binding west --role viewer --member user:bob")
+    fleet.partition(east)
+    fleet.advance(seconds=60)
+
+    assert list_phases(fleet, user) == PHASES[:3]
+    assert "ACTIVE" in fleet.root.ctl("get events n1", user=user).out
+    fleet.root.ctl("--current get history n1")
+
+
+def test_history_outlives_the_domain_of_the_node(fleet: Fleet) -> None:
+    fleet.add_node("n1", fleet.add_controller("zone"))
+    fleet.root.ctl("federation retire zone --reason closed --force --yes")
+
+    assert list_phases(fleet) == PHASES[:3]
+    assert "ACTIVE" in fleet.root.ctl("get events n1").out
+
+
+def test_pruned_write_of_a_former_writer_does_not_hide_later_history(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    zone.ctl("create node n1 --tag first")
+    fleet.advance(seconds=5)
+    root.ctl("federation transfer-authority zone --reason drill --wait --to", root.id)
+    for number in range(3):
+        root.ctl(f"set node n1 --zone z{number}")
+    read_from_log = HistoryReader._read  # noqa: SLF001
+
+    async def read_unless_pruned(
+        reader: HistoryReader, offset: int, stream: StreamId, sequence: int
+    ) -> bytes:
+        event = await read_from_log(reader, offset, stream, sequence)
+        return b"" if stream.origin.controller == zone.id and b"first" in event else event
+
+    with patch.object(HistoryReader, "_read", read_unless_pruned):
+        reply = root.api.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["node_spec"]))
+
+    assert [event.record.document["zone"] for event in reply.events] == ["z2", "z1", "z0"]
+    assert reply.HasField("incomplete_until_time")
