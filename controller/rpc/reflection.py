@@ -6,6 +6,7 @@ Generated modules contain no comments, so the build stores a descriptor set with
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache
 from importlib.resources import files
 from typing import Any
@@ -55,4 +56,23 @@ class CommentedPool:
 
     def FindFileContainingSymbol(self, symbol: str) -> CommentedFile:  # noqa: N802 named by protobuf
         """Returns the file that defines `symbol`. Raises `KeyError`."""
-        return CommentedFile(descriptor_pool.Default().FindFileContainingSymbol(symbol))
+        try:
+            return CommentedFile(descriptor_pool.Default().FindFileContainingSymbol(symbol))
+        except KeyError:
+            return CommentedFile(_find_file_containing_member(symbol))
+
+
+def _find_file_containing_member(symbol: str) -> FileDescriptor:
+    """Finds the symbols that the pool's own search omits: methods, oneofs and ENUM.VALUE. Raises `KeyError`."""
+    pool = descriptor_pool.Default()
+    parent, _, name = symbol.rpartition(".")
+    file: FileDescriptor = pool.FindFileContainingSymbol(parent)
+    for find_parent, members in (
+        (pool.FindServiceByName, "methods_by_name"),
+        (pool.FindMessageTypeByName, "oneofs_by_name"),
+        (pool.FindEnumTypeByName, "values_by_name"),
+    ):
+        with suppress(KeyError):
+            if name in getattr(find_parent(parent), members):
+                return file
+    raise KeyError(symbol)

@@ -67,6 +67,30 @@ def test_grpcurl_lists_and_describes_every_service(
 
 
 @pytest.mark.parametrize(
+    ("symbol", "kind"),
+    [
+        ("souverix.v1.NodeService", "a service"),
+        ("souverix.v1.NodeService.GetNode", "a method"),
+        ("souverix.v1.NodeService.WatchNodes", "a method"),
+        ("grpc.health.v1.Health.Check", "a method"),
+        ("souverix.v1.Node", "a message"),
+        ("souverix.v1.Node.name", "a field"),
+        ("souverix.v1.NodeSpec.LabelsEntry", "the entry type for a map field"),
+        ("souverix.v1.Action.action", "a one-of"),
+        ("souverix.v1.RuntimeHealth", "an enum"),
+        ("souverix.v1.RuntimeHealth.RUNTIME_HEALTH_OK", "an enum value"),
+        ("google.api.field_behavior", "an extension"),
+    ],
+)
+def test_grpcurl_describes_each_kind_of_symbol(
+    federation: LocalFederation, grpcurl_binary: Path, symbol: str, kind: str
+) -> None:
+    target = (*tls_options(federation), federation.address("global"))
+
+    assert run(grpcurl_binary, *target, "describe", symbol).startswith(f"{symbol} is {kind}:")
+
+
+@pytest.mark.parametrize(
     ("method", "body", "response_field"),
     [
         ("souverix.v1.DomainService/ListDomains", {}, "domains"),
