@@ -71,7 +71,7 @@ TRANSIENT_FIELDS = {
 HOST = {
     "proc/cpuinfo": "processor : 0\nvendor_id : V\nmodel name : M\nphysical id : 0\ncore id : 0\n",
     "proc/meminfo": "MemTotal: 2048 kB",
-    "proc/mounts": "/dev/vda / ext4 rw 0 0",
+    "proc/self/mountinfo": "2 1 254:0 / / rw - ext4 /dev/vda rw",
     "proc/stat": "btime 1700000000",
     "proc/uptime": "12.5 20.0",
     "proc/sys/kernel/ostype": "Linux",

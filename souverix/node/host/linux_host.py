@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -32,9 +33,6 @@ SECTOR_BYTES = 512
 
 POOLED_TYPES = frozenset({"zfs", "btrfs", "bcachefs"})
 """File systems whose source is the name of a pool, not a device."""
-
-READ_ONLY_IMAGES = frozenset({"squashfs", "iso9660", "erofs"})
-"""Read-only image file systems. They are always full, so they are excluded from the inventory."""
 
 PCI_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel", "0x1a03": "ASPEED"}
 
@@ -232,15 +230,17 @@ class LinuxHost:
         return disks
 
     def _filesystems(self) -> list[observation_pb2.Filesystem]:
-        """Lists each local file system once, at its shortest mount point. Includes a container's overlay root."""
+        """Lists each writable local file system once, at its shortest mount point. Includes a container's overlay root.
+
+        A read-only file system cannot fill up, and images such as composefs and squashfs never have free space.
+        """
+        mounts = filter(None, map(_parse_mount, self._read_lines("proc/self/mountinfo")))
+        # A mount hides earlier mounts at the same path.
+        visible_mounts = {mount.mount_point: mount for mount in mounts}
         by_source: dict[str, observation_pb2.Filesystem] = {}
-        for line in self._read_lines("proc/mounts"):
-            fields = [_unescape(word) for word in line.split()]
-            if len(fields) < 3:
-                continue
-            source, mount_point, fs_type = fields[:3]
+        for source, mount_point, fs_type, is_read_only in visible_mounts.values():
             is_local = source.startswith("/dev/") or fs_type in POOLED_TYPES
-            if fs_type in READ_ONLY_IMAGES or not (is_local or mount_point == "/"):
+            if is_read_only or not (is_local or mount_point == "/"):
                 continue
             existing_mount = by_source.get(source)
             if existing_mount is not None and len(existing_mount.mount_point) <= len(mount_point):
@@ -334,6 +334,25 @@ def _parse_int(text: str) -> int:
     return int(text) if text.isdecimal() else 0
 
 
+class _Mount(NamedTuple):
+    source: str
+    mount_point: str
+    fs_type: str
+    #: Describes the file system, not this mount of it. The agent's systemd unit sets ProtectSystem=strict, so the agent
+    #: sees read-only mounts of file systems that other processes write to.
+    is_read_only: bool
+
+
+def _parse_mount(line: str) -> _Mount | None:
+    """Parses a line in the format of proc_pid_mountinfo(5). Returns None if the line is malformed."""
+    mount_fields, _, superblock_fields = line.partition(" - ")
+    match mount_fields.split(" "), superblock_fields.split(" "):
+        case [_, _, _, _, mount_point, *_], [fs_type, source, options, *_]:
+            is_read_only = options.partition(",")[0] == "ro"
+            return _Mount(_unescape(source), _unescape(mount_point), fs_type, is_read_only)
+    return None
+
+
 def _unescape(word: str) -> str:
-    """Decodes the octal escapes that /proc/mounts uses for whitespace and backslashes."""
+    """Decodes the octal escapes that mountinfo uses for whitespace and backslashes."""
     return _OCTAL_ESCAPE_PATTERN.sub(lambda match: chr(int(match[1], 8)), word)

@@ -4,8 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from souverix.node.host.inventory import evaluate_health
 from souverix.node.host.linux_host import LinuxHost
 from souverix.v1 import node_pb2, observation_pb2
+from tests.small_disk import no_free_space
 
 
 @pytest.fixture
@@ -96,22 +98,44 @@ def test_only_storage_backed_file_systems_are_listed_without_duplicates(root: Pa
     (root / "data disk").mkdir()
     (root / "bind/of/data").mkdir(parents=True)
     mounts = [
-        "proc /proc proc rw 0 0",
-        "/dev/vda /bind/of/data ext4 rw 0 0",
-        "/dev/vda /data\\040disk ext4 rw 0 0",
-        "overlay / overlay rw 0 0",
-        "/dev/loop1 /snap/core squashfs ro 0 0",
-        "/dev/gone /not/there ext4 rw 0 0",
-        "tmpfs /tmp tmpfs rw 0 0",
+        "2 1 0:1 / /proc rw - proc proc rw",
+        "3 1 254:0 /data /bind/of/data rw - ext4 /dev/vda rw",
+        "4 1 254:0 / /data\\040disk rw shared:1 master:2 - ext4 /dev/vda rw,errors=remount-ro",
+        "1 0 0:2 / / rw - overlay overlay rw",
+        "5 1 7:1 / /bind ro - squashfs /dev/loop1 ro",
+        "6 1 8:0 / /not/there rw - ext4 /dev/gone rw",
+        "7 1 0:3 / /tmp rw - tmpfs tmpfs rw",
         "cut short",
     ]
-    write(root, "proc/mounts", "\n".join(mounts))
+    write(root, "proc/self/mountinfo", "\n".join(mounts))
     filesystems = LinuxHost(root).inventory().filesystems
     assert [(fs.mount_point, fs.source, fs.type) for fs in filesystems] == [
         ("/", "overlay", "overlay"),
         ("/data disk", "/dev/vda", "ext4"),
     ]
     assert all(fs.capacity_bytes >= fs.available_bytes > 0 for fs in filesystems)
+
+
+@pytest.mark.parametrize("mount_mode", ["rw", "ro"], ids=["unconfined", "ProtectSystem=strict"])
+@pytest.mark.parametrize("image", ["overlay composefs", "overlay overlay", "ext4 /dev/dm-0"])
+def test_only_writable_file_systems_can_be_nearly_full(
+    root: Path, image: str, mount_mode: str
+) -> None:
+    for directory in ("sysroot", "boot", "var"):
+        (root / directory).mkdir()
+    mounts = [
+        "1 1 0:1 / / rw - rootfs rootfs rw",
+        f"2 1 0:2 / / ro,relatime shared:1 - {image} ro,seclabel",
+        "3 2 254:4 / /sysroot ro - xfs /dev/vda4 rw",
+        "4 2 254:3 / /boot ro - ext4 /dev/vda3 ro",
+        f"5 2 254:4 /ostree/deploy/rhcos/var /var {mount_mode} - xfs /dev/vda4 rw",
+    ]
+    write(root, "proc/self/mountinfo", "\n".join(mounts))
+
+    with no_free_space():
+        health = evaluate_health(LinuxHost(root).inventory())
+
+    assert health == (node_pb2.RUNTIME_HEALTH_DEGRADED, "file system nearly full: /var")
 
 
 def test_accelerators_are_named_by_the_driver_or_by_the_bus(root: Path) -> None:
