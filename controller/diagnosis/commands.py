@@ -21,6 +21,7 @@ from souverix.diagnosis.options import bundle_options, doctor_options, show_and_
 from souverix.diagnosis.redaction import Redaction
 from souverix.diagnosis.service import SETTINGS_DIRECTORY
 from souverix.diagnosis.support_bundle import read_redacted_settings, write_bundle
+from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 
 
@@ -59,7 +60,7 @@ _config_option = option(
 )
 
 
-@click.command("check")
+@click.command("check", cls=StrictCommand)
 @_config_option
 def check_command(path: Path) -> None:
     """Validate the configuration and the files that it refers to.
@@ -79,7 +80,7 @@ def check_command(path: Path) -> None:
     click.echo(f"{path}: {summary.message}")
 
 
-@click.command("doctor")
+@click.command("doctor", cls=StrictCommand)
 @_config_option
 @doctor_options
 def doctor_command(path: Path, timeout_s: float, as_json: bool) -> None:
@@ -95,7 +96,7 @@ def doctor_command(path: Path, timeout_s: float, as_json: bool) -> None:
     show_and_exit(diagnose(path, find_service(path), timeout_s).findings, as_json)
 
 
-@click.command("support-bundle")
+@click.command("support-bundle", cls=StrictCommand)
 @_config_option
 @bundle_options
 def bundle_command(path: Path, out: Path | None, logs: list[str], timeout_s: float) -> None:

@@ -30,6 +30,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
 from federation.events.identifiers import get_controller_id_for_domain
 from souverix.dial.dialer import Dialer
+from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 from souverix.tasks import first_done
 from souverix.v1 import node_pb2, node_pb2_grpc
@@ -61,7 +62,9 @@ Try these in another terminal:
 Press Ctrl-C to stop."""
 
 
-@click.command("dev", short_help="Run a temporary controller and node to try out Souverix.")
+@click.command(
+    "dev", cls=StrictCommand, short_help="Run a temporary controller and node to try out Souverix."
+)
 @option("--port PORT", f"API port on {HOST}.", type=click.IntRange(1, 65535), default=7400)
 def dev_command(port: int) -> None:
     """Run a temporary controller with this host as its node, and the console if it is installed.

@@ -34,6 +34,7 @@ from souverix.pkcs11.keys import (
 from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import join_host_port
+from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import fingerprint
@@ -46,7 +47,11 @@ from souverix.v1 import enrollment_pb2
 PASSPHRASE_BYTES = 24
 
 
-@click.command("init", short_help="Create a federation with its root controller on this host.")
+@click.command(
+    "init",
+    cls=StrictCommand,
+    short_help="Create a federation with its root controller on this host.",
+)
 @click.argument("domain")
 @option("--trust-domain NAME", "DNS name of the federation, such as fleet.example.", required=True)
 @option("--admin NAME", "Name of the first administrator, such as alice.", required=True)

@@ -41,6 +41,7 @@ from souverix.join.listener import (
 )
 from souverix.join.pending_key import load_or_create_pending_key
 from souverix.join.token import Token, read_token_options, token_options
+from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 from souverix.trust.ca import IssuingCa, new_csr
 from souverix.trust.certificates import fingerprint, parse_der
@@ -51,7 +52,9 @@ from souverix.trust.keys import TlsKey
 from souverix.v1 import enrollment_pb2
 
 
-@click.command("join", short_help="Join a federation as a child controller or a replica.")
+@click.command(
+    "join", cls=StrictCommand, short_help="Join a federation as a child controller or a replica."
+)
 @token_options
 @option(
     "--admin NAME",

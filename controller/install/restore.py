@@ -47,10 +47,11 @@ from controller.replica.data_format import check_data_format
 from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.formats.backup.layout import FILES
 from souverix.formats.backup.reader import BackupReader
+from souverix.settings.commands import StrictCommand
 from souverix.trust.durable_files import write_durably
 
 
-@click.command("restore")
+@click.command("restore", cls=StrictCommand)
 @file_argument
 @click.option(
     "--config",

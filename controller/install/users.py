@@ -15,13 +15,16 @@ from controller.pki.issuing import configured_ca
 from controller.pki.key_store import KeyStore
 from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
+from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 from souverix.trust.files import IDENTITY_FILE, write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 
 
-@click.command("issue-user", short_help="Issue a user certificate without a join token.")
+@click.command(
+    "issue-user", cls=StrictCommand, short_help="Issue a user certificate without a join token."
+)
 @click.argument("name")
 @option(
     "--config FILE",

@@ -97,6 +97,14 @@ class _ComponentEdit:
     secrets: list[tuple[str, str]] = field(default_factory=list)
     unset_keys: list[str] = field(default_factory=list)
 
+    def set_field(self, name: str, value: str, flag: str) -> None:
+        """Records the value that the option `flag` gives a field. Raises `BadInput` if it already has another."""
+        if self.fields.setdefault(name, value) != value:
+            raise BadInput(
+                f"{flag} is specified more than once for the same component: {self.fields[name]!r} and {value!r}",
+                f"specify one {flag} per component",
+            )
+
 
 class ComponentEdits:
     """The component options on a command line. An instance is falsy if no such option was given.
@@ -185,9 +193,9 @@ def _group_by_component(
 
     for text in option_values.get("versions", ()):
         edit, version = split(text, "=")
-        edit.fields["target_version"] = version
+        edit.set_field("target_version", version, "--version")
     for name, updater in map(split_assignment, option_values.get("updaters", ())):
-        edits[name].fields["updater"] = updater
+        edits[name].set_field("updater", updater, "--updater")
     for text in option_values.get("config_files", ()):
         edit, path = split(text, "=")
         if edit.config_file is not None:

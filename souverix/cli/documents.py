@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -62,6 +62,16 @@ def split_assignment(text: str) -> tuple[str, str]:
     return key.strip(), value
 
 
+def collect_assignments(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    """Returns the (key, value) pairs of a repeated option as a mapping. Raises `BadInput` if a key has two values."""
+    values: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in values and values[key] != value:
+            raise BadInput(f"{key} is specified more than once", "remove the duplicate")
+        values[key] = value
+    return values
+
+
 def read_configuration(path: str, encrypt: Encrypt = reject_secret) -> Struct:
     """Reads a configuration file and encrypts its secret values. Raises `BadInput` and `FilesUnusable`."""
     struct = Struct()
@@ -84,7 +94,7 @@ def edit_configuration(
         key, text = split_assignment(assignment)
         values.append((key, read_flag_value(text, f"the value of {key}")))
     values += [(key, encrypt(text, tuple(key.split(".")))) for key, text in secrets]
-    for key, value in values:
+    for key, value in collect_assignments(values).items():
         parent_struct = struct
         *parents, field_name = key.split(".")
         for parent in parents:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import click
 
-from souverix.cli.documents import split_assignment
+from souverix.cli.documents import collect_assignments, split_assignment
 from souverix.cli.session import Session
 from souverix.client.client import Unary
 from souverix.client.errors import ETAG_MISMATCH, ApiError, BadInput
@@ -68,7 +68,7 @@ def apply_options(message: Any, option_values: Mapping[str, Any]) -> list[str]:
             value = value if field.is_repeated else value[0]
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             container.ClearField(field_name)
-            getattr(container, field_name).update(split_assignment(entry) for entry in value)
+            getattr(container, field_name).update(collect_assignments(map(split_assignment, value)))
         elif field.is_repeated:
             container.ClearField(field_name)
             getattr(container, field_name).extend(value)

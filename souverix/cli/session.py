@@ -23,6 +23,7 @@ from souverix.cli.output.output import Output
 from souverix.cli.renewal import renew_if_due
 from souverix.client import ApiError, Context, audit_reason
 from souverix.client.errors import BadInput
+from souverix.settings.commands import StrictCommand
 from souverix.settings.declaration import from_table
 from souverix.telemetry.context import new_trace, parse
 from souverix.telemetry.port import NO_SPAN, NOOP_TELEMETRY, TelemetryUnavailable
@@ -120,7 +121,7 @@ class Session:
         self._telemetry.stop()
 
 
-class Verb(click.Command):
+class Verb(StrictCommand):
     """A command that also accepts the global options. Its callback receives the session and the option values."""
 
     def __init__(self, *args: Any, **attributes: Any) -> None:

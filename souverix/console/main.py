@@ -13,6 +13,7 @@ import click
 from souverix.client import BadInput
 from souverix.console.settings import load_settings
 from souverix.diagnosis.service import Service, explain_unbindable
+from souverix.settings.commands import StrictGroup
 from souverix.settings.options import option
 from souverix.trust.errors import TrustError
 from souverix.trust.transient_errors import is_transient
@@ -32,7 +33,7 @@ _config_option = option(
 )
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=StrictGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="souverix-control-plane")
 def main() -> None:
     """Serve a shared web console for multiple users.

@@ -18,6 +18,7 @@ from souverix.diagnosis.service import Service
 from souverix.export.exporter import Exporter, explain_error
 from souverix.export.port import KafkaFailure, Topic
 from souverix.export.settings import ExportSettings, load_settings
+from souverix.settings.commands import StrictGroup
 from souverix.settings.options import option
 from souverix.tasks import first_done
 from souverix.telemetry import startup
@@ -40,7 +41,7 @@ _config_option = option(
 )
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=StrictGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="souverix-control-plane")
 def main() -> None:
     """Export a domain's nodes, policies, rollouts, conflicts and audit log to Kafka.

@@ -19,6 +19,7 @@ from souverix.node.errors import SettingsInvalid, run_or_exit
 from souverix.node.logs import set_up_logs
 from souverix.node.main import node_options, parse_named_values
 from souverix.node.settings import load_settings, parse_settings
+from souverix.settings.commands import StrictCommand
 from souverix.v1 import node_pb2
 
 MAX_NODES = 20_000
@@ -31,7 +32,10 @@ MAX_NODES_FOR_INFO_LOGS = 100
 """Fleets with more nodes than this log only errors, to keep the output readable."""
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.command(
+    cls=StrictCommand,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+)
 @click.option(
     "--nodes",
     "--count",

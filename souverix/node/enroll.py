@@ -24,6 +24,7 @@ from souverix.node.settings import (
     split_addresses,
 )
 from souverix.node.storage.state_format import check_state_format
+from souverix.settings.commands import StrictCommand
 from souverix.settings.options import combined, option
 from souverix.tpm.errors import TpmError
 from souverix.trust.certificates import fingerprint as fingerprint_of
@@ -73,7 +74,7 @@ _certificate_options = combined(
 )
 
 
-@click.command()
+@click.command(cls=StrictCommand)
 @option("--node ID", "ID of this node or relay.")
 @_certificate_options
 @option("--token TEXT", "Join token. Other local users can see it in the process list.")
@@ -230,7 +231,7 @@ def ensure_tpm_certificate(
     asyncio.run(enroll_by_tpm(device, settings, paths, trust, token, wait_s))
 
 
-@click.command()
+@click.command(cls=StrictCommand)
 @_certificate_options
 @option(
     "--timeout SECONDS",

@@ -26,6 +26,7 @@ from souverix.node.status import is_running, link_status
 from souverix.node.storage.state_format import check_state_format
 from souverix.node.updates.pin_files import pins_file_path
 from souverix.settings.applications import UPDATERS
+from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
@@ -42,7 +43,9 @@ LINK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.5
 
 
-@click.command("join", short_help="Join this host as a node, using a token or its TPM.")
+@click.command(
+    "join", cls=StrictCommand, short_help="Join this host as a node, using a token or its TPM."
+)
 @token_options
 @tpm_options
 @option(

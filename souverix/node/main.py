@@ -45,7 +45,11 @@ def parse_named_values(_context: object, _option: object, values: Sequence[str])
     pairs = [value.partition("=") for value in values]
     if any(not name or not equals for name, equals, _ in pairs):
         raise click.BadParameter("expected NAME=VALUE, for example rack=12")
-    return {name: value for name, _, value in pairs}
+    named_values: dict[str, str] = {}
+    for name, _, value in pairs:
+        if named_values.setdefault(name, value) != value:
+            raise click.BadParameter(f"{name} is specified more than once")
+    return named_values
 
 
 #: Node and controller options, shared with the fleet simulator.

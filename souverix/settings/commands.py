@@ -1,13 +1,53 @@
-"""Click commands whose modules are imported only when the command runs.
+"""The click command classes that all programs use.
 
-This keeps help, shell completion and small commands from loading the dependencies of other commands.
+Strict commands reject conflicting values for an option. Deferred commands are imported only when they run, which keeps
+help, shell completion and small commands from loading the dependencies of other commands.
 """
 
 from __future__ import annotations
 
+from copy import copy
 from importlib import import_module
 
 import click
+
+#: The key in click's `meta`, which a command shares with its groups, for the first value of each option.
+_FIRST_VALUES = "souverix.first_option_values"
+
+
+class StrictCommand(click.Command):
+    """A command that rejects conflicting values for a single-valued option, of which click would use only the last."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parses `args` into `ctx`. Raises `click.UsageError` if they are invalid."""
+        if not ctx.resilient_parsing:
+            self._reject_conflicting_values(ctx, args)
+        return super().parse_args(ctx, args)
+
+    def _reject_conflicting_values(self, ctx: click.Context, args: list[str]) -> None:
+        options = [option for option in self.params if isinstance(option, click.Option)]
+        # Parse with repeatable copies of the options to see every value. This runs no conversions or callbacks.
+        collector = click.Command(self.name, params=[*map(_as_repeatable, options)])
+        values, _, _ = collector.make_parser(ctx).parse_args(list(args))
+        first_values = ctx.meta.setdefault(_FIRST_VALUES, {})
+        for option in options:
+            for value in () if option.multiple else values.get(str(option.name), ()):
+                if first_values.setdefault(option.name, value) != value:
+                    # The message omits the values, because they may be secrets.
+                    flags = "/".join([*option.opts, *option.secondary_opts])
+                    ctx.fail(f"Option {flags} takes one value, but is specified more than once.")
+
+
+def _as_repeatable(option: click.Option) -> click.Option:
+    repeatable = copy(option)
+    repeatable.multiple = True
+    return repeatable
+
+
+class StrictGroup(StrictCommand, click.Group):
+    """A group of strict commands. An option may not have different values before and after the command name."""
+
+    command_class = StrictCommand
 
 
 class DeferredCommand(click.Command):
@@ -30,7 +70,7 @@ class DeferredCommand(click.Command):
         return command
 
 
-class DeferringGroup(click.Group):
+class DeferringGroup(StrictGroup):
     """A group that supports deferred commands."""
 
     def resolve_command(

@@ -204,7 +204,7 @@ def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(
     tls = secured.authority.issue("replica")
     (tmp_path / "password").write_text(PASSWORD.password)
     options = (
-        *(f"--etcd-endpoints={secured.process.endpoint}", f"--etcd-prefix={PREFIX}"),
+        f"--etcd-endpoints={secured.process.endpoint}",
         *(
             f"--etcd-ca={tls.ca_certificate}",
             f"--etcd-cert={tls.certificate}",
@@ -219,10 +219,12 @@ def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(
 
     denied = init(tmp_path / "first", *options, "--etcd-prefix=/other", code=1)
     assert "cannot use the cluster" in denied
-    init(tmp_path / "first", *options)
+    init(tmp_path / "first", *options, f"--etcd-prefix={PREFIX}")
     asyncio.run(create_log())
 
-    assert "already has a log" in init(tmp_path / "second", *options, code=1)
+    assert "already has a log" in init(
+        tmp_path / "second", *options, f"--etcd-prefix={PREFIX}", code=1
+    )
     assert not (tmp_path / "second").exists()
 
 

@@ -22,25 +22,23 @@ def create_token(ctl: Ctl, *arguments: str) -> str:
     return str(ctl("create", "token", *arguments, "-o", "json").json["fullToken"])
 
 
-def join_zone(federation: LocalFederation, token: str, *options: str) -> None:
+def join_zone(federation: LocalFederation, token: str) -> None:
     """Installs and starts the zone, and waits for its first sync as `join` does under systemd."""
-    run_controller("join", token, "--log=sqlite", *federation.host_options("zone"), *options)
+    run_controller("join", token, "--log=sqlite", *federation.host_options("zone"))
     settings = f"--config={federation.config_path('zone')}"
     federation.start_program("zone", [sys.executable, "-m", "controller.main", "run", settings])
     asyncio.run(wait_until_in_sync(read_token_options(token, None), DEADLINE_S))
 
 
 def test_doctor_finds_no_problem_on_hosts_that_joined_by_dns_name(tmp_path: Path) -> None:
-    by_name = "--host=localhost"
-    plan = DomainPlan(
-        "global", kind="global", level="global", log="sqlite", install_options=[by_name]
-    )
+    plan = DomainPlan("global", kind="global", level="global", log="sqlite")
     with LocalFederation(tmp_path, [plan]) as federation:
+        federation.advertised_host = "localhost"
         federation.start_all()
         ctl = Ctl.at(
             federation, "global", SOUVERIX_SERVER_NAME=federation.certificates.server_name("global")
         )
-        join_zone(federation, create_token(ctl, "global", "--child=zone"), by_name)
+        join_zone(federation, create_token(ctl, "global", "--child=zone"))
         token = create_token(ctl, "zone", "--node=edge-1")
         node, settings = (
             [sys.executable, "-m", "souverix.node.main"],

@@ -47,7 +47,7 @@ def test_a_relay_loses_no_report_when_it_restarts_or_is_killed(tmp_path: Path) -
         agent = federation.start_agent(ROOT, "edge-1", *FREQUENT_REPORTS, server=address)
         assert_live(ctl, through="relay-1")
 
-        intruder = federation.start_relay(ROOT, "relay-2", "--state-dir", str(state_dir))
+        intruder = federation.start_relay(ROOT, "relay-2", state_dir=state_dir)
         assert intruder.process.wait(DEADLINE_S) == 1
         assert "in use by another agent" in intruder.log_path.read_text()
 

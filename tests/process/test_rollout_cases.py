@@ -282,7 +282,7 @@ def test_soak_failure_rolls_back_to_the_preinstalled_release(
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
-    rollout = site.roll_out("app", *TO_2, "--soak-time", "10m")
+    rollout = site.roll_out("app", *TO_2, soak_time="10m")
     rollout.reaches("RUNNING", soaking=1)
     assert node.runs() == "app 2.0"
 
@@ -353,7 +353,7 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> N
         assert states("drift")[-2:] == ["DRIFTING", "IN_SPEC"]
 
     active = ("--condition", "phase = ACTIVE")
-    rollout = site.roll_out("app", "--version", "app=3.0", *active, "--soak-time", "10m")
+    rollout = site.roll_out("app", "--version", "app=3.0", *active, soak_time="10m")
     rollout.reaches("RUNNING", soaking=1)
     site.await_nodes("phase = UPDATING AND version = 3.0", node)
     site.take_away(node)

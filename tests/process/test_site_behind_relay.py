@@ -48,10 +48,10 @@ class Site:
         begun = datetime.now(UTC) - 3 * DAY
         return self.federation.certificates.issue(ZONE, kind, name, at=begun, lifetime=DAY)
 
-    def start_relay(self, *options: str) -> None:
+    def start_relay(self, *options: str, tls: Path | None = None) -> None:
         listeners = ",".join(each.endpoint for each in self.listeners)
         options += ("--enrollment", listeners, "--enrollment-listen", self.enrollment)
-        self.federation.start_relay(ZONE, RELAY, *options, server=self.uplink.endpoint)
+        self.federation.start_relay(ZONE, RELAY, *options, server=self.uplink.endpoint, tls=tls)
         wait_until(lambda: accepts_connections(self.port), "the relay listening")
 
     def start_agent(self, node: str, *options: str, tls: Path | None = None) -> None:
@@ -101,7 +101,7 @@ def test_site_recovers_from_expired_certificates_automatically_and_enrolls_a_mac
     links = (site.uplink, *site.listeners)
     for link in links:
         link.cut()
-    site.start_relay("--tls", str(site.expired(Kind.RELAY, RELAY)))
+    site.start_relay(tls=site.expired(Kind.RELAY, RELAY))
     site.start_agent("edge-1", tls=site.expired(Kind.NODE, "edge-1"))
     wait_until(
         lambda: "when it cannot reach a controller" in site.log("edge-1"), "a failed recovery"

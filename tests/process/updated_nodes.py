@@ -198,10 +198,10 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
             *("--payload", payload, *options),
         )
 
-    def roll_out(self, policy: str, *options: str) -> Rollout:
-        """Creates or edits a staged policy. The soak time is short unless `options` set it."""
+    def roll_out(self, policy: str, *options: str, soak_time: str = "200ms") -> Rollout:
+        """Creates or edits a staged policy."""
         verb = "set" if policy in self.policies else "create"
-        self.ctl(verb, "policy", f"{self.domain}/{policy}", "--soak-time", "200ms", *options)
+        self.ctl(verb, "policy", f"{self.domain}/{policy}", "--soak-time", soak_time, *options)
         self.policies.add(policy)
         return Rollout(self.ctl, f"{self.domain}/{policy}")
 

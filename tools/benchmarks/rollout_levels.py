@@ -46,8 +46,6 @@ PLANS = (
 POLICY = f"domains/{ROOT}/policies/app"
 SOAK = timedelta(seconds=2)
 
-#: The agents keep their backlog in memory. They share a process, and would wait for the disk one after the other.
-IN_MEMORY = ("--state-dir", "")
 
 #: Seconds for which idle controllers are measured, and for which their background work must pause.
 IDLE_S = 10.0
@@ -94,7 +92,7 @@ class _Tree:
         )
         for zone in ZONES:
             self._register(zone, nodes_a_zone)
-            deployment.start_simulated_agents(zone, nodes_a_zone, 1, *IN_MEMORY)
+            deployment.start_simulated_agents(zone, nodes_a_zone, in_memory=True)
         self._wait(lambda: self._count("mode = LIVE AND health = OK") == self._nodes, "the start")
         resting = RESTING_CORES + RESTING_CORES_A_NODE * nodes_a_zone
         self._settle([resting if plan.domain in ZONES else RESTING_CORES for plan in PLANS])

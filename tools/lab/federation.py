@@ -55,6 +55,9 @@ def _log_options(plan: DomainPlan) -> list[str]:
 class LocalFederation(LocalLayout):
     """Creates the files for a tree of domains in a directory, and runs it. Use it as a context manager."""
 
+    #: The host name or address with which `init` and `join` install controllers.
+    advertised_host: str = "127.0.0.1"
+
     processes: dict[str, RunningProcess] = field(default_factory=dict)
     _installed: set[tuple[str, int]] = field(default_factory=set)
 
@@ -94,7 +97,7 @@ class LocalFederation(LocalLayout):
         """The options of `init` and `join` that select a replica's addresses and directories."""
         host = self.host_dir(domain, replica)
         return [
-            "--host=127.0.0.1",
+            f"--host={self.advertised_host}",
             f"--port={self.address(domain, replica).rpartition(':')[2]}",
             f"--enrollment-port={self.enrollment_address(domain, replica).rpartition(':')[2]}",
             f"--config-dir={host}",
@@ -297,9 +300,18 @@ class LocalFederation(LocalLayout):
         return self._start(f"agent/{name}", command)
 
     def start_relay(
-        self, domain: str, relay: str, *options: str, server: str = ""
+        self,
+        domain: str,
+        relay: str,
+        *options: str,
+        server: str = "",
+        tls: Path | None = None,
+        state_dir: Path | None = None,
     ) -> RunningProcess:
-        """Starts a relay for a domain. `server` is dialled instead of the domain's replicas."""
+        """Starts a relay for a domain.
+
+        `server` is dialled instead of the domain's replicas. `tls` and `state_dir` replace the relay's own directories.
+        """
         command = [
             sys.executable,
             "-P",
@@ -313,8 +325,8 @@ class LocalFederation(LocalLayout):
             "--controller",
             server or self.server(domain),
             "--state-dir",
-            str(self.directory / f"relay-{relay}"),
-            *self._tls_option(domain, Kind.RELAY, relay),
+            str(state_dir or self.directory / f"relay-{relay}"),
+            *(["--tls", str(tls)] if tls else self._tls_option(domain, Kind.RELAY, relay)),
             *options,
         ]
         return self._start(f"agent/{relay}", command)
@@ -332,9 +344,12 @@ class LocalFederation(LocalLayout):
                 stub.CreateNode(request, timeout=START_TIMEOUT_S)
 
     def start_simulated_agents(
-        self, domain: str, count: int, seed: int = 1, *options: str
+        self, domain: str, count: int, seed: int = 1, *options: str, in_memory: bool = False
     ) -> RunningProcess:
-        """Starts simulated nodes `<domain>-n1` … in one process."""
+        """Starts simulated nodes `<domain>-n1` … in one process.
+
+        With `in_memory`, the nodes store no state. Otherwise they wait for the disk one after the other.
+        """
         command = [
             sys.executable,
             "-P",
@@ -346,8 +361,7 @@ class LocalFederation(LocalLayout):
             f"{domain}-n",
             "--controller",
             self.server(domain),
-            "--state-dir",
-            str(self.directory / f"agents-{domain}"),
+            *([] if in_memory else ["--state-dir", str(self.directory / f"agents-{domain}")]),
             "--seed",
             str(seed),
             *options,

@@ -24,6 +24,7 @@ from souverix.formats.backup.keys import read_key
 from souverix.formats.backup.layout import InvalidBackup
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.errors import PayloadError
+from souverix.settings.commands import StrictCommand
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey
 
@@ -41,7 +42,7 @@ key_option = click.option(
 )
 
 
-@click.command("restore-drill")
+@click.command("restore-drill", cls=StrictCommand)
 @file_argument
 @key_option
 @click.option(

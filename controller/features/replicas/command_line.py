@@ -18,13 +18,14 @@ from controller.eventlog.errors import LogError
 from controller.features.replicas.log_migration import MOVED_SUFFIX, move_log
 from controller.readmodel.store.connections import StoreInUse
 from souverix.settings.addresses import join_host_port, parse_host
+from souverix.settings.commands import StrictCommand
 from souverix.trust.durable_files import sync_directory, write_durably
 
 #: Number of commits between progress messages (about ten seconds of work).
 PROGRESS_COMMITS = 50_000
 
 
-@click.command("move-log")
+@click.command("move-log", cls=StrictCommand)
 @click.option("--config", "path", type=click.Path(path_type=Path), required=True)
 @click.option(
     "--member-port",

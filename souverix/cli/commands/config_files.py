@@ -37,8 +37,9 @@ from souverix.v1 import policy_pb2
 @click.argument("node")
 @option(
     "-f --file DIR",
-    "Resource files, as for `apply`. Show how applying them would change the node's configuration files.",
-    "path",
+    "Resource files, as for `apply`. Show how applying them would change the node's configuration files. Repeatable.",
+    "paths",
+    multiple=True,
     type=options.FILE,
 )
 @option(
@@ -48,7 +49,7 @@ from souverix.v1 import policy_pb2
     multiple=True,
 )
 @listing.options(formats=())
-def get_files(session: Session, node: str, path: Path | None, archives: Sequence[str]) -> None:
+def get_files(session: Session, node: str, paths: Sequence[Path], archives: Sequence[str]) -> None:
     """Preview a node's rendered configuration files, with secrets redacted.
 
     With -f, print a diff without changing anything, and exit with code 9 if any file would change.
@@ -63,10 +64,10 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
         with Path(archive).open("rb") as file:
             releases[compute_file_digest(archive)] = read_release_files(file, archive)
     files, errors, _ = _render_files(session, request, releases)
-    if path is not None:
+    if paths:
         for error in errors:
             output.warn(f"the current configuration fails to render: {error}")
-        _add_proposed_changes(session, request, path)
+        _add_proposed_changes(session, request, paths)
         proposed_files, errors, unknown_components = _render_files(session, request, releases)
         diffs = {
             name: _format_diff(name, files.get(name), proposed_files.get(name))
@@ -80,17 +81,17 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
             "fix the template or its values; the node keeps its current files until rendering succeeds",
         )
     if not output.is_table:
-        output.document({"diffs" if path else "files": files})
+        output.document({"diffs" if paths else "files": files})
     elif not files:
         output.note(
             "no changes in the files that could be previewed"
-            if path
+            if paths
             else "no templates found for this node"
         )
     else:
         for name, text in files.items():
             for line in (
-                (text if path else f"==> {name} <==\n{text}").removesuffix("\n").split("\n")
+                (text if paths else f"==> {name} <==\n{text}").removesuffix("\n").split("\n")
             ):
                 # Escape control characters to prevent a template from injecting terminal escape sequences.
                 click.echo(
@@ -99,15 +100,15 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
                         for char in line
                     )
                 )
-    if path and files:
+    if paths and files:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
 
 
 def _add_proposed_changes(
-    session: Session, request: policy_pb2.PreviewNodeRequest, path: Path
+    session: Session, request: policy_pb2.PreviewNodeRequest, paths: Sequence[Path]
 ) -> None:
-    """Adds the policy and node changes from the resource files at `path` to a preview request."""
-    for change in plan_changes(session, *read_declarations(path), prune=False, take_over=True):
+    """Adds the policy and node changes from the resource files at `paths` to a preview request."""
+    for change in plan_changes(session, *read_declarations(paths), prune=False, take_over=True):
         proposed_resource = change.after
         if change.kind.noun == "policy":
             request.policies.add(name=proposed_resource.name, spec=proposed_resource.spec)

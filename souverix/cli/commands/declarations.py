@@ -76,31 +76,25 @@ class Declaration:
         return updated_resource
 
 
-def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
-    """Reads the resource files at or under `path`. Raises BadInput or FilesUnusable.
+def read_declarations(paths: Sequence[Path]) -> tuple[str, list[Declaration]]:
+    """Reads the resource files at or under `paths` as one set. Raises BadInput or FilesUnusable.
 
     Returns the declared owner (empty if there is none) and the resources in creation order.
     """
-    if not path.exists():
-        raise BadInput(
-            f"{path} does not exist",
-            "check the path, or generate resource files with `souverixctl export DIR`",
-        )
     owners: dict[str, str] = {}
     declarations: dict[str, Declaration] = {}
-    for file in find_resource_files(path):
-        for location, document in read_documents(str(file), _reject_plaintext_secret):
-            with prefix_errors(location):
-                if set(document) == {"owner"}:
-                    owners[_parse_owner(document["owner"])] = location
-                    continue
-                declaration = parse_declaration(document, location)
-                first_declaration = declarations.setdefault(declaration.resource.name, declaration)
-                if first_declaration is not declaration:
-                    raise BadInput(
-                        f"{declaration.resource.name} is already declared in {first_declaration.location}",
-                        "remove the duplicate declaration",
-                    )
+    for location, document in _read_resource_documents(paths):
+        with prefix_errors(location):
+            if set(document) == {"owner"}:
+                owners[_parse_owner(document["owner"])] = location
+                continue
+            declaration = parse_declaration(document, location)
+            first_declaration = declarations.setdefault(declaration.resource.name, declaration)
+            if first_declaration is not declaration:
+                raise BadInput(
+                    f"{declaration.resource.name} is already declared in {first_declaration.location}",
+                    "remove the duplicate declaration",
+                )
     if len(owners) > 1:
         owner_list = ", ".join(f"{owner} ({source})" for owner, source in owners.items())
         raise BadInput(
@@ -108,10 +102,29 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
             "declare a single owner, or apply each owner's directory separately",
         )
     if not declarations:
-        raise BadInput(
-            f"{path} contains no resources", "generate resource files with `souverixctl export DIR`"
-        )
+        raise _build_no_resources_error(paths[0])
     return next(iter(owners), ""), _sort_by_dependency(declarations)
+
+
+def _read_resource_documents(paths: Sequence[Path]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields each document with its location. A file that is under several of the paths is read once."""
+    read_files: set[Path] = set()
+    for path in paths:
+        files = {file.resolve(): file for file in find_resource_files(path)}
+        for real_path, file in files.items():
+            if real_path not in read_files:
+                for located_document in read_documents(str(file), _reject_plaintext_secret):
+                    read_files.add(real_path)
+                    yield located_document
+        # An empty path, such as a submodule that was not checked out, would make --prune delete its resources.
+        if read_files.isdisjoint(files):
+            raise _build_no_resources_error(path)
+
+
+def _build_no_resources_error(path: Path) -> BadInput:
+    return BadInput(
+        f"{path} contains no resources", "generate resource files with `souverixctl export DIR`"
+    )
 
 
 def serialize_resource(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
@@ -154,7 +167,15 @@ def _declarable_fields(kind: Resource) -> Sequence[str]:
 
 
 def find_resource_files(path: Path) -> Iterator[Path]:
-    """Yields the resource files at or under `path` in a stable order, skipping hidden paths such as .github."""
+    """Yields the resource files at or under `path` in a stable order, skipping hidden paths such as .github.
+
+    Raises `BadInput` if the path does not exist.
+    """
+    if not path.exists():
+        raise BadInput(
+            f"{path} does not exist",
+            "check the path, or generate resource files with `souverixctl export DIR`",
+        )
     if path.is_file():
         yield path
     for file in sorted(path.rglob("*")):

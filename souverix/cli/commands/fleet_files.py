@@ -61,8 +61,9 @@ _STOPPED_STATES = (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_A
 _diff_options = combined(
     option(
         "-f --file DIR",
-        "A YAML or JSON file, or a directory of such files. Hidden directories are skipped.",
-        "path",
+        "A YAML or JSON file, or a directory of such files. Hidden directories are skipped. Repeatable.",
+        "paths",
+        multiple=True,
         required=True,
         type=options.FILE,
     ),
@@ -81,7 +82,9 @@ _diff_options = combined(
 @click.command("diff", cls=Verb)
 @_diff_options
 @option("--thorough", "Examine up to 4,000 distinct nodes for each plan. Default: 200.")
-def diff(session: Session, path: Path, prune: bool, take_over: bool, thorough: bool) -> None:
+def diff(
+    session: Session, paths: Sequence[Path], prune: bool, take_over: bool, thorough: bool
+) -> None:
     """Show what `apply` would change, field by field.
 
     Each changed policy is followed by its rollout plan. Policies that are degraded or still rolling out are also
@@ -93,7 +96,7 @@ def diff(session: Session, path: Path, prune: bool, take_over: bool, thorough: b
     \b
     souverixctl diff -f fleet/
     """
-    owner, declarations = read_declarations(path)
+    owner, declarations = read_declarations(paths)
     changes = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
     rollouts = _show_changes(session, declarations, changes, thorough=thorough)
     if changes:
@@ -106,7 +109,7 @@ def diff(session: Session, path: Path, prune: bool, take_over: bool, thorough: b
 @_diff_options
 @yes_option
 @options.metadata_reason_option
-def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool) -> None:
+def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool, yes: bool) -> None:
     """Make the fleet match the files in a directory. The changes are printed first, as with `diff`.
 
     Each document declares one resource, in the format printed by `get … -o yaml`. A policy document replaces the
@@ -127,10 +130,11 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     souverixctl export fleet/
     $EDITOR fleet/region-a/policies/base.yaml
     souverixctl apply -f fleet/
+    souverixctl apply -f domains/ -f policies/
     souverixctl apply -f fleet/ --prune --yes   # in CI
     """
     output = session.output
-    owner, declarations = read_declarations(path)
+    owner, declarations = read_declarations(paths)
     changes = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
     _show_changes(session, declarations, changes)
     if not changes:

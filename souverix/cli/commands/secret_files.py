@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -30,13 +30,14 @@ from souverix.trust.secret_values import SecretPath
 @verbs.create.command("secrets")
 @option(
     "-f --file DIR",
-    "A YAML file or a directory of YAML files, as for `apply`.",
-    "path",
+    "A YAML file or a directory of YAML files, as for `apply`. Repeatable.",
+    "paths",
+    multiple=True,
     required=True,
     type=options.FILE,
 )
 @options.key_holder_option
-def encrypt_secrets(session: Session, path: Path, key_holder: str | None) -> None:
+def encrypt_secrets(session: Session, paths: Sequence[Path], key_holder: str | None) -> None:
     """Encrypt the !secret values in resource files, in place. The rest of each file is unchanged.
 
     A policy's secrets are encrypted for its domain, and a node's secrets are encrypted for that node. The domain or
@@ -45,8 +46,7 @@ def encrypt_secrets(session: Session, path: Path, key_holder: str | None) -> Non
     \b
     souverixctl create secrets -f fleet/
     """
-    if not path.exists():
-        raise BadInput(f"{path} does not exist", "use the same path that you pass to `apply`")
+    files = [file for path in paths for file in find_resource_files(path)]
 
     @cache
     def get_encryptor(collection: str, name: str) -> Encrypt:
@@ -54,7 +54,7 @@ def encrypt_secrets(session: Session, path: Path, key_holder: str | None) -> Non
             return build_node_encryptor(session, f"nodes/{name}")
         return build_domain_encryptor(session, name, key_holder)
 
-    count = sum(_encrypt_file(file, get_encryptor) for file in find_resource_files(path))
+    count = sum(_encrypt_file(file, get_encryptor) for file in files)
     session.output.note(f"{format_count(count, 'secret')} encrypted", "")
 
 

@@ -24,6 +24,7 @@ from souverix.node.errors import AgentError, SettingsInvalid
 from souverix.node.settings import Settings, split_addresses
 from souverix.node.status import read_status
 from souverix.node.storage.node_secrets import KEY_FILE
+from souverix.settings.commands import StrictCommand
 from souverix.settings.options import combined, option
 from souverix.trust.errors import TrustError
 
@@ -62,7 +63,7 @@ def _find_installation(config: Path | None, options: dict[str, Any]) -> Installa
     return Installation.find(config or (None if options["controllers"] else DEFAULT_FILE), options)
 
 
-@click.command("check")
+@click.command("check", cls=StrictCommand)
 @_installation_options
 def check_command(config: Path | None, **options: Any) -> None:
     """Validate the configuration and the files that it references.
@@ -82,7 +83,7 @@ def check_command(config: Path | None, **options: Any) -> None:
     click.echo(f"configuration of {kind} {settings.node} is valid (checked as user {user})")
 
 
-@click.command("doctor")
+@click.command("doctor", cls=StrictCommand)
 @_installation_options
 @doctor_options
 def doctor_command(config: Path | None, timeout_s: float, as_json: bool, **options: Any) -> None:
@@ -98,7 +99,7 @@ def doctor_command(config: Path | None, timeout_s: float, as_json: bool, **optio
     show_and_exit(diagnose(_find_installation(config, options), timeout_s), as_json)
 
 
-@click.command("support-bundle")
+@click.command("support-bundle", cls=StrictCommand)
 @_installation_options
 @bundle_options
 def bundle_command(

@@ -97,7 +97,7 @@ async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
 
 def test_an_older_supply_policy_file_keeps_published_pin_successions(tmp_path: Path) -> None:
     written(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinSuccessions": ["YQ=="]}}})
-    _, (declaration,) = read_declarations(tmp_path)
+    _, (declaration,) = read_declarations([tmp_path])
     current = artifact_pb2.SupplyPolicy(spec={"closed": True, "pin_successions": [b"a", b"b"]})
     assert declaration.apply_to(current).spec == artifact_pb2.SupplyPolicySpec(
         pin_successions=[b"a", b"b"]
@@ -294,5 +294,5 @@ def test_error_identifies_file_document_and_field(tmp_path: Path, text: str, cau
     (tmp_path / ".github" / "ci.yaml").write_text("on: push")
     (tmp_path / "bad.yaml").write_text(text)
     with pytest.raises(BadInput, match=cause) as refused:
-        read_declarations(tmp_path)
+        read_declarations([tmp_path])
     assert str(tmp_path) in refused.value.message

@@ -15,7 +15,6 @@ from tools.benchmarks.client import BATCH_ITEMS, check_batches
 from tools.benchmarks.deployment import deployed, used_cores
 from tools.benchmarks.growth.common import REST_S, TIMEOUT_S, Figures, count_indexed_nodes
 from tools.benchmarks.reports import PLANS, ROOT
-from tools.benchmarks.rollout_levels import IN_MEMORY
 from tools.lab.waiting import wait_until
 
 #: A node takes part in one rollout at a time, so this is also the number of concurrent rollouts.
@@ -29,7 +28,7 @@ def measure(
     with deployed(PLANS[:1]) as deployment, deployment.client(ROOT) as client:
         deployment.start_all()
         _register_fleet(client, domains, nodes)
-        deployment.start_simulated_agents(ROOT, len(AGENTS), 1, *IN_MEMORY)
+        deployment.start_simulated_agents(ROOT, len(AGENTS), in_memory=True)
         wait_until(
             lambda: (
                 count_indexed_nodes(deployment, ROOT, "mode = LIVE AND health = OK") == len(AGENTS)
