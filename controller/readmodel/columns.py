@@ -24,7 +24,7 @@ from controller.readmodel.drift_cache import (
 )
 from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary
-from controller.readmodel.totals import HEALTHY_FIELDS, Totals
+from controller.readmodel.totals import EVIDENCE_FIELDS, Totals
 from souverix.v1.drift_pb2 import DriftDelay
 
 V = TypeVar("V", bound=Hashable)
@@ -288,8 +288,8 @@ class NodeColumns:
                 is_changed |= differs
                 removed_values[name], added_values[name] = old_values, array
                 self._columns[name][rows] = array
-        if not HEALTHY_FIELDS.isdisjoint(added_values):
-            for name in HEALTHY_FIELDS.difference(added_values):
+        if not EVIDENCE_FIELDS.isdisjoint(added_values):
+            for name in EVIDENCE_FIELDS.difference(added_values):
                 removed_values[name] = added_values[name] = self._columns[name][rows]
         self._columns["unsaved"][rows] = True
         domains = self._columns["domain"][rows[is_changed]]

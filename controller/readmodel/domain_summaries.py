@@ -23,12 +23,13 @@ from controller.fleet.twin.component_views import (
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.fleet.twin.domain import get_live_subtree
 from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.last_known import REPORTED_STATUSES
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.subset import NodeSubset
-from controller.readmodel.totals import UPDATES, NodeSums
+from controller.readmodel.totals import UPDATES
 from federation.state.state import FederationState
-from souverix.v1 import domain_pb2, drift_pb2, node_pb2
+from souverix.v1 import domain_pb2, drift_pb2
 
 
 class DomainTree:
@@ -139,14 +140,19 @@ class ScopeSums:
                 counts[0] += unreachable_count
         return counts
 
-    @property
-    def healths(self) -> list[int]:
-        """Node counts by health. A node that last reported OK but is now out of contact is counted as unknown."""
-        counts, healthy = self.sums.counts_by("health"), int(self.sums.total("healthy"))
+    def count_last_known_good(self, status: str) -> int:
+        """Returns how many nodes have a good `status` (see `REPORTED_STATUSES`) that is only last known."""
+        current_count = self.sums.count_confirmed(status)
         if self._unreachable_sums is not None:
-            healthy -= int(self._unreachable_sums.total("healthy"))
-        counts[node_pb2.RUNTIME_HEALTH_UNKNOWN] += counts[node_pb2.RUNTIME_HEALTH_OK] - healthy
-        counts[node_pb2.RUNTIME_HEALTH_OK] = healthy
+            current_count -= self._unreachable_sums.count_confirmed(status)
+        return self.sums.counts_by(status)[REPORTED_STATUSES[status].good] - current_count
+
+    def count_by_status(self, status: str) -> list[int]:
+        """Returns the node count for each value of `status`, counting a last known good value as unknown."""
+        counts, last_known_count = self.sums.counts_by(status), self.count_last_known_good(status)
+        good, unknown = REPORTED_STATUSES[status]
+        counts[good] -= last_known_count
+        counts[unknown] += last_known_count
         return counts
 
     @property
@@ -168,10 +174,11 @@ class ScopeSums:
     def drift(self) -> drift_pb2.DriftSums:
         """Returns the aggregate drift. The caller fills in the age of the oldest report."""
         sums = self.sums
-        states, severities = sums.counts_by("drift_state"), sums.counts_by("drift_severity")
+        states, severities = self.count_by_status("drift_state"), sums.counts_by("drift_severity")
         return drift_pb2.DriftSums(
             node_count=sums.nodes,
             drifting_node_count=states[drift_pb2.DRIFT_STATE_DRIFTING],
+            out_of_date_node_count=states[drift_pb2.DRIFT_STATE_OUT_OF_DATE],
             unknown_node_count=states[drift_pb2.DRIFT_STATE_UNKNOWN],
             drifting_object_count=int(sums.total("drift_objects")),
             waived_objects=int(sums.total("drift_waived")),
@@ -314,7 +321,8 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     summary = domain_pb2.DomainSummary(
         subtree_node_count=sums.nodes,
         drift=scope.drift(),
-        compliance=_sum_compliance(sums),
+        compliance=_sum_compliance(scope),
+        last_known_healthy_node_count=scope.count_last_known_good("health"),
         pending_update_count=int(sum(map(sums.total, UPDATES))),
         unknown_node_count=scope.unknown_nodes,
         unconfirmed_node_count=int(sums.total("unconfirmed")),
@@ -323,8 +331,8 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     for counts, name, numbers in (
         (summary.modes, "mode", scope.modes),
         (summary.phases, "phase", sums.counts_by("phase")),
-        (summary.healths, "health", scope.healths),
-        (summary.drift_states, "state", sums.counts_by("drift_state")),
+        (summary.healths, "health", scope.count_by_status("health")),
+        (summary.drift_states, "state", scope.count_by_status("drift_state")),
         (summary.drift_severities, "severity", sums.counts_by("drift_severity")),
     ):
         for value, count in enumerate(numbers):
@@ -350,8 +358,9 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     return summary
 
 
-def _sum_compliance(sums: NodeSums) -> drift_pb2.ComplianceSums:
-    states, rules = sums.counts_by("compliance"), sums.total("rules")
+def _sum_compliance(scope: ScopeSums) -> drift_pb2.ComplianceSums:
+    sums = scope.sums
+    states, rules = scope.count_by_status("compliance"), sums.total("rules")
     return drift_pb2.ComplianceSums(
         compliant_node_count=states[drift_pb2.COMPLIANCE_STATE_COMPLIANT],
         violating_node_count=states[drift_pb2.COMPLIANCE_STATE_VIOLATING],

@@ -210,7 +210,7 @@ def summarize_drift(drift: NodeDrift) -> DriftComparison:
         len(drift.objects),
         len(drift.objects) - len(drift.assigned_objects),
         len(drift.waived),
-        tuple(sorted({drift_object.kind for drift_object in drift.objects})),
+        tuple(sorted({drift_object.kind for drift_object in drift.assigned_objects})),
         sum(1 << bit for bit, name in enumerate(UNKNOWN_FIELDS) if name in unknown),
         NEVER if onset.policies_ms is None else onset.policies_ms,
         onset.is_per_node,

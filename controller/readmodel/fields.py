@@ -10,9 +10,10 @@ from dataclasses import replace
 from typing import Final
 
 from controller.fleet.trust_score import NO_SCORE
+from controller.fleet.twin.last_known import REPORTED_STATUSES
 from controller.readmodel.column_types import Field, FieldType
 from controller.readmodel.node_summary import BACKLOG, COLUMNS
-from controller.readmodel.snapshot import NO_COMPLIANCE_SCORE, NOT_COUNTED
+from controller.readmodel.snapshot import CURRENT_PREFIX, NO_COMPLIANCE_SCORE, NOT_COUNTED
 
 #: Fields that are not in `NodeSummary`: the node ID and the values that `Snapshot` computes.
 _COMPUTED: Final = (
@@ -24,6 +25,7 @@ _COMPUTED: Final = (
         "unreachable_since_time",
         column="unreachable_since_ms",
     ),
+    Field("last_known_time", column="last_known_ms"),
     Field("drift.last_sync_time", "report_time", column="synced_ms"),
     Field("drift.stale_by", "stale_by", column="stale_ms"),
     Field(
@@ -45,7 +47,15 @@ _COMPUTED: Final = (
     Field("search", compared_as=FieldType.SEARCH),
 )
 
-FIELDS: Final = (*_COMPUTED, *(field for column in COLUMNS for field in column.fields))
+_STORED: Final = tuple(
+    replace(field, column=CURRENT_PREFIX + column.name)
+    if column.name in REPORTED_STATUSES
+    else field
+    for column in COLUMNS
+    for field in column.fields
+)
+
+FIELDS: Final = (*_COMPUTED, *_STORED)
 
 #: Fields by path and by short name.
 BY_NAME: Final = {name: field for field in FIELDS for name in (field.path, *field.names)}

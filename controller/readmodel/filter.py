@@ -36,7 +36,7 @@ from controller.readmodel.filter_syntax import (
 )
 from controller.readmodel.ids import IdIndex
 from controller.readmodel.node_summary import hash_text
-from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from controller.readmodel.snapshot import ALL_ROWS, CURRENT_PREFIX, Snapshot
 from federation.errors import InvalidWrite
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from souverix.formatting import enum_prefix
@@ -95,8 +95,8 @@ _ANY = "*"
 _AFTER_ALL_IDS = "\x7f"
 
 
-def compile_comparison(comparison: Comparison) -> Filter:
-    """Compiles a single comparison. Raises `InvalidWrite` if its field, operator or value is invalid."""
+def compile_comparison(comparison: Comparison, *, for_change: bool = False) -> Filter:
+    """Compiles one comparison for `compile_filter`. Raises `InvalidWrite` for an invalid field, operator or value."""
     resolved_field = resolve_field(comparison.path)
     if resolved_field is None:
         raise filter_error(
@@ -104,6 +104,8 @@ def compile_comparison(comparison: Comparison) -> Filter:
             f"unknown field {'.'.join(comparison.path)[:80]!r}; valid fields are {FIELD_NAMES}",
         )
     field, key = resolved_field
+    if for_change:
+        field = replace(field, column=field.column.removeprefix(CURRENT_PREFIX))
     if comparison.operator == ":" and comparison.value == _ANY and not comparison.quoted:
         return _has_value(field, key)
     if not comparison.operator:
@@ -421,8 +423,8 @@ FILTER_CACHE_SIZE = 128
 def compile_filter(text: str, *, for_change: bool = False) -> Filter:
     """Compiles a filter expression.
 
-    Set `for_change` if the filter selects nodes to modify. `phase` then refers to the recorded phase, so that nodes do
-    not drop out of a rollout while they are updating.
+    Set `for_change` if the filter selects nodes to modify. `phase` then refers to the recorded phase, and statuses to
+    the last report, so that nodes do not drop out of a rollout while they are updating or offline.
 
     Raises:
         InvalidWrite: If the filter is invalid. The message includes the position of the error.
@@ -481,7 +483,7 @@ def _compile_expression(expression: Expression, for_change: bool) -> Filter:
                 "pending_rollouts is only supported in queries and cannot select the targets of a change",
             )
         case Comparison():
-            return compile_comparison(expression)
+            return compile_comparison(expression, for_change=for_change)
         case Negation(of):
             return none_of(_compile_expression(of, for_change))
         case Conjunction(parts):

@@ -13,6 +13,7 @@ from controller.fleet.attestation.states import Integrity
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.twin.connectivity import PRESENT_MS
+from controller.fleet.twin.last_known import REPORTED_STATUSES
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, NodeColumns, Rows
 from controller.readmodel.totals import UPDATES
@@ -26,6 +27,9 @@ NO_COMPLIANCE_SCORE = 2.0
 
 #: Sentinel for an unknown number of pending rollouts.
 NOT_COUNTED = -1
+
+#: The prefix that turns a column in `REPORTED_STATUSES` into a column in which a last known good status is unknown.
+CURRENT_PREFIX = "current_"
 
 
 def is_one_of(column: Column, values: Collection[int]) -> npt.NDArray[np.bool_]:
@@ -61,6 +65,11 @@ class Snapshot:
                 if rows is ALL_ROWS
                 else compute_trust_scores(self.trust_concerns(rows))
             )
+        if name.startswith(CURRENT_PREFIX):
+            return self._current_status(name.removeprefix(CURRENT_PREFIX), rows)
+        if name == "last_known_ms":
+            until_ms = self._unchanged_until_ms(rows)
+            return np.where(until_ms == PRESENT_MS, NEVER, np.minimum(until_ms, self.now_ms))
         if name == "integrity":
             return self._integrity(rows)
         if name == "urgency":
@@ -166,6 +175,12 @@ class Snapshot:
         is_unknown = self._get_unreachable_since_ms(rows) != NEVER
         modes: npt.NDArray[Any] = np.where(is_unknown == last_known, mode, 0)
         return modes
+
+    def _current_status(self, name: str, rows: Rows) -> Column:
+        good, unknown = REPORTED_STATUSES[name]
+        values = self.columns.column(name, rows)
+        is_unconfirmed = (values == good) & (self._unchanged_until_ms(rows) != PRESENT_MS)
+        return np.where(is_unconfirmed, values.dtype.type(unknown), values)
 
     def _urgency(self, rows: Rows) -> Column:
         """Ranks each node by its most severe problem, as listed in docs/reference/queries.md."""

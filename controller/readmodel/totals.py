@@ -15,15 +15,16 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from controller.fleet.twin.connectivity import PRESENT_MS
+from controller.fleet.twin.last_known import REPORTED_STATUSES
 from controller.readmodel.node_summary import NodeSummary
-from souverix.v1 import connectivity_pb2, node_pb2
 
 #: The enum fields to count, and how many values each has. Out-of-range values are counted as 0.
 ENUMS: dict[str, int] = {
     "mode": 8,
     "phase": 9,
     "health": 5,
-    "drift_state": 4,
+    "drift_state": 5,
     "drift_severity": 5,
     "kind": 6,
     "compliance": 5,
@@ -48,13 +49,9 @@ DISTRIBUTIONS = (
     "drift_kinds",
 )
 
-#: The fields behind the "healthy" total, which counts nodes that report OK and are connected or on schedule.
-HEALTHY_FIELDS = frozenset({"health", "mode"})
-_IN_CONTACT_MODES = (
-    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
-    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
-    connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED,
-)
+#: The fields behind `NodeSums.count_confirmed`.
+EVIDENCE_FIELDS = frozenset({*REPORTED_STATUSES, "unchanged_until_ms"})
+_CONFIRMED_TOTALS = {status: f"confirmed_{status}" for status in REPORTED_STATUSES}
 
 #: Minimum number of domains for which group counters are cached. Smaller groups are cheap to sum.
 MIN_GROUP_SIZE = 4
@@ -66,7 +63,7 @@ MAX_GROUPS = 1_024
 Distributions = dict[str, Counter[Any]]
 
 #: Matrix layout: the width and first column of each field. Column 0 is the node count.
-_SIZES = {**ENUMS, **dict.fromkeys(SUMMED, 1), "healthy": 1}
+_SIZES = {**ENUMS, **dict.fromkeys((*SUMMED, *_CONFIRMED_TOTALS.values()), 1)}
 _STARTS = dict(zip(_SIZES, accumulate(_SIZES.values(), initial=1), strict=False))
 _WIDTH = 1 + sum(_SIZES.values())
 
@@ -91,8 +88,12 @@ class NodeSums:
         return [int(count) for count in self._row[start : start + ENUMS[enum]]]
 
     def total(self, name: str) -> float:
-        """Returns the sum of a field from `SUMMED`, or the total "healthy"."""
+        """Returns the sum of a field from `SUMMED`."""
         return float(self._row[_STARTS[name]])
+
+    def count_confirmed(self, status: str) -> int:
+        """Returns how many nodes have a good `status` (see `REPORTED_STATUSES`) that is current at their controller."""
+        return int(self._row[_STARTS[_CONFIRMED_TOTALS[status]]])
 
 
 class Totals:
@@ -116,8 +117,10 @@ class Totals:
         self._change_counts[domain] += 1
         row = self._matrix[domain]
         row[0] += delta
-        if node.health == node_pb2.RUNTIME_HEALTH_OK and node.mode in _IN_CONTACT_MODES:
-            row[_STARTS["healthy"]] += delta
+        if node.unchanged_until_ms == PRESENT_MS:
+            for name, status in REPORTED_STATUSES.items():
+                if getattr(node, name) == status.good:
+                    row[_STARTS[_CONFIRMED_TOTALS[name]]] += delta
         for name, size in ENUMS.items():
             value = getattr(node, name)
             row[_STARTS[name] + (value if value < size else 0)] += delta
@@ -141,7 +144,7 @@ class Totals:
 
         Args:
             domains: The domain code of each node.
-            values: One array per field. Must contain either all or none of `HEALTHY_FIELDS`.
+            values: One array per field. Must contain either all or none of `EVIDENCE_FIELDS`.
             interned_values: The lookup tables for the fields whose arrays contain interned codes.
             delta: 1 to add, or -1 to subtract.
             count_nodes: True if entire nodes are added or removed, so that the node count changes too.
@@ -154,10 +157,11 @@ class Totals:
         matrix, rows = self._matrix.reshape(-1), domains.astype(np.int64) * _WIDTH
         if count_nodes:
             np.add.at(matrix, rows, float(delta))  # An integer operand is much slower.
-        if "health" in values:
-            is_ok = values["health"] == node_pb2.RUNTIME_HEALTH_OK
-            healthy_rows = rows[is_ok & np.isin(values["mode"], _IN_CONTACT_MODES)]
-            np.add.at(matrix, healthy_rows + _STARTS["healthy"], float(delta))
+        if "unchanged_until_ms" in values:
+            is_current = values["unchanged_until_ms"] == PRESENT_MS
+            for name, status in REPORTED_STATUSES.items():
+                good_rows = rows[is_current & (values[name] == status.good)]
+                np.add.at(matrix, good_rows + _STARTS[_CONFIRMED_TOTALS[name]], float(delta))
         for name, array in values.items():
             if name in ENUMS:
                 offsets = np.where(array < ENUMS[name], array, 0).astype(np.int64)

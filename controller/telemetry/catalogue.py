@@ -146,11 +146,18 @@ NODE_MODES = Metric(
     "Number of nodes by connectivity mode; the mode is unknown while a node's controller is unreachable",
     ("souverix.domain", "souverix.connectivity.mode"),
 )
+NODE_HEALTH = Metric(
+    "souverix.node.health",
+    "gauge",
+    "{node}",
+    "Number of nodes by reported health; a node that is only last known to be healthy counts as unknown",
+    ("souverix.domain", "souverix.health.state"),
+)
 NODE_DRIFT = Metric(
     "souverix.node.drift",
     "gauge",
     "{node}",
-    "Number of nodes by drift state, based on their latest reports",
+    "Number of nodes by drift state; a node that is only last known to be in spec counts as unknown",
     ("souverix.domain", "souverix.drift.state"),
 )
 VULNERABILITIES = Metric(

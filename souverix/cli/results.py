@@ -16,6 +16,7 @@ from souverix.cli.output.output import Cell, escape_unprintable, styled
 from souverix.cli.output.times import format_age, format_time
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name, format_count
+from souverix.v1.node_pb2 import Node
 from souverix.v1.reads_pb2 import ReadModelFreshness
 from souverix.v1.receipt_pb2 import WriteReceipt
 
@@ -30,7 +31,7 @@ _STYLES = {
     "blue": {"EDGE_CACHED"},
     "yellow": {
         "DELAYED", "AUTONOMOUS", "RETURNING", "REPLAYING", "CATCHING_UP", "HANDSHAKE",
-        "ADMITTED", "RECONCILING", "VIOLATING", "incomplete",
+        "ADMITTED", "RECONCILING", "VIOLATING", "OUT_OF_DATE", "incomplete",
         "DRIFTING", "MEDIUM", "UPDATING", "DEGRADED", "PENDING", "DISPATCHED", "OBSERVED", "PROVISIONING", "ENROLLED",
     },
     "red": {
@@ -49,6 +50,13 @@ def enum_cell(message: Message, field: str) -> Text:
 def build_status_cell(text: str) -> Text:
     """Returns a cell with a status in its standard colour."""
     return styled(text, _STYLE_BY_STATUS.get(text, ""))
+
+
+def reported_status_cell(node: Node, status: Text) -> Cell:
+    """Returns a cell with a status from a node's report: `status` if it is current, or else like "was OK 5m ago"."""
+    if status.plain in ("", "UNKNOWN") or not node.HasField("last_known_time"):
+        return status
+    return f"was {status.plain} {age(node, 'last_known_time')} ago"
 
 
 def flags_cell(resource: Any) -> Cell:

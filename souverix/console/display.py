@@ -38,7 +38,7 @@ MODES: dict[int, ModeStyle] = {
 
 _STATES_BY_CSS_CLASS = {
     "good": {"ok", "up", "healthy", "in spec", "succeeded", "completed", "approved"},
-    "warn": {"degraded", "drifting", "paused", "pending", "unusual", "medium"},
+    "warn": {"degraded", "drifting", "out of date", "paused", "pending", "unusual", "medium"},
     "bad": {
         "failed",
         "down",

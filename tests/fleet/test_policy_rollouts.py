@@ -191,12 +191,12 @@ def test_apply_does_not_restart_an_aborted_rollout(
 
 
 def test_nodes_are_listed_as_out_of_date_after_an_abort(repository: Repository) -> None:
-    assert "out of date" not in repository.ctl("get nodes").out
+    assert "OUT_OF_DATE" not in repository.ctl("get nodes").out
     repository.commit({"expires": 300})
     repository.apply()
     repository.ctl("rollout abort global/sip")
     repository.ctl("rollout status global/sip --watch")
-    assert repository.ctl("get nodes").out.count("0 (out of date)") == 2
+    assert repository.ctl("get nodes").out.count("OUT_OF_DATE") == 2
 
 
 def test_the_plan_of_a_rename_lists_only_different_values_as_overridden(

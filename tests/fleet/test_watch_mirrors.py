@@ -32,6 +32,8 @@ def clear_read_time_fields(resource: Any) -> Any:
     if isinstance(resource, rollout_pb2.Rollout):
         resource.ClearField("unreachable_since_time")
     elif isinstance(resource, node_pb2.Node):
+        if resource.HasField("last_known_time"):
+            resource.last_known_time.Clear()  # The label must match, but its time can advance.
         for message, fields in (
             (resource, "as_of_time connectivity"),
             (resource.actual_state.runtime, "last_heartbeat_time uptime"),

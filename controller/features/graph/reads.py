@@ -21,8 +21,13 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import DeclaredEdges
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.state_view import StateView, timestamp
-from controller.fleet.twin.connectivity import controller_mode, get_current_node_mode
+from controller.fleet.twin.connectivity import (
+    controller_mode,
+    get_current_node_mode,
+    unchanged_until_ms,
+)
 from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.last_known import is_report_current
 from controller.fleet.vertices import (
     COLLECTIONS,
     CONTROLLERS,
@@ -38,9 +43,9 @@ from controller.fleet.vertices import (
 from controller.rpc.paging import Page, PageBudget, build_invalid_token_error, parse_page
 from controller.rpc.selection import NodeSelection
 from federation.errors import InvalidField, NotFound
-from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC
+from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import is_valid_id
-from souverix.v1 import graph_pb2
+from souverix.v1 import graph_pb2, node_pb2
 
 #: Maximum search depth in edges. Exceeds the depth of any domain tree.
 MAX_DEPTH = 32
@@ -276,6 +281,12 @@ class GraphReader:
         report = ACTUAL_STATE.read(self._state_view, domain, vertex)
         if report is not None:
             message.runtime_health = report.runtime.health
+            until_ms = unchanged_until_ms(
+                LINK_STATE.read(self._state_view, domain, vertex), report_ms=0
+            )
+            is_current = is_report_current(until_ms, domain, self._freshness)
+            if message.runtime_health == node_pb2.RUNTIME_HEALTH_OK and not is_current:
+                message.runtime_health = node_pb2.RUNTIME_HEALTH_UNKNOWN
         lifecycle = LIFECYCLE.read(self._state_view, domain, vertex)
         if lifecycle is not None:
             message.phase = display_lifecycle(lifecycle, report).phase

@@ -20,6 +20,7 @@ from google.protobuf.descriptor import EnumDescriptor
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.disk import get_disk_space
 from controller.fleet.twin.freshness import Freshness
+from controller.readmodel.domain_summaries import ScopeSums
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import iter_in_slices
@@ -33,6 +34,7 @@ from souverix.formatting import enum_name
 from souverix.telemetry.port import Reading
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 from souverix.v1.drift_pb2 import DriftState
+from souverix.v1.node_pb2 import RuntimeHealth
 
 _log = logging.getLogger(__name__)
 
@@ -147,23 +149,19 @@ class GaugeCollector:
         ]
 
     def _iter_node_gauges(self, domain: str, freshness: Freshness) -> Iterator[GaugeValue]:
-        columns = self._replica.nodes.columns
-        sums = columns.totals.aggregate_numeric(columns.values["domain"].existing_codes([domain]))
-        if not sums.nodes:
+        scope = ScopeSums(self._replica.nodes.columns, [domain], freshness)
+        if not scope.sums.nodes:
             return
-        modes = sums.counts_by("mode")
-        if freshness.unreachable_since_ms(domain) is not None:
-            modes[1:] = [0] * len(modes[1:])
-        yield catalogue.NODE_MODES, sums.nodes - sum(modes), domain, "unknown"
-        for mode, count in enumerate(modes):
-            yield (
-                catalogue.NODE_MODES,
-                count,
-                domain,
-                _format_label(ConnectivityMode.DESCRIPTOR, mode),
-            )
-        for state, count in enumerate(sums.counts_by("drift_state")):
-            yield catalogue.NODE_DRIFT, count, domain, _format_label(DriftState.DESCRIPTOR, state)
+        modes = scope.modes
+        modes[ConnectivityMode.CONNECTIVITY_MODE_UNSPECIFIED] -= scope.unknown_nodes
+        yield catalogue.NODE_MODES, scope.unknown_nodes, domain, "unknown"
+        for metric, enum, counts in (
+            (catalogue.NODE_MODES, ConnectivityMode.DESCRIPTOR, modes),
+            (catalogue.NODE_HEALTH, RuntimeHealth.DESCRIPTOR, scope.count_by_status("health")),
+            (catalogue.NODE_DRIFT, DriftState.DESCRIPTOR, scope.count_by_status("drift_state")),
+        ):
+            for number, count in enumerate(counts):
+                yield metric, count, domain, _format_label(enum, number)
 
 
 @cache

@@ -14,6 +14,7 @@ from controller.fleet.twin.component_views import (
 from controller.fleet.twin.connectivity import fill_current_mode
 from controller.fleet.twin.field_masks import apply_read_mask_in_place
 from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.last_known import fill_last_known_time
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.node_summary import NodeSummary
 from souverix.v1 import node_pb2
@@ -24,7 +25,7 @@ BASIC_FIELDS = FieldMask(
     paths=[
         *("name", "id", "domain", "as_of_time", "unconfirmed", "conflicted_aspects"),
         *("spec.kind", "lifecycle.phase", "drift.state", "drift.score"),
-        *("actual_state.reported_version", "actual_state.runtime.health"),
+        *("actual_state.reported_version", "actual_state.runtime.health", "last_known_time"),
         "effective_desired_state.desired_state.target_version",
         "effective_desired_state.desired_state.components",
         *(
@@ -77,6 +78,7 @@ def fill_basic_view(
         actual = node.actual_state
         _fill_reported_versions(actual, summary.release[0])
         actual.runtime.health = summary.health  # type: ignore[assignment]
+        fill_last_known_time(node, summary.unchanged_until_ms, freshness)
     if summary.mode_since_ms != NEVER:
         link = node.connectivity.link
         link.mode = summary.mode  # type: ignore[assignment]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import cache
 from itertools import compress
 from typing import Any
@@ -19,6 +20,7 @@ from controller.auth.methods import method_for_request
 from controller.features.nodes.basic_view import fill_basic_view, reduce_to_basic_view
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
+from controller.features.nodes.watched_reachability import WatchedReachability
 from controller.fleet.assignment.record import describe_steps
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.desired.change_rules import check_change_allowed
@@ -91,6 +93,7 @@ from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.aspects import (
     ACTUAL_STATE,
     AUTHORITY,
@@ -228,19 +231,22 @@ class NodeReads(ServicePart):
         """Yields the nodes that match, then every change."""
         replica, query = self._replica, NodeQuery(self._replica, request)
         await replica.nodes.catch_up()
-        view = _NodeView(replica, query, resumes=bool(request.resume_token))
+        reachability = WatchedReachability(query.domains(), get_current_freshness(replica))
+        view = _NodeView(replica, query, reachability, resumes=bool(request.resume_token))
         inputs = SharedInputs(_INPUT_COLLECTIONS, view.find_dependents)
         watch = Watch(
             replica,
             view,
             request,
+            poll=view.poll,
             prepare=view.prepare,
             shared_inputs=inputs,
             include_computed=True,
         )
         sent_digests: dict[str, int] = {}
         changed_nodes: list[node_pb2.Node] = []
-        async for watch_event in watch.events(request.resume_token):
+        async for event in watch.events(reachability.resume(request.resume_token)):
+            watch_event = replace(event, token=reachability.extend_token(event.token))
             if (node := watch_event.resource) is None:
                 reply = to_watch_response(watch_event, node_pb2.WatchNodesResponse)
                 if reply.deleted:
@@ -505,10 +511,18 @@ class _NodePage:
 class _NodeView:
     """The watch view of nodes, identified by subject. A resumed watch also reports nodes that are no longer visible."""
 
-    def __init__(self, replica: Replica, query: NodeQuery, *, resumes: bool) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        query: NodeQuery,
+        reachability: WatchedReachability,
+        *,
+        resumes: bool,
+    ) -> None:
         self._replica = replica
         self._state = replica.state
         self._query = query
+        self._reachability = reachability
         self._is_resumed = resumes
         #: The rest of the current batch. None stands for a node that does not match the filter.
         self._prepared: dict[str, node_pb2.Node | None] = {}
@@ -560,6 +574,17 @@ class _NodeView:
             if aspect == EXISTENCE and subject == f"domains/{domain}"
         )
 
+    async def poll(self) -> list[str]:
+        """Returns the nodes whose controller has become unreachable or reachable."""
+        freshness = get_current_freshness(self._replica)
+        async for domain in iter_in_slices(self._query.domains()):
+            self._reachability.observe([domain], freshness)
+        return [
+            subject
+            async for domain in iter_in_slices(self._reachability.take_changed())
+            for subject in self._state.iter_subjects(domain, "nodes")
+        ]
+
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
         """Yields the nodes whose computed values may depend on any of `keys`, which are in `_INPUT_COLLECTIONS`."""
         return self._iter_nodes_in_subtrees(
@@ -578,9 +603,11 @@ class _NodeView:
             yield from self._state.iter_subjects(domain, "nodes")
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
-        """Returns whether a node's records changed in any domain, or its ID now refers to another node."""
+        """Returns whether a node's records or reachability may have changed, or its ID now refers to another node."""
         return any(
-            missed.find_subject_keys(domain, item) or missed.includes(collision_key(domain, item))
+            self._reachability.may_be_last_known(domain)
+            or missed.find_subject_keys(domain, item)
+            or missed.includes(collision_key(domain, item))
             for domain in self._state.domains_of_subject.get(item, ())
         )
 
@@ -601,8 +628,9 @@ class _NodeView:
         rows_by_item = nodes.refresh_rows(list(locations))
         rows = np.array(list(rows_by_item.values()), np.int64)
         freshness = get_current_freshness(self._replica)
-        domains = {location.placement.domain for location in locations.values()}
-        snapshot = take_node_snapshot(self._replica, freshness, list(domains))
+        domains = list({location.placement.domain for location in locations.values()})
+        self._reachability.observe(domains, freshness)
+        snapshot = take_node_snapshot(self._replica, freshness, domains)
         matches = self._query.matches(snapshot, rows)
         if not matches.any():
             return

@@ -46,8 +46,8 @@ from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_policy_spec, parse_resource_id
-from controller.readmodel.filter import Mask, compile_filter
-from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from controller.readmodel.filter import compile_filter
+from controller.readmodel.snapshot import ALL_ROWS
 from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
@@ -135,17 +135,29 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         await self._replica.nodes.catch_up()
         freshness = get_current_freshness(self._replica)
         snapshot = take_node_snapshot(self._replica, freshness, subtree)
-        is_selected = snapshot.columns.in_domains(set(subtree)) & _evaluate_filter(
-            snapshot, f'policy = "{policy.id}"'
-        )
+        has_policy = compile_filter(f'policy = "{policy.id}"')(snapshot, ALL_ROWS)
+        is_selected = snapshot.columns.in_domains(set(subtree)) & has_policy
+
+        def count(node_filter: str) -> int:
+            matches = compile_filter(node_filter, for_change=True)(snapshot, ALL_ROWS)
+            return int((is_selected & matches).sum())
+
         reply = policy_pb2.ExplainPolicyResponse(
             node_count=int(is_selected.sum()),
-            following_count=int(
-                (is_selected & _evaluate_filter(snapshot, "drift.state = IN_SPEC")).sum()
-            ),
-            failed_count=int((is_selected & _evaluate_filter(snapshot, "health = FAILED")).sum()),
+            following_count=count("drift.state = IN_SPEC"),
+            failed_count=count("health = FAILED"),
         )
-        reply.advice, reasons = _advise(reply, freshness.explain_unreachable(subtree))
+        stale_reasons = freshness.explain_unreachable(subtree)
+        # A node that connects on a schedule is never current, so its last report counts until it is overdue.
+        if not stale_reasons and (
+            offline_count := count("last_known_time:* AND mode != EDGE_CACHED")
+        ):
+            stale_reasons = [f"{offline_count} of {reply.node_count} nodes have no current report"]
+        reply.advice, reasons = _advise(reply, stale_reasons, count("health = OK"))
+        if scheduled_count := count("last_known_time:* AND mode = EDGE_CACHED"):
+            reasons.append(
+                f"the state of {scheduled_count} of {reply.node_count} nodes is from their last scheduled connection"
+            )
         reply.reasons.extend(reasons)
         return reply
 
@@ -287,18 +299,15 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         return reply
 
 
-def _evaluate_filter(snapshot: Snapshot, text: str) -> Mask:
-    return compile_filter(text)(snapshot, ALL_ROWS)
-
-
 def _advise(
-    counts: policy_pb2.ExplainPolicyResponse, stale_reasons: Collection[str]
+    counts: policy_pb2.ExplainPolicyResponse, stale_reasons: Collection[str], healthy_count: int
 ) -> tuple[advice_pb2.Advice, list[str]]:
     """Returns the advice for a policy, and the reasons for it.
 
     Args:
         counts: The numbers of selected, in-spec and failed nodes.
-        stale_reasons: Why the current state of some downstream domains is unknown.
+        stale_reasons: Why the current state of some nodes is unknown.
+        healthy_count: The number of selected nodes that report being healthy.
     """
     if counts.failed_count:
         return advice_pb2.ADVICE_UNSAFE, [
@@ -314,6 +323,10 @@ def _advise(
     if out_of_spec_count:
         return advice_pb2.ADVICE_WAIT, [
             f"{out_of_spec_count} of {counts.node_count} nodes have not reported the desired state"
+        ]
+    if unconfirmed_count := counts.node_count - healthy_count:
+        return advice_pb2.ADVICE_WAIT, [
+            f"{unconfirmed_count} of {counts.node_count} nodes have not reported that they are healthy"
         ]
     return advice_pb2.ADVICE_SAFE, [
         f"{counts.node_count} nodes are in the desired state and healthy"

@@ -1,8 +1,9 @@
 """Computes a node's drift: the differences between its reported state and its effective desired state.
 
 Drift is computed on demand and never stored. During a rollout, a node's assigned spec lags behind its desired state.
-The resulting differences are *unassigned*. They are shown, but do not affect the score or severity, so waiting for a
-rollout never raises an alert or quarantines a node. `drift_delays.py` explains why a difference is unassigned.
+The resulting differences are *unassigned*. They make the node out of date rather than drifting, and do not affect the
+score or severity, so waiting for a rollout never raises an alert or quarantines a node. `drift_delays.py` explains why
+a difference is unassigned.
 """
 
 from __future__ import annotations
@@ -22,14 +23,12 @@ from controller.fleet.configuration_drift import (
 )
 from controller.fleet.desired.effective import (
     EffectiveState,
-    GovernedField,
     PolicyAtRevision,
     get_policy_to_follow,
 )
 from controller.fleet.drift_waivers import (
     MEASURED_FIELD,
     POLICY_FIELD,
-    VERSION_FIELD,
     Waivers,
 )
 from controller.fleet.state_view import (
@@ -41,7 +40,7 @@ from controller.fleet.state_view import (
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import get_node_labels
-from controller.fleet.twin.compliance import Compliance, ComplianceChecker, is_policy
+from controller.fleet.twin.compliance import Compliance, ComplianceChecker
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
 from controller.fleet.twin.component_views import (
     ComponentVersions,
@@ -104,9 +103,11 @@ class NodeDrift:
 
     @property
     def state(self) -> drift_pb2.DriftState:
-        """Whether the node is drifting, in spec, or in an unknown state."""
-        if self.objects:
+        """Whether the node is drifting, out of date, in spec, or in an unknown state."""
+        if self.assigned_objects:
             return drift_pb2.DRIFT_STATE_DRIFTING
+        if self.objects:
+            return drift_pb2.DRIFT_STATE_OUT_OF_DATE
         if self.unknown or self.report_ms is None:
             return drift_pb2.DRIFT_STATE_UNKNOWN
         return drift_pb2.DRIFT_STATE_IN_SPEC
@@ -221,7 +222,7 @@ class DriftAnalyzer:
             domain=domain,
         )
 
-        components = compare(_applicable_components(desired, actual))
+        components = compare(desired.desired.components)
         policy = self._build_policy_to_follow(desired, actual)
         differences = components.differences + _compare_policy(policy, actual)
         if differences and (rendered.guarded or node.outdated_policies()):
@@ -339,20 +340,6 @@ def _find_highest_severity(
     severities: Iterable[drift_pb2.DriftSeverity],
 ) -> drift_pb2.DriftSeverity:
     return max(severities, default=drift_pb2.DRIFT_SEVERITY_UNSPECIFIED)
-
-
-def _applicable_components(
-    desired: EffectiveState, actual: node_pb2.ActualState
-) -> dict[str, node_pb2.ComponentSpec]:
-    """Returns the specs to compare. A policy that declares only a version does not apply if the component is absent."""
-    specs = dict(desired.desired.components)
-    if reported_names := {component.name for component in actual.components}:
-        for name in specs.keys() - reported_names:
-            spec = specs[name]
-            source = desired.decided_by.get(str(GovernedField(VERSION_FIELD, name)), "")
-            if is_policy(source) and not (spec.updater or spec.HasField("configuration")):
-                del specs[name]
-    return specs
 
 
 def _comparison_rules(policies: Sequence[PolicyAtRevision]) -> ComparisonRules:

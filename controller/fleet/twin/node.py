@@ -36,8 +36,10 @@ from controller.fleet.twin.connectivity import (
     fill_current_link,
     fill_recorded_link,
     get_reported_until_ms,
+    unchanged_until_ms,
 )
 from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.last_known import fill_last_known_time
 from federation.events.aspects import (
     ACTUAL_STATE,
     AGENT_KEY,
@@ -288,7 +290,7 @@ def fill_dynamic_fields(
 def _fill_last_contact(
     node: node_pb2.Node, state_view: StateView, winners: Winners, freshness: Freshness
 ) -> None:
-    """Advances a node's heartbeat time and uptime to its last known contact.
+    """Advances a node's heartbeat time and uptime to its last known contact, and labels a last known report.
 
     The reported values go stale, because a change in these fields alone does not trigger a new report.
     """
@@ -299,6 +301,7 @@ def _fill_last_contact(
     report_ms = get_effective_ms(state_view, Key(node.domain, node.name, ACTUAL_STATE), report)
     connectivity = node.connectivity
     link = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
+    fill_last_known_time(node, unchanged_until_ms(link, report_ms), freshness)
     if connectivity.HasField("last_seen_time"):
         runtime.last_heartbeat_time.CopyFrom(connectivity.last_seen_time)
     elif link.last_seen_time.ToMilliseconds() > report_ms:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import list_installed_components, verify_component
 from souverix.known_good import extract_known_good_state
-from souverix.v1 import drift_pb2, node_pb2, observation_pb2
+from souverix.v1 import node_pb2, observation_pb2
 from souverix.v1.supply_chain_pb2 import COMPONENT_VERDICT_VERIFIED
 
 #: The `program` value in events that the agent itself emits.
@@ -73,5 +73,5 @@ def _caveats(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> Iterable[st
         for installed in list_installed_components(state)
     ):
         yield "some of the software is not verified"
-    if good_state.is_last_report and node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING:
+    if good_state.is_last_report and node.drift.drifting_object_count:
         yield "differs from the desired state"

@@ -13,12 +13,18 @@ from souverix.cli.commands import projections
 from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor
-from souverix.cli.results import Columns, print_data_age, show_table
+from souverix.cli.results import (
+    Columns,
+    enum_cell,
+    print_data_age,
+    reported_status_cell,
+    show_table,
+)
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
-NODE_FIELDS = FieldMask(paths=["name", "id", "domain", "drift"])
+NODE_FIELDS = FieldMask(paths=["name", "id", "domain", "drift", "last_known_time"])
 
 #: Selects the nodes to list after the domain summary.
 NONCOMPLIANT_FILTER = "compliance = VIOLATING OR compliance = UNKNOWN"
@@ -55,7 +61,9 @@ DOMAIN_COLUMNS: Columns = {
 NODE_COLUMNS: Columns = {
     "NODE": "id",
     "DOMAIN": "domain",
-    "COMPLIANCE": "drift.compliance.state",
+    "COMPLIANCE": lambda node: reported_status_cell(
+        node, enum_cell(node.drift.compliance, "state")
+    ),
     "SCORE": lambda node: _format_score(node.drift.compliance),
     "VIOLATIONS": lambda node: str(node.drift.compliance.violation_count or ""),
     Minor("POLICIES"): "drift.compliance.policies",
@@ -105,7 +113,7 @@ def get_compliance(
     """Summarize compliance for a domain and its subdomains, and list the nodes that violate a rule or whose compliance
     is unknown.
 
-    SCORE is the percentage of checked rules that pass, excluding nodes with unknown compliance. A cluster's totals
+    SCORE is the percentage of checked rules that pass, according to the nodes' last reports. A cluster's totals
     include its members. Use `get drift NODE` to see a node's violations. `-o name` and `-o csv` print only the nodes.
 
     \b

@@ -26,9 +26,6 @@ _OFFLINE_MODES = (
     ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED,
 )
 
-#: A filter for the nodes that `DomainSummary.healths` counts as OK.
-_HEALTHY_FILTER = "health = OK AND (mode = LIVE OR mode = DELAYED OR mode = EDGE_CACHED)"
-
 
 async def get_site(client: AsyncClient) -> controller_pb2.GetSiteResponse:
     """Fetches the controller's position in the federation and the user's home domain."""
@@ -89,7 +86,7 @@ def _health_counts(summary: domain_pb2.DomainSummary) -> list[tuple[str, int, st
     """Returns the label, node count and node filter for each health state."""
     counts = {entry.health: entry.node_count for entry in summary.healths}
     known_states = [
-        ("healthy", counts.get(node_pb2.RUNTIME_HEALTH_OK, 0), _HEALTHY_FILTER),
+        ("healthy", counts.get(node_pb2.RUNTIME_HEALTH_OK, 0), "health = OK"),
         ("degraded", counts.get(node_pb2.RUNTIME_HEALTH_DEGRADED, 0), "health = DEGRADED"),
         ("failed", counts.get(node_pb2.RUNTIME_HEALTH_FAILED, 0), "health = FAILED"),
     ]

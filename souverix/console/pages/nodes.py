@@ -27,7 +27,7 @@ COLUMNS: Columns = {
     "Last reported health": lambda node: (
         enum_label(node.actual_state.runtime, "health") or "unknown"
     ),
-    "Drift": lambda node: enum_label(node.drift, "state") or "unknown",
+    "Last reported drift": lambda node: enum_label(node.drift, "state") or "unknown",
     "As of": lambda node: node.drift.last_sync_time,
     "Labels": lambda node: ", ".join(map("=".join, sorted(node.spec.labels.items()))),
     "Tags": lambda node: ", ".join(node.spec.tags),

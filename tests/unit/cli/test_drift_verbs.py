@@ -103,15 +103,15 @@ async def test_domains_are_shown_with_their_drifting_nodes_worst_first(
     assert ran.exit_code == ExitCode.OK, ran.err
     assert "changes to 2 nodes are not included yet" in ran.err
     lines = ran.out.splitlines()
-    assert lines[1].split()[:11] == [
-        "region-a", "7", "2", "1", "3", "0", "HIGH", "9", "7", "15m", "-",
+    assert lines[1].split()[:12] == [
+        "region-a", "7", "2", "0", "1", "3", "0", "HIGH", "9", "7", "15m", "-",
     ]  # fmt: skip
     assert ran.out.index("grave") < ran.out.index("mild")
     (asked,) = controller.requests(domain_pb2.ListDomainsRequest)
     assert (asked.domain, asked.include_subtree) == ("region-a", True)
     (nodes,) = controller.requests(node_pb2.ListNodesRequest)
     assert (nodes.domain, nodes.include_subtree) == ("region-a", True)
-    assert nodes.filter == "drift.state = DRIFTING OR drift.state = UNKNOWN"
+    assert nodes.filter == "drift.state != IN_SPEC"
 
 
 async def test_all_domains_are_shown_by_default_and_structured_output_is_one_document(
@@ -260,7 +260,7 @@ async def test_nodes_are_listed_with_their_score_and_filtered_by_it(
     )
     address = await serve(controller)
     ran = await ctl("get", "nodes", "--filter", "score >= 1.5", "--server", address)
-    assert "2.5" in ran.out
-    assert "?" in ran.out
+    assert "DRIFTING (2.5)" in ran.out
+    assert "UNKNOWN" in ran.out
     (sent,) = controller.requests(node_pb2.ListNodesRequest)
     assert sent.filter == "score >= 1.5"

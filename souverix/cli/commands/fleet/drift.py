@@ -17,14 +17,13 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.commands.compliance import NODE_FIELDS, build_node_list_request, format_compliance
 from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
-from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.commands.fleet.nodes import NODES, format_drift
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import duration_seconds, format_time, time_in
 from souverix.cli.requests import send
 from souverix.cli.results import (
     Columns,
-    build_field_columns,
     build_status_cell,
     enum_cell,
     present,
@@ -53,6 +52,7 @@ DOMAIN_COLUMNS: Columns = {
     "DOMAIN": "id",
     "NODES": "summary.drift.node_count",
     "DRIFTING": "summary.drift.drifting_node_count",
+    Minor("OUT OF DATE"): "summary.drift.out_of_date_node_count",
     "UNKNOWN": "summary.drift.unknown_node_count",
     "OBJECTS": "summary.drift.drifting_object_count",
     Minor("WAIVED"): "summary.drift.waived_objects",
@@ -66,7 +66,8 @@ DOMAIN_COLUMNS: Columns = {
 NODE_COLUMNS: Columns = {
     "NODE": "id",
     "DOMAIN": "domain",
-    **build_field_columns("drift.state", "drift.score"),
+    "STATE": format_drift,
+    "SCORE": "drift.score",
     "OBJECTS": "drift.drifting_object_count",
     Minor("WAIVED"): "drift.waived_objects",
     "SEVERITY": "drift.severity",
@@ -81,7 +82,7 @@ DELAY_COLUMNS: Columns = {
 }
 
 # Selects the nodes to list after the domain summary.
-DRIFTING_FILTER = "drift.state = DRIFTING OR drift.state = UNKNOWN"
+NOT_IN_SPEC_FILTER = "drift.state != IN_SPEC"
 #: A domain lookup that fails with one of these codes is retried as a node lookup. Callers with access to only part of
 #: the domain tree get PERMISSION_DENIED instead of NOT_FOUND.
 DOMAIN_NOT_FOUND_CODES = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
@@ -139,7 +140,7 @@ def get_drift(
             raise
     elif watch:
         request = build_node_list_request(
-            domains, domain, include_subtree, DRIFTING_FILTER, selection
+            domains, domain, include_subtree, NOT_IN_SPEC_FILTER, selection
         )
         if request.include_members:
             session.output.warn(
@@ -171,7 +172,7 @@ def _show_domains(
     limit: int,
     selection: Mapping[str, Any],
 ) -> None:
-    request = build_node_list_request(domains, domain, subtree, DRIFTING_FILTER, selection)
+    request = build_node_list_request(domains, domain, subtree, NOT_IN_SPEC_FILTER, selection)
     nodes_reply = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
         session.output.document(

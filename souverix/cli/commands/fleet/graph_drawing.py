@@ -33,7 +33,7 @@ def vertex_labels(vertex: graph_pb2.Vertex) -> list[str]:
     if vertex.HasField("unreachable_since_time"):
         parts.append("UNKNOWN")
     health = enum_field_name(vertex, "runtime_health")
-    if health not in ("", "OK"):
+    if health not in ("", "OK", *parts):
         parts.append(health)
     if vertex.missing:
         parts.append("MISSING")

@@ -37,15 +37,16 @@ from souverix.cli.results import (
     labels,
     present_rows,
     print_data_age,
+    reported_status_cell,
 )
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client import Client, StatusCode
 from souverix.client.errors import POLICIES_NOT_CURRENT, ApiError
 from souverix.client.software import declared_versions, format_versions, reported_versions
-from souverix.formatting import enum_field_name, is_linked, is_node_unreachable
+from souverix.formatting import enum_field_name, is_linked
 from souverix.settings.options import option
-from souverix.v1 import drift_pb2, node_pb2
+from souverix.v1 import node_pb2
 
 #: The fields of a node that do not depend on policies.
 POLICY_INDEPENDENT_FIELDS = FieldMask(
@@ -89,11 +90,8 @@ def format_last_seen(node: node_pb2.Node) -> str:
 
 
 def format_health(node: node_pb2.Node) -> Cell:
-    """Formats the reported health, prefixed with "was" if the node is not known to be connected."""
-    runtime = node.actual_state.runtime
-    if runtime.health and is_node_unreachable(node.connectivity):
-        return f"was {enum_field_name(runtime, 'health')}"
-    return enum_cell(runtime, "health")
+    """Formats the reported health, with its age if it is a last known value."""
+    return reported_status_cell(node, enum_cell(node.actual_state.runtime, "health"))
 
 
 def format_trust_score(node: node_pb2.Node) -> str:
@@ -101,14 +99,14 @@ def format_trust_score(node: node_pb2.Node) -> str:
     return f"{node.trust.trust_score:g}" if node.trust.HasField("trust_score") else "?"
 
 
-def format_drift_score(node: node_pb2.Node) -> str:
-    """Formats the drift score, or "?" if the score is unknown. The score excludes differences that are awaiting a
-    rollout.
-    """
-    if node.drift.state == drift_pb2.DRIFT_STATE_DRIFTING and not node.drift.score:
-        return "0 (out of date)"
-    is_unknown = node.drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
-    return "?" if is_unknown else f"{node.drift.score:g}" if node.HasField("drift") else ""
+def format_drift(node: node_pb2.Node) -> Cell:
+    """Formats the drift state, with its age if it is a last known value."""
+    return reported_status_cell(node, enum_cell(node.drift, "state"))
+
+
+def _format_drift_with_score(node: node_pb2.Node) -> Cell:
+    score = f" ({node.drift.score:g})" if node.drift.score else ""
+    return reported_status_cell(node, enum_cell(node.drift, "state").append(score))
 
 
 def _format_desired_versions(node: node_pb2.Node) -> str:
@@ -131,7 +129,7 @@ NODES = Resource(
         "PHASE": "lifecycle.phase",
         Minor("DESIRED"): _format_desired_versions,
         "ACTUAL": lambda node: format_versions(reported_versions(node.actual_state)),
-        Minor("DRIFT"): format_drift_score,
+        Minor("DRIFT"): _format_drift_with_score,
         Minor("HEALTH"): format_health,
         Minor("SEEN"): format_last_seen,
         "NEXT CONTACT": lambda node: format_due_time(node.connectivity, "return_eta"),

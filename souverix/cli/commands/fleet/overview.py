@@ -18,6 +18,7 @@ from souverix.cli.output.output import styled
 from souverix.cli.output.table import Minor
 from souverix.cli.results import (
     Columns,
+    age,
     build_status_cell,
     format_due_time,
     present_rows,
@@ -49,6 +50,16 @@ def _format_counts(counts: Iterable[Any], field: str) -> Text:
     return Text(", ").join(parts) if parts else styled("")
 
 
+def _format_health(domain: domain_pb2.Domain) -> Text:
+    summary = domain.summary
+    cell = _format_counts((count for count in summary.healths if count.health), "health")
+    if last_known_count := summary.last_known_healthy_node_count:
+        cell.append(
+            f" ({last_known_count} last known OK, up to {age(summary, 'oldest_report_time')} ago)"
+        )
+    return cell
+
+
 def _format_versions(domain: domain_pb2.Domain) -> str:
     versions = [f"{count.value} {count.node_count}" for count in domain.summary.versions.values]
     ellipsis = ["..."] if len(versions) > MAX_VERSIONS_SHOWN else []
@@ -68,9 +79,7 @@ COLUMNS: Columns = {
     # Wide columns come last, so that the numeric columns still fit on a narrow terminal.
     "CONNECTIVITY": lambda domain: _format_counts(domain.summary.modes, "mode"),
     Minor("PHASES"): lambda domain: _format_counts(domain.summary.phases, "phase"),
-    Minor("HEALTH"): lambda domain: _format_counts(
-        (count for count in domain.summary.healths if count.health), "health"
-    ),
+    Minor("HEALTH"): _format_health,
     Minor("VERSIONS"): _format_versions,
 }
 
@@ -93,7 +102,7 @@ def get_overview(
     CONTROLLER is the state of the link from this controller to the domain's controller. Nodes behind an unreachable
     controller are UNKNOWN. A controller that syncs periodically and is on schedule is EDGE_CACHED, and its nodes are
     UNKNOWN between syncs. Failures, versions and drift come from the last known reports. A node is counted as OK only
-    while it reports on time.
+    while it is connected.
 
     \b
     souverixctl get overview region-a

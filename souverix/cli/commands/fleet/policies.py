@@ -145,7 +145,7 @@ def get_advice(session: Session, name: str) -> None:
         else:
             session.output.line(*row)
         if reply.advice in (advice_pb2.ADVICE_UNSAFE, advice_pb2.ADVICE_WAIT):
-            node_filter = f"policy = {policy} AND (health = FAILED OR drift.state != IN_SPEC)"
+            node_filter = f"policy = {policy} AND (health != OK OR drift.state != IN_SPEC)"
             session.output.note(
                 f"see souverixctl get nodes --domain {domain} --filter '{node_filter}'"
             )

@@ -29,6 +29,7 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidWrite
 from souverix.cli.selectors import parse_selector
+from souverix.formatting import enum_name
 from souverix.v1 import node_pb2
 from souverix.versions import prerelease_key, read_version
 from tests.examples import examples
@@ -119,6 +120,13 @@ def value_of(path: str, node: node_pb2.Node) -> Any:
         if is_time and not value.HasField(name):
             return None
         value = getattr(value, name)
+    if field.enum_type is not None and node.HasField("last_known_time"):
+        numbers = {
+            enum_name(field.enum_type, number): number
+            for number in field.enum_type.values_by_number
+        }
+        if enum_name(field.enum_type, value) in ("OK", "IN_SPEC", "COMPLIANT"):
+            return numbers["UNKNOWN"]
     return value
 
 

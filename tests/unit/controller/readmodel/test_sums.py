@@ -42,7 +42,11 @@ def test_totals_match_the_twins(seed: int, cut_off: tuple[str, ...]) -> None:
         states = Counter(node.drift.state for node in nodes)
         assert drift.node_count == len(nodes)
         assert drift.drifting_node_count == states[drift_pb2.DRIFT_STATE_DRIFTING]
-        assert drift.unknown_node_count == states[drift_pb2.DRIFT_STATE_UNKNOWN]
+        last_known = Counter(node.drift.state for node in nodes if node.HasField("last_known_time"))
+        assert (
+            drift.unknown_node_count
+            == states[drift_pb2.DRIFT_STATE_UNKNOWN] + last_known[drift_pb2.DRIFT_STATE_IN_SPEC]
+        )
         assert drift.drifting_object_count == sum(n.drift.drifting_object_count for n in nodes)
         assert drift.waived_objects == sum(n.drift.waived_objects for n in nodes)
         assert drift.score == sum(n.drift.score for n in nodes)

@@ -11,6 +11,7 @@ from souverix.node.telemetry import AGENT_METRICS, RELAY_METRICS
 def test_no_metric_has_a_per_node_attribute() -> None:
     allowed = {
         "rpc.system.name", "rpc.method", "rpc.response.status_code", "error.type", "souverix.peer", "souverix.domain",
+        "souverix.health.state",
         "souverix.backlog.kind", "souverix.connectivity.mode", "souverix.drift.state",
         "souverix.log.store.state", "souverix.certificate.subject", "souverix.reconciler",
         "souverix.rollout", "souverix.rollout.node.state", "souverix.attention.kind", "souverix.attention.severity",

@@ -42,6 +42,10 @@ async def fleet(root: Controller) -> Controller:
         if version:
             report = node_pb2.ActualState(components=running_app(version))
             await root.write(Key(domain, f"nodes/{node}", ACTUAL_STATE), report)
+            await root.write(
+                Key(domain, f"nodes/{node}", LINK_STATE),
+                LINK_STATE.message(mode="CONNECTIVITY_MODE_LIVE"),
+            )
     return root
 
 

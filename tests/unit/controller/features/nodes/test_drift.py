@@ -107,7 +107,8 @@ async def test_domains_are_shown_as_a_heat_map(drifting: Controller) -> None:
     reply = await drifting.stub.ListDomains(domain_pb2.ListDomainsRequest(view=SUMMARY))
 
     root, region = (domain.summary.drift for domain in reply.domains)
-    assert (root.node_count, root.drifting_node_count, root.unknown_node_count) == (4, 2, 1)
+    # One node never reported, and the node that was in spec is not connected.
+    assert (root.node_count, root.drifting_node_count, root.unknown_node_count) == (4, 2, 2)
     assert (region.node_count, region.drifting_node_count) == (1, 1)
     assert root.severity == drift_pb2.DRIFT_SEVERITY_HIGH
     assert (root.score, root.highest_score) == (7.0, 5.0)

@@ -7,7 +7,8 @@ from typing import Any
 import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from federation.events.aspects import POLICY
+from federation.events.aspects import LINK_STATE, POLICY
+from federation.events.identifiers import Key
 from federation.writes.domains import full_autonomy
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
@@ -303,9 +304,13 @@ async def test_policy_warnings_consider_the_nodes_that_it_applies_to(root: Contr
 
     await advised(advice_pb2.ADVICE_WAIT)
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"))
+    await root.write(
+        Key("global", "nodes/n1", LINK_STATE), LINK_STATE.message(mode="CONNECTIVITY_MODE_LIVE")
+    )
     for version, health, expected in (
         ("1.9", node_pb2.RUNTIME_HEALTH_OK, advice_pb2.ADVICE_WAIT),
         ("2.0", node_pb2.RUNTIME_HEALTH_OK, advice_pb2.ADVICE_SAFE),
+        ("2.0", node_pb2.RUNTIME_HEALTH_DEGRADED, advice_pb2.ADVICE_WAIT),
         ("2.0", node_pb2.RUNTIME_HEALTH_FAILED, advice_pb2.ADVICE_UNSAFE),
     ):
         runtime = node_pb2.RuntimeState(health=health)

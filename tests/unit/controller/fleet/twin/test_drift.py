@@ -361,12 +361,12 @@ def test_a_component_that_the_node_does_not_report_is_unknown(tree: MemoryContro
         report(tree, reported_version="2.0")
 
 
-def test_a_policy_with_only_a_version_applies_where_the_component_exists(
+def test_a_policy_version_is_unknown_while_the_component_is_missing(
     tree: MemoryController,
 ) -> None:
     put_policy(tree, ZONE, components=agent("1.5.0"))
     report(tree, reported_version="2.0")
-    assert drift(tree).state == IN_SPEC
+    assert drift(tree).state == UNKNOWN
     report(tree, components=[{"name": "agent"}])
     assert drift(tree).state == UNKNOWN
 

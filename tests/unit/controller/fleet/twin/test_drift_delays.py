@@ -8,10 +8,10 @@ from controller.fleet.state_view import timestamp
 from controller.fleet.twin.drift_delays import explain_delays
 from federation.events.aspects import DOMAIN_SPEC, NODE_ASSIGNMENT
 from souverix.formatting import enum_field_name
+from souverix.v1 import drift_pb2
 from tests.components import running_app
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import (
-    DRIFTING,
     ZONE,
     drift,
     put,
@@ -44,7 +44,7 @@ def delays(tree: MemoryController) -> list[tuple[str, list[str]]]:
 def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> None:
     found = shown(tree)
     assert (found.state, found.unassigned_object_count, found.score, found.severity) == (
-        DRIFTING,
+        drift_pb2.DRIFT_STATE_OUT_OF_DATE,
         1,
         0,
         0,
