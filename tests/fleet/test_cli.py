@@ -347,3 +347,17 @@ def test_drift_explanation_is_printed_as_indented_lines(fleet: Fleet) -> None:
     assert value.startswith("drift:\n  ")
     assert "field: port" in value
     assert '{"' not in value
+
+
+def test_an_unsigned_artifact_states_whether_it_can_be_deployed(fleet: Fleet) -> None:
+    ctl = fleet.root.ctl
+    options = f"--kind package --component app --digest sha256:{'a' * 64} --component-version"
+
+    shown = ctl(f"create artifact global/app-1 {options} 1").out
+    assert "requires SIGNATURE" not in shown
+    assert "global allows unverified versions" in shown
+
+    ctl("set supply-policy global --gate enforce")
+    assert (
+        "global rejects unverified versions" in ctl(f"create artifact global/app-2 {options} 2").out
+    )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 
 CONNECTED = ["sqlite", "r1", "file lock"]
@@ -27,7 +28,7 @@ def test_leader_and_lag_columns_reflect_a_partition(fleet: Fleet) -> None:
     healthy = {
         root.id: ["GLOBAL", *CONNECTED, "(self)", "global"],
         region.id: ["REGIONAL", *CONNECTED, "0s", "region"],
-        zone.id: ["LOCAL", *UNKNOWN, "0s", "edge"],
+        zone.id: ["LOCAL", *CONNECTED, "0s", "edge"],
     }
     assert list(rows(root).items()) == list(healthy.items())
     assert rows(zone)[region.id] == healthy[region.id]
@@ -98,3 +99,16 @@ def test_a_zone_user_sees_neither_the_parent_nor_a_sibling(fleet: Fleet) -> None
             "leader": "r1",
         }
     ]
+
+
+def test_export_to_a_grandchild_names_its_parent(fleet: Fleet) -> None:
+    island = fleet.add_air_gapped_controller(
+        "island", fleet.add_controller("region", level="regional")
+    )
+    fleet.advance(seconds=5)
+
+    for name in (island.name, island.id):
+        error = fleet.root.ctl(
+            "bundle export --to", name, "--out", fleet.directory, code=ExitCode.NOT_FOUND
+        ).err
+        assert "only with its parent, region-control" in error

@@ -34,7 +34,13 @@ from controller.sync.bundle.payloads import (
     select_images,
     select_payloads,
 )
-from controller.sync.bundle.peers import AUDITOR_PEER, BundlePeer, get_bundle_peer, resolve_peer_id
+from controller.sync.bundle.peers import (
+    AUDITOR_PEER,
+    BundlePeer,
+    get_bundle_peer,
+    reject_indirect_descendant,
+    resolve_peer_id,
+)
 from controller.sync.bundle.required_content import find_content_by_digest, find_required_content
 from controller.sync.bundle.sboms import SbomSelection, select_sboms
 from controller.sync.content.payload_authorizer import PayloadAuthorizer
@@ -313,6 +319,7 @@ class BundleMethods(ServicePart):
             )
         config = self._replica.config
         audience = resolve_peer_id(config, self._state, request.audience)
+        reject_indirect_descendant(config, self._state, audience)
         peer = (
             AUDITOR_PEER if request.for_auditors else get_bundle_peer(config, self._state, audience)
         )

@@ -1,7 +1,6 @@
 """Lists the controllers in the federation that are known to this controller.
 
-Levels and masters-of-record come from the replicated authority records. A peer reports its log backend, leader and
-lease when it opens a sync session. Only leaders have sessions, so these values stay valid until the session ends.
+Levels and masters-of-record come from the replicated authority records. For leaders, see `leaders.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +12,9 @@ from collections.abc import Callable, Mapping
 from controller.auth.authorizer import MAX_ID_LENGTH
 from controller.auth.caller import Caller
 from controller.features.domains.lag_history import Lag
+from controller.features.peers.leaders import find_recorded_leader, find_session_leader
 from controller.fleet.twin.domain import is_known_domain, tree_sort_key
+from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import hops_between
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
@@ -21,6 +22,7 @@ from controller.rpc.paging import paginate
 from controller.rpc.services import ServicePart
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.links import Links
+from souverix.internal.v1.facts_pb2 import PeerLeader
 from souverix.v1 import controller_pb2
 
 
@@ -85,23 +87,33 @@ class ControllerList(ServicePart):
         return {tree_sort_key(state, controller.domain): controller for controller in controllers}
 
     def _fill_leaders(self, reply: controller_pb2.ListControllersResponse) -> None:
-        """Sets the log backend, leader and lease of this controller and its connected peers."""
-        config, drivers = self._replica.config, self._links.get_active_sessions()
+        """Sets the log backend, leader and lease of this controller and the connected ones."""
+        config, freshness = self._replica.config, get_current_freshness(self._replica)
         for controller in reply.controllers:
             if controller.id == config.controller.id:
                 controller.current = True
                 controller.log_kind = config.log.kind
                 controller.leader = config.controller.replica
                 ttl_s = self._replica.lease_ttl_s
-            elif controller.id in drivers:
-                hello = drivers[controller.id].session.peer_hello
-                controller.log_kind = hello.log_kind[:MAX_ID_LENGTH]
-                controller.leader = hello.replica[:MAX_ID_LENGTH]
-                ttl_s = hello.lease_ttl_s
+            elif (leader := self._find_leader(controller, freshness)) is not None:
+                controller.log_kind = leader.log_kind[:MAX_ID_LENGTH]
+                controller.leader = leader.replica[:MAX_ID_LENGTH]
+                ttl_s = leader.lease_ttl_s
             else:
                 continue
             if ttl_s:
                 controller.lease_ttl.FromSeconds(ttl_s)
+
+    def _find_leader(
+        self, controller: controller_pb2.Controller, freshness: Freshness
+    ) -> PeerLeader | None:
+        """Returns another controller's leader, or None unless every link to that controller is up."""
+        hops = hops_between(self._state.authority, self._own_domain, controller.domain)
+        if len(hops) <= 1:
+            return find_session_leader(self._links, controller.id)
+        if freshness.unreachable_domains([controller.domain]):
+            return None
+        return find_recorded_leader(self._state, hops[-1])
 
     async def _fill_lags(self, reply: controller_pb2.ListControllersResponse) -> None:
         """Fills in each controller's sync lag. For data that arrived in a bundle, the lag is measured from the bundle's

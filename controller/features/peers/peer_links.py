@@ -12,6 +12,11 @@ import time
 from collections.abc import Mapping
 from functools import partial
 
+from controller.features.peers.leaders import (
+    find_recorded_leader,
+    find_session_leader,
+    record_leaders,
+)
 from controller.fleet.connectivity.peer_links import (
     NextSync,
     PeerChange,
@@ -30,7 +35,7 @@ from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
-from federation.events.aspects import EXISTENCE, PEER_LINK
+from federation.events.aspects import CHILD_LEADER, EXISTENCE, PEER_LINK
 from federation.events.identifiers import Dot
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
@@ -73,6 +78,7 @@ class PeerLinkRecorder:
                 now_s = time.monotonic()
                 peers = self._find_changed_sessions() | self._find_changed_members()
                 peers.update(iter(partial(self._checks.pop_due, now_s), None))
+                await self._record_new_leaders(journal, peers)
                 hops = filter(None, map(self._find_hop, sorted(peers)))
                 changes = [
                     (hop, change)
@@ -86,10 +92,26 @@ class PeerLinkRecorder:
                     async with asyncio.timeout(POLL_INTERVAL_S):
                         await self._links.schedules.synced.wait()
 
+    async def _record_new_leaders(self, journal: Journal, peers: set[str]) -> None:
+        """Records the leaders that have changed among the children in `peers`, unless this is the root."""
+        if self._replica.config.parent is None:
+            return
+        leaders = [
+            (hop, leader)
+            async for peer in iter_in_slices(sorted(peers & self._links.children.keys()))
+            if (hop := self._find_hop(peer)) is not None
+            and (leader := find_session_leader(self._links, peer)) is not None
+            and leader != find_recorded_leader(self._replica.state, hop)
+        ]
+        for start in range(0, len(leaders), LINKS_PER_COMMIT):
+            await commit(
+                journal, partial(record_leaders, leaders=leaders[start : start + LINKS_PER_COMMIT])
+            )
+
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._has_tree_changed |= applied.authority_changed
         for _, subject, aspect in applied.non_node_keys():
-            if aspect == PEER_LINK:
+            if aspect in (PEER_LINK, CHILD_LEADER):
                 self._checks.put(subject.removeprefix("controllers/"), time.monotonic())
             elif aspect == EXISTENCE and subject.startswith("domains/"):
                 self._has_tree_changed = True

@@ -105,7 +105,7 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
             for requirement in unmet_requirements
         )
         # This message is also shown in domains that do not enforce verification.
-        detail = f"verification in domain {trust.domain} requires {names}"
+        detail = f"to count as verified in {trust.domain}, the artifact needs {names}"
         if any(proof.requirements.intersection(unmet_requirements) for proof in proofs):
             detail += " for each platform"
         evaluation.reject("policy", "REQUIREMENT_MISSING", detail)

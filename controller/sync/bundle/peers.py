@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from controller.config.sections import ControllerConfig
+from controller.fleet.twin.hops import hops_between
 from controller.replica.children import get_child_controllers, is_child_controller
 from federation.errors import NotFound, WrongState
 from federation.events.identifiers import Lane, StreamId
@@ -71,6 +72,19 @@ def resolve_peer_id(config: ControllerConfig, state: FederationState, name: str)
     if not name or name in domains:
         return name
     return next((controller for controller, domain in domains.items() if domain == name), name)
+
+
+def reject_indirect_descendant(config: ControllerConfig, state: FederationState, name: str) -> None:
+    """Raises `NotFound`, naming the right peer, if `name` is the ID or domain of a controller behind a child."""
+    tree, own_domain = state.authority, config.controller.domain
+    domain = tree.find_domain_served_by(name) or name
+    hops = hops_between(tree, own_domain, domain)
+    if len(hops) > 1 and tree.is_within(domain, own_domain):
+        parent, child, _ = hops[-1]
+        raise NotFound(
+            f"{child} exchanges bundles only with its parent, {parent}; export the bundle there",
+            controller=child,
+        )
 
 
 def get_link_scope(config: ControllerConfig, state: FederationState, controller: str) -> LinkScope:

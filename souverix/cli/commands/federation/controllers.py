@@ -49,7 +49,7 @@ def list_controllers(session: Session, **option_values: Any) -> None:
     """List controllers with their level, log backend, leader, lease, sync lag and master-of-record domains.
 
     The list reflects the view of the controller that you are connected to, which is marked "(self)". LOG, LEADER and
-    LEASE are available only for that controller and its currently connected parent and children.
+    LEASE are available for that controller, and for its parent and downstream controllers while they are connected.
 
     \b
     souverixctl get controllers

@@ -39,7 +39,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
-from souverix.client.errors import BadInput
+from souverix.client.errors import BadInput, ClientError
 from souverix.formatting import enum_field_name
 from souverix.node.host.measurements import UNREADABLE, measure_agent_code, measure_file
 from souverix.payloads.platforms import oci_architecture, platform_list, platform_name
@@ -514,6 +514,21 @@ def present_verdict(session: Session, reply: Any, outcome: str) -> None:
     present_write(session, reply, outcome)
     if session.output.is_table:
         _show_verdict(session, reply.artifact.verdict)
+        if reply.artifact.verdict.state == artifact_pb2.VERIFICATION_STATE_UNSIGNED:
+            _show_enforcement(session, reply.artifact.domain)
+
+
+def _show_enforcement(session: Session, domain: str) -> None:
+    """Prints whether a domain deploys artifacts that are not verified."""
+    request = artifact_pb2.GetSupplyPolicyRequest(name=f"domains/{domain}/supply-policy")
+    with contextlib.suppress(ClientError):  # The write has succeeded, so the command must not fail.
+        mode = session.connection.call(request).policy.effective.enforcement
+        session.output.line(
+            f"{domain} rejects unverified versions, so sign this artifact before you deploy it"
+            if mode == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+            else f"{domain} allows unverified versions; to reject them, run: "
+            f"souverixctl set supply-policy {domain} --gate enforce"
+        )
 
 
 def _show_verdict(session: Session, verdict: artifact_pb2.ArtifactVerdict) -> None:
