@@ -111,7 +111,7 @@ class Site:
 
         def read_gauge(name: str) -> str:
             readings = self._telemetry.gauges.get(f"souverix.node.{name}", list)()
-            states = (str(reading[-1]) for reading in readings if reading[:2] == (1, domain))
+            states = (str(reading[-1]) for reading in readings if reading[0] and domain in reading)
             return ",".join(states).upper().replace("UNSPECIFIED", "UNKNOWN")
 
         yield "CountNodes", Status(count_by("health"), count_by("drift.state"))
@@ -167,6 +167,28 @@ def test_good_status_is_last_known_during_an_outage(fleet: Fleet, site: Site, ou
         fleet.heal(host)
     fleet.advance(seconds=RECONNECT_TIME_S)
     site.assert_status(GOOD)
+
+
+def test_describe_labels_every_last_known_status(fleet: Fleet, site: Site) -> None:
+    site.node.stop()
+    fleet.advance(seconds=OUTAGE_S)
+
+    text = site.root.ctl("describe node n1 --events 0").out
+
+    assert "was IN_SPEC 2m ago" in text
+    assert "compliance: was 100% 2m ago" in text
+    # Indented lines are the raw message, which includes `last_known_time`.
+    assert re.findall(r"(?m)^\S.*(?<!was )\b(?:OK|IN_SPEC)\b.*", text) == []
+
+
+def test_a_node_is_last_known_between_scheduled_connections(fleet: Fleet, site: Site) -> None:
+    site.node.configure({"connect_interval_s": 600})
+    site.node.restart()
+    fleet.advance(seconds=OUTAGE_S + 30)
+
+    assert site.root.node_ids("mode = EDGE_CACHED") == ["n1"]
+    site.assert_status(LAST_KNOWN_GOOD, counted=UNKNOWN)
+    assert re.match("SAFE .* last scheduled connection", site.root.ctl("get advice global/sip").out)
 
 
 def test_export_catches_up_with_a_partition_that_starts_or_ends_while_it_is_stopped(

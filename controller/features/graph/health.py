@@ -142,6 +142,8 @@ class EdgeEvaluator:
             return HealthCondition(HealthState.DEGRADED, f"{vertex} reports DEGRADED")
         if mode in _DEGRADED_MODES:
             return HealthCondition(HealthState.DEGRADED, f"{vertex} is {mode.name}")
+        if health != node_pb2.RUNTIME_HEALTH_OK:
+            return HealthCondition(HealthState.UNKNOWN, f"{vertex} has not reported its health")
         return HEALTHY
 
     # Derived edges.

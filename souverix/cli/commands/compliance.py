@@ -11,7 +11,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands import projections
 from souverix.cli.commands.federation.domains import fetch_domains, with_cluster_members
-from souverix.cli.output.output import as_document
+from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import Minor
 from souverix.cli.results import (
     Columns,
@@ -39,13 +39,15 @@ def _format_score(message: drift_pb2.Compliance | drift_pb2.ComplianceSums) -> s
     return _format_percent(message.score) if message.HasField("score") else ""
 
 
-def format_compliance(drift: drift_pb2.Drift) -> str:
+def format_compliance(node: node_pb2.Node) -> str:
     """Formats a node's compliance for display. Returns an empty string if no compliance data is available."""
-    policy = drift.policy_drift
+    policy, compliance = node.drift.policy_drift, node.drift.compliance
+    score = _format_score(compliance)
     if policy.violations:
-        return f"{_format_percent(policy.compliance_score)}, {format_count(policy.violations, 'violation')}"
-    state = enum_field_name(drift.compliance, "state")
-    return _format_score(drift.compliance) or state.lower().replace("_", " ")
+        score = f"{_format_percent(policy.compliance_score)}, {format_count(policy.violations, 'violation')}"
+    if score:
+        return str(reported_status_cell(node, styled(score)))
+    return enum_field_name(compliance, "state").lower().replace("_", " ")
 
 
 DOMAIN_COLUMNS: Columns = {

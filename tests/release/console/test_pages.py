@@ -113,7 +113,10 @@ def test_the_worst_nodes_come_first(stage: Stage) -> None:
 def test_data_from_an_unreachable_node_shows_its_age(stage: Stage, node: str) -> None:
     for page in (f"/domains/{TOP}/nodes?filter=id={node}", f"/nodes/{node}"):
         shown = stage.person(ADMIN).read(page)
-        assert len(re.findall(r"was (ok|degraded|in spec|drifting) [<\d ]+m ago", shown)) >= 2
+        assert (
+            len(re.findall(r"was (ok|degraded|in spec|out of date|drifting) [<\d ]+m ago", shown))
+            >= 2
+        )
         assert not re.search(r"(?<!was) (ok|in spec) ", shown)
 
 

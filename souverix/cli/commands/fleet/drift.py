@@ -199,7 +199,7 @@ def _show_node(session: Session, node_id: str, watch: bool, selection: Mapping[s
         session.output.line()
         show_differences(session, node.drift)
         config = node.drift.config_drift
-        if text := format_compliance(node.drift):
+        if text := format_compliance(node):
             session.output.note(f"policy compliance: {text}")
         if config.objects > len(config.details):
             omitted_count = config.objects - len(config.details)

@@ -26,6 +26,7 @@ from souverix.cli.commands.fleet.history import (
 from souverix.cli.commands.fleet.nodes import (
     NODES,
     format_connectivity_mode,
+    format_drift,
     format_health,
     format_last_seen,
     format_trust_score,
@@ -44,6 +45,7 @@ from souverix.cli.results import (
     present,
     present_details,
     print_data_age,
+    reported_status_cell,
     show_table,
 )
 from souverix.cli.session import Session
@@ -146,15 +148,19 @@ ROLLOUT_STEP_COLUMNS: Columns = {
     "REASON": "reason",
 }
 
-COMPONENT_COLUMNS: Columns = {
-    "COMPONENT": "name",
-    "VERSION": lambda component: (
-        f"({component.updater})" if component.updater in REMOVALS else component.version
-    ),
-    "HEALTH": "health",
-    "REASON": "health_reason",
-    "LAST UPDATE": _format_last_update,
-}
+
+def _build_component_columns(node: node_pb2.Node) -> Columns:
+    return {
+        "COMPONENT": "name",
+        "VERSION": lambda component: (
+            f"({component.updater})" if component.updater in REMOVALS else component.version
+        ),
+        "HEALTH": lambda component: reported_status_cell(node, enum_cell(component, "health")),
+        "REASON": "health_reason",
+        "LAST UPDATE": _format_last_update,
+    }
+
+
 EXPLANATION_COLUMNS: Columns = {
     "ROLE": lambda reason: enum_field_name(reason, "role").lower(),
     "SOURCE": "event.resource",
@@ -247,7 +253,7 @@ def describe_node(
     show_differences(session, node.drift)
     if node.actual_state.components:
         session.output.line()
-        show_table(session, COMPONENT_COLUMNS, node.actual_state.components)
+        show_table(session, _build_component_columns(node), node.actual_state.components)
     if node.steps:
         session.output.line()
         show_table(session, ROLLOUT_STEP_COLUMNS, node.steps)
@@ -271,7 +277,7 @@ def _show_summary(session: Session, node: node_pb2.Node) -> None:
         "health": [format_health(node), actual.runtime.health_reason],
         "version": [_format_comparisons(_compare_versions(node))],
         "configuration": [_format_comparisons(_compare_configurations(node))],
-        "drift": [enum_cell(node.drift, "state")],
+        "drift": [format_drift(node)],
         "trust score": [format_trust_score(node)],
         "as of": [f"{age(node, 'as_of_time')} ago" if node.HasField("as_of_time") else ""],
     }
@@ -397,7 +403,7 @@ def _show_trust(session: Session, node: node_pb2.Node) -> None:
         )
     if node.supply_chain.hardware_caveat:
         print_line(f"hardware: {node.supply_chain.hardware_caveat}")
-    if compliance := format_compliance(node.drift):
+    if compliance := format_compliance(node):
         print_line(f"compliance: {compliance}")
     if backlog := _format_backlog(node):
         print_line(f"pending: {backlog}")
@@ -450,7 +456,7 @@ def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:
         if "configuration" in path.split(".")
     ]
     rows.append(_build_policy_row(node))
-    rows.append(["health", "", enum_cell(actual.runtime, "health"), actual.runtime.health_reason])
+    rows.append(["health", "", format_health(node), actual.runtime.health_reason])
     return rows
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from federation.events.aspects import LINK_STATE
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
+from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
@@ -54,6 +55,9 @@ async def create(
 
 
 async def link(served: Controller, node: str, domain: str, mode: str, relay: str = "") -> None:
+    """Records a node's link state, after a report that the node is healthy."""
+    report = node_pb2.ActualState(runtime={"health": node_pb2.RUNTIME_HEALTH_OK})
+    await served.write(Key(domain, f"nodes/{node}", ACTUAL_STATE), report)
     state = connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{mode}", relay=relay)
     state.since.FromMilliseconds(1_700_000_000_000)
     await served.replica.journal().submit(

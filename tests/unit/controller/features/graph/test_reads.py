@@ -184,6 +184,9 @@ async def test_node_reports_and_isolation_affect_edge_health(root: Controller) -
             lambda p: p.write("zone-1", "nodes/n1", ACTUAL_STATE, actual, principal="x:y")
         )
 
+    for inconclusive in (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, node_pb2.RUNTIME_HEALTH_UNKNOWN):
+        await report(inconclusive)
+        assert (await health(root, edge)).state == UNKNOWN
     await report(node_pb2.RUNTIME_HEALTH_DEGRADED)
     assert (await health(root, edge)).state == DEGRADED
     await report(node_pb2.RUNTIME_HEALTH_FAILED)
