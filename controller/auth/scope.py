@@ -56,6 +56,9 @@ _RULES_BY_FIELD: Final = {
     "domain": ScopeRule.DOMAIN,
 }
 
+#: The collections whose resource names continue with a domain ID.
+_DOMAIN_FIRST_COLLECTIONS: Final = ("domains", "events")
+
 #: Name prefixes of the methods that cover all domains unless `domain` is set.
 _LIST_METHOD_PREFIXES: Final = ("List", "Watch", "Find", "Verify", "Count", "Report")
 
@@ -134,7 +137,7 @@ def explicit_domains(scope: ScopeRule, request: Any, own_domain: str) -> set[str
             kind, _, rest = (
                 request if scope is ScopeRule.NAME else updated_resource(request)
             ).name.partition("/")
-            return {rest.partition("/")[0]} if kind == "domains" else set()
+            return {rest.partition("/")[0]} if kind in _DOMAIN_FIRST_COLLECTIONS else set()
         case ScopeRule.PARENT if "spec" in request.DESCRIPTOR.fields_by_name:
             return {request.spec.parent or own_domain}
         case ScopeRule.ITEMS:
@@ -163,7 +166,7 @@ def _get_resource_domains(
 ) -> set[str]:
     """Returns the domains that contain a resource. Node names are resolved in the subtree `within_domain`, if given."""
     kind, _, rest = name.partition("/")
-    if kind == "domains":
+    if kind in _DOMAIN_FIRST_COLLECTIONS:
         return {rest.partition("/")[0] or own_domain}
     if kind == "nodes":
         placement = find_node_placement(state, name, within_domain)

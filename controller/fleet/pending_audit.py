@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
+from federation.events.identifiers import StreamId
+from federation.events.names import format_event_name
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.internal.v1 import snapshot_pb2
@@ -67,7 +69,9 @@ class PendingAudit:
             if record is not None and record.master_of_record == self._state.controller:
                 controller = write.origin.controller
                 group = UnauditedGroup(SUPERSEDED_WRITE, key.domain, controller, "TERM_SUPERSEDED")
-                self._count(group, f"{key.subject} {key.aspect} {write.sequence}")
+                stream = StreamId(key.domain, write.origin, key.aspect.lane)
+                event_name = format_event_name(stream, write.sequence)
+                self._count(group, f"{key.subject} {key.aspect} {event_name}")
         for stream, reason in applied.quarantined:
             group = UnauditedGroup(RUN_QUARANTINED, stream.domain, stream.origin.controller, reason)
             self._count(group, f"{stream.lane.name.lower()} lane")

@@ -267,9 +267,15 @@ class Replica:
         Recent commits are served from memory. With `control_only`, commits without control lane events may be omitted.
         Truncated event runs are always omitted.
         """
-        drop_truncated_runs = self.state.validity.truncations.filter_commit
+        commits = await self.read_stored_commits(first_offset, max_bytes, control_only=control_only)
+        return [self.state.validity.truncations.filter_commit(commit) for commit in commits]
+
+    async def read_stored_commits(
+        self, first_offset: int, max_bytes: int, *, control_only: bool = False
+    ) -> list[event_pb2.Commit]:
+        """Like `read_commits`, but returns the commits as they are stored, including their truncated runs."""
         if (recent := self._recent_commits.since(first_offset, max_bytes)) is not None:
-            return [drop_truncated_runs(commit) for commit in recent]
+            return recent
         if first_offset >= self.state.next_offset:
             return []
         async with self._read_slots:
@@ -277,7 +283,7 @@ class Replica:
         if control_only and commits:
             control_offsets = self.state.control_offsets_within(commits[0][0], commits[-1][0])
             commits = [commit_at for commit_at in commits if commit_at[0] in control_offsets]
-        return [drop_truncated_runs(event_pb2.Commit.FromString(data)) for _, data in commits]
+        return [event_pb2.Commit.FromString(data) for _, data in commits]
 
     # Lifecycle.
 

@@ -32,6 +32,7 @@ from federation.errors import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
 from federation.events.merge import compute_conflict_id
+from federation.events.names import format_event_name
 from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
@@ -432,7 +433,12 @@ def fill_positions(receipt: receipt_pb2.WriteReceipt, positions: Sequence[EventP
     """Adds event positions to a receipt. All streams must originate from the receipt's controller."""
     for stream, sequence in positions:
         lane: Any = int(stream.lane)
-        receipt.positions.add(domain=stream.domain, lane=lane, sequence=sequence)
+        receipt.positions.add(
+            domain=stream.domain,
+            lane=lane,
+            sequence=sequence,
+            event=format_event_name(stream, sequence),
+        )
 
 
 def item_request_id(batch_id: str, node_id: str) -> str:

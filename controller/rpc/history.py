@@ -167,7 +167,7 @@ class HistoryReader:
 
     async def read_ahead(self, time_ms: int, domains: Collection[str]) -> None:
         """Prefetches the events of `domains` committed after `time_ms`. Raises `ReadLimitExceeded` or `LogError`."""
-        offset, total_bytes = await self._find_offset_after(time_ms), 0
+        offset, total_bytes = await self.find_offset_after(time_ms), 0
         while commits := await self._replica.read_commits(offset, PREFETCH_BATCH_BYTES):
             for commit in commits:
                 total_bytes += commit.ByteSize()
@@ -181,7 +181,7 @@ class HistoryReader:
             offset = commits[-1].offset + 1
             await asyncio.sleep(0)
 
-    async def _find_offset_after(self, time_ms: int) -> int:
+    async def find_offset_after(self, time_ms: int) -> int:
         """Returns the offset of the first commit after a time, or of the log's first commit if the log starts later."""
         low, high = 0, self._state.next_offset
         while low < high:

@@ -1,7 +1,7 @@
-"""Removes encrypted secrets from watch responses.
+"""Removes encrypted secrets from watch responses and from the events that the event log API returns.
 
-Watches feed external systems that keep data indefinitely, where a ciphertext could outlive the secrecy of its key. Get
-and list responses keep their ciphertexts, because clients edit those resources and write them back.
+Watches feed external systems that keep data indefinitely, where a ciphertext could outlive the secrecy of its key. A
+resource's get and list responses keep their ciphertexts, because clients edit the resource and write it back.
 """
 
 from __future__ import annotations
@@ -24,18 +24,19 @@ async def redact_watch(
     """Wraps a watch handler, replacing every ciphertext in its responses with a placeholder."""
     async with aclosing(handler(request, caller)) as responses:
         async for response in responses:
-            _redact(response)
+            redact_secrets(response)
             yield response
 
 
-def _redact(message: Message) -> None:
+def redact_secrets(message: Message) -> None:
+    """Replaces every ciphertext in a message with a placeholder, in place."""
     if _ENCODED_PREFIX not in message.SerializeToString():
         return
     for field, value in message.ListFields():
         if field.is_repeated:
             _redact_items(value)
         elif isinstance(value, Message):
-            _redact(value)
+            redact_secrets(value)
         elif isinstance(value, str):
             setattr(message, field.name, redact_ciphertexts(value))
 
@@ -45,6 +46,6 @@ def _redact_items(items: Any) -> None:
     for key in keys:
         item = items[key]
         if isinstance(item, Message):
-            _redact(item)
+            redact_secrets(item)
         elif isinstance(item, str):
             items[key] = redact_ciphertexts(item)

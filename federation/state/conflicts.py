@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from federation.events.aspects import CONFLICT
 from federation.events.codec import Write, aspect_by_name
-from federation.events.identifiers import Dot, Key, Origin
+from federation.events.identifiers import Dot, Key, Origin, StreamId
 from federation.events.merge import (
     Precedence,
     Rank,
@@ -25,6 +25,7 @@ from federation.events.merge import (
     find_win_reason,
     write_weight,
 )
+from federation.events.names import format_event_name
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2
 
@@ -200,6 +201,12 @@ def build_conflict_values(
         )
         for index, (precedence, write) in enumerate(ranked_writes)
     ]
+
+
+def format_value_event_name(domain: str, aspect: str, value: facts_pb2.RecordedValue) -> str:
+    """Returns the name of the event that wrote one of the values of a conflict in `domain` and `aspect`."""
+    origin = Origin(value.controller, value.incarnation)
+    return format_event_name(StreamId(domain, origin, aspect_by_name(aspect).lane), value.sequence)
 
 
 def get_recorded_win_reason(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:

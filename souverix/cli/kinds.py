@@ -32,6 +32,7 @@ MODULES = {
     "enrollment/enrollments": "trust.enrollment",
     "envelope/envelopes": "supply.artifacts",
     "event/events": "fleet.history",
+    "event-log": "federation.event_log",
     "exemption/exemptions": "supply.vex",
     "feed/feeds": "supply.feeds",
     "file/files": "config_files",

@@ -14,7 +14,7 @@ _VARIABLE = {
     "DIRECTORY": r"\S*/souverix-demo-\w+",
     "ID": r"\b[0-9a-f]{16,}\b",
     "DURATION": r"\b(?:[\d.]+(?:ms|s|m|h|d))+\b",
-    "SEQUENCE": r"(?<=-control[:-])\d+",
+    "SEQUENCE": r"(?:(?<=-control-)|(?<=/control/)|(?<=/audit/))\d+",
     "EVENTS": r"\b\d+ (?:events?|already known)\b",
     "REPLICA": r"\br[12]\b",
 }

@@ -20,6 +20,7 @@ from federation.events.clock import hlc_to_ms, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.events.invalid_values import MAX_SECONDS
+from federation.events.names import format_event_name
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
 
@@ -73,6 +74,7 @@ def to_audit_entry(stream: StreamId, sequence: int, event: event_pb2.Event) -> a
         sequence=sequence,
         time=timestamp(min(hlc_to_ms(event.stamp), MAX_SECONDS * 1000)),
         record=event.audit,
+        event=format_event_name(stream, sequence),
     )
     record = entry.record
     record.verb = record.verb or action_verb(record.action)

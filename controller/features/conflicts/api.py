@@ -49,7 +49,11 @@ from federation.events.merge import (
     pick_winner,
 )
 from federation.state.applied import AppliedCommit
-from federation.state.conflicts import build_conflict_values, get_recorded_win_reason
+from federation.state.conflicts import (
+    build_conflict_values,
+    format_value_event_name,
+    get_recorded_win_reason,
+)
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import conflict_pb2
@@ -355,6 +359,7 @@ def _build_value_message(
         sequence=recorded_value.sequence,
         winner=recorded_value.winner,
         unconfirmed=recorded_value.unconfirmed,
+        event=format_value_event_name(key.domain, key.aspect, recorded_value),
     )
     if recorded_value.effective_stamp:
         value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded_value.effective_stamp)))

@@ -7,6 +7,7 @@ from controller.features.peers.api import ControllerService
 from controller.features.peers.bootstrap import Bootstrap
 from controller.features.peers.bundles import BundleMethods
 from controller.features.peers.controller_list import ControllerList
+from controller.features.peers.event_log.api import EventLogMethods
 from controller.features.peers.key_rotation import KeyRotation
 from controller.features.peers.peer_links import PeerLinkRecorder
 from controller.features.peers.reconciler import FederationReconciler
@@ -53,6 +54,7 @@ def install(host: Host) -> None:
         controllers,
         controller_list,
         bundles,
+        EventLogMethods(replica),
         UnappliedBatchMethods(replica),
         MembershipConfirmation(replica, links),
     )

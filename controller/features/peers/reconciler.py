@@ -20,7 +20,11 @@ from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.applied import AppliedCommit
-from federation.state.conflicts import build_conflict_record, get_recorded_win_reason
+from federation.state.conflicts import (
+    build_conflict_record,
+    format_value_event_name,
+    get_recorded_win_reason,
+)
 from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
 from federation.writes.pending_records import (
     conflicts_to_record,
@@ -279,7 +283,12 @@ def _build_drop_audit_record(drop_record: facts_pb2.DroppedEvents) -> audit_pb2.
 
 def _build_conflict_audit_record(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
     winner = next(
-        (f"{value.controller}:{value.sequence}" for value in record.siblings if value.winner), ""
+        (
+            format_value_event_name(record.domain, record.aspect, value)
+            for value in record.siblings
+            if value.winner
+        ),
+        "",
     )
     omitted_count = sum(1 for sibling in record.siblings if not sibling.event)
     details = {

@@ -35,7 +35,12 @@ NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND, "gone")
 
 def conflict() -> conflict_pb2.Conflict:
     values = [
-        conflict_pb2.ConflictValue(controller="region-a-control", sequence=4, winner=True),
+        conflict_pb2.ConflictValue(
+            controller="region-a-control",
+            sequence=4,
+            winner=True,
+            event="events/a1/region-a-control/1/control/4",
+        ),
         conflict_pb2.ConflictValue(
             controller="a1-control",
             sequence=9,
@@ -75,7 +80,7 @@ async def test_conflict_values_are_shown_and_the_losing_value_is_restored(
         "set", "conflict", "k1", "--winner", "a1-control", "--sequence", "9", "--server", address,
     )  # fmt: skip
     assert listed.out == same.out
-    assert "region-a-control:4" in listed.out
+    assert "events/a1/region-a-control/1/control/4" in listed.out
     assert "2026-02-27T03:45:00.005Z" in shown.out
     assert "unconfirmed" in shown.out
     assert "--winner CONTROLLER --sequence SEQUENCE" in shown.out + shown.err

@@ -64,7 +64,7 @@ COMMANDS = (
     "get nodes", "get nodes -o json", "describe node odd", "get history odd",
     "get history odd --type events", "get history odd --type connectivity", "get history odd --type lifecycle",
     "get observations odd -o json", "get attention", "get attention -o json", "get overview", f"get drift {ZONE}",
-    "get drift nodes/odd",
+    "get drift nodes/odd", "get event-log", "get event-log -o json",
 )  # fmt: skip
 
 PAGES = (

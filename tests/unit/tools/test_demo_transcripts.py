@@ -17,7 +17,7 @@ def test_console_blocks_are_split_into_commands_and_output() -> None:
     ("shown", "output", "matches"),
     [
         ("etag 3d41880c64b283f54eb9  0s", "etag 67bfad14cc056f493390 1m30s\n", True),
-        ("2026-01-01T05:41:31.253Z a-control:48", "2027-02-02T00:00:00Z a-control:7", True),
+        ("2026-01-01T05:41:31.253Z a/1/audit/48", "2027-02-02T00:00:00Z a/1/audit/7", True),
         ("a\n...\nd", "a\nb\nc\nd", True),
         ("a\n...\nd", "a\nd", True),
         ("a\n...\nd", "d\na", False),

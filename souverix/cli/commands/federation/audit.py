@@ -90,7 +90,7 @@ COLUMNS: Columns = {
     Wide("METHOD"): _format_action,
     Minor("SOURCE"): "record.source",
     Minor("DOMAIN"): "domain",
-    Key("POSITION"): lambda entry: f"{entry.controller}:{entry.sequence}",
+    Key("POSITION"): "event",
     "REASON": _format_reason,
     "CHANGES": lambda entry: "; ".join(format_audit_changes(entry)),
 }

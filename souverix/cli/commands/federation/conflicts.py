@@ -23,8 +23,7 @@ from souverix.v1 import aspect_names, conflict_pb2
 def _format_winner(conflict: conflict_pb2.Conflict) -> str:
     if conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED:
         return "(superseded)"
-    winners = [f"{value.controller}:{value.sequence}" for value in conflict.values if value.winner]
-    return "".join(winners[:1])
+    return next((value.event for value in conflict.values if value.winner), "")
 
 
 COLUMNS: Columns = {
@@ -85,6 +84,7 @@ def describe_conflict(session: Session, name: str) -> None:
         output.table(("CHANGED AT", *DIFF_HEADERS), rows, "")
     else:
         output.line(f"cannot determine the changes: {comparison.merge_blocker}")
+    output.note("to see a value's event: souverixctl get event-log EVENT")
     if conflict.state != conflict_pb2.CONFLICT_STATE_OPEN:
         resolution = comparison.resolution or "a later write superseded it"
         output.line(f"resolved: the winner above was provisional; {resolution}")

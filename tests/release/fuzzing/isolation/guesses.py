@@ -73,6 +73,7 @@ NAMES = {
     "Domain": "domains/{domain}",
     "Attention": "{attention}",
     "Command|Deliveries": "{commands}",
+    "LogEvent": "events/{domain}/{domain}-control/1/control/1",
     "Conflict": "{conflicts}",
     "": "nodes/{node}",
 }

@@ -19,14 +19,17 @@ from controller.eventlog.errors import HashUnknown, LogCorrupt, LogUnavailable
 from controller.eventlog.port import Head
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from controller.features.audit.api import AuditService
+from controller.features.peers.event_log.api import EventLogMethods
 from controller.fleet.audit.entries import write_audit
 from controller.replica import pruning_worker, retention
 from controller.replica.pruning_worker import PruningJob, run_job
 from controller.replica.retention import ArchivePruner
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
+from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
-from souverix.v1 import audit_pb2, authority_pb2, node_pb2
+from federation.events.names import format_event_name
+from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, event_log_pb2, node_pb2
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.replica.archive_steps import (
     DAY_MS,
@@ -128,6 +131,43 @@ async def test_audit_watch_reads_pruned_segments_on_the_leader_and_a_standby(
             request.resume_token = response.resume_token
     finally:
         await standby.stop()
+
+
+async def test_event_log_api_marks_pruned_ranges(
+    leader: Compacting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.eventlog.recent_commits.MAX_RECENT_COMMITS", 1)
+    await archived(leader, 150)
+    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+    api = EventLogMethods(leader.replica)
+
+    async def list_oldest_first(resource: str = "") -> list[event_log_pb2.LogEvent]:
+        request = controller_pb2.ListLogEventsRequest(resource=resource)
+        listed: list[event_log_pb2.LogEvent] = []
+        while True:
+            page = await api.list_log_events(request, as_caller())
+            listed += page.events
+            if not page.next_page_token:
+                return listed[::-1]
+            request.page_token = page.next_page_token
+
+    events = await list_oldest_first()
+    stream = stream_from_message(events[-1].stream)
+    pruned = [event for event in events if event.state == event_log_pb2.LOG_EVENT_STATE_PRUNED]
+    assert max(event.pruned_count for event in pruned) > 1
+    states = {
+        event.sequence + index: event.state
+        for event in events
+        if event.stream == events[-1].stream
+        for index in range(event.pruned_count or 1)
+    }
+    assert list(states) == list(range(1, leader.replica.state.received(stream) + 1))
+    for sequence, state in states.items():
+        get = controller_pb2.GetLogEventRequest(name=format_event_name(stream, sequence))
+        assert (await api.get_log_event(get, as_caller())).event.state == state
+    for resource, expected in (("nodes/n1", pruned), ("nodes/other", [])):
+        matches = await list_oldest_first(resource)
+        assert [event for event in matches if event.pruned_count] == expected
 
 
 def on_hold(at: Compacting, domain: str) -> ArchivePruner:

@@ -93,6 +93,7 @@ def requests_about(method: MethodDescriptor, name: str) -> Iterator[Any]:
         {"name": "nodes/own", "domain": plain},
         {"name": f"domains/{OURS}/artifacts/a", "for_domain": plain},
         {"name": f"unapplied/{plain}/c/1/state/1/00"},
+        {"name": f"events/{plain}/global-control/1/control/1"},
         {"node": plain},
         {"node": plain, "domain": OURS},
         {"node": {"name": name, "spec": {"display_name": "x"}}},

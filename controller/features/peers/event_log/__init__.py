@@ -1,0 +1,1 @@
+"""Lists, gets and watches the events in this controller's log."""

@@ -1,0 +1,83 @@
+"""Selects the log entries that match a request and that its caller may read."""
+
+from __future__ import annotations
+
+import math
+
+from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.features.peers.event_log.messages import build_log_event, decode_entry
+from controller.features.peers.event_log.scan import LogEntry
+from controller.fleet.audit.names import audit_resource_name
+from controller.fleet.twin.fields import check_id
+from controller.replica.replica import Replica
+from controller.rpc.scopes import domain_filter
+from federation.errors import InvalidField
+from federation.events.codec import Write
+from federation.events.identifiers import Lane, StreamId
+from souverix.v1 import controller_pb2, event_log_pb2
+
+
+def get_required_role(stream: StreamId) -> Role:
+    """Returns the role that a caller needs in a stream's domain to see its events."""
+    return Role.AUDITOR if stream.lane is Lane.AUDIT else Role.VIEWER
+
+
+class LogQuery:
+    """The filters of a list or watch. The constructor raises `InvalidWrite` if a filter is malformed.
+
+    `end_ms` is the exclusive upper limit of the commit time, in milliseconds since the epoch.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        request: controller_pb2.ListLogEventsRequest | controller_pb2.WatchLogEventsRequest,
+        caller: Caller,
+        end_ms: int | None = None,
+    ) -> None:
+        self._replica = replica
+        self._caller = caller
+        self._covers_domain = domain_filter(replica, request)
+        self._writer = request.writer and check_id(request.writer, "writer")
+        self._resource_domain, self._subject = _parse_resource(request.resource)
+        self.start_ms = request.start_time.ToMilliseconds()
+        self._end_ms = math.inf if end_ms is None else end_ms
+        if self._end_ms <= self.start_ms:
+            raise InvalidField("end_time", "must be after start_time")
+
+    def select(self, entry: LogEntry) -> event_log_pb2.LogEvent | None:
+        """Returns an entry's message, or None if the entry is filtered out or hidden from the caller."""
+        stream, replica = entry.stream, self._replica
+        if not (
+            self.start_ms <= entry.commit_time_ms < self._end_ms
+            and self._writer in ("", stream.origin.controller)
+            and self._resource_domain in ("", stream.domain)
+            and self._covers_domain(stream.domain)
+            and replica.authorizer.allows(get_required_role(stream), self._caller, stream.domain)
+        ):
+            return None
+        write = decode_entry(replica.state, entry)
+        if self._subject and not self._matches_subject(entry, write):
+            return None
+        return build_log_event(replica, self._caller, entry, write)
+
+    def _matches_subject(self, entry: LogEntry, write: Write | None) -> bool:
+        if entry.pruned_count:
+            # Retention keeps current values, so a resource without one in this lane has lost no events here.
+            aspects = self._replica.state.table.peek(entry.stream.domain, self._subject)
+            return any(aspect.lane is entry.stream.lane for aspect in aspects)
+        return write is not None and f"{write.subject}/".startswith(f"{self._subject}/")
+
+
+def _parse_resource(name: str) -> tuple[str, str]:
+    """Splits a resource name into its domain and subject. The domain is empty if the name does not include one."""
+    match name.split("/", 2):
+        case ["domains", domain, subject] if "/" in subject:
+            return domain, subject
+        case _ if not name or audit_resource_name("any", name) == name:
+            return "", name
+    raise InvalidField(
+        "resource",
+        "must be a full name, such as nodes/ID, commands/ID or domains/DOMAIN/policies/ID",
+    )
