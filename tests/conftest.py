@@ -71,8 +71,10 @@ if MEMORY_FILES.is_dir() and shutil.disk_usage(MEMORY_FILES).free > 4 << 30:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Adds the option of `tests/scenarios`."""
+    """Adds the options of `tests/scenarios` and `tests/fleet/ground_truth`."""
     parser.addoption("--rewrite", action="store_true", help="write the scenarios' output anew")
+    parser.addoption("--seeds", type=int, default=4, help="number of ground-truth histories")
+    parser.addoption("--first-seed", type=int, default=0, help="seed of the first history")
 
 
 def pytest_configure() -> None:

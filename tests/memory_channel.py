@@ -296,6 +296,13 @@ def _listener_at(
     return server, server.listeners[address]
 
 
+def move_listener(address: str, new_address: str) -> None:
+    """Makes a running server answer at another address, as if it had taken over a virtual IP address."""
+    server, _ = _listener_at(address, None)
+    server.listeners[new_address] = server.listeners.pop(address)
+    _servers[new_address] = _servers.pop(address)
+
+
 def served_certificate(address: str) -> bytes:
     """Returns a listener's leaf certificate in DER, without verifying it. Raises `ConnectionError`."""
     _, credentials = _listener_at(address, current_machine.get())

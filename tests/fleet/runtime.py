@@ -124,14 +124,25 @@ class Host(Machine):
 
     def stop(self) -> None:
         """Sends SIGTERM to the daemon if it is running, and waits for its exit."""
-
-        async def terminate(daemon: asyncio.Task[None]) -> None:
-            self.on_sigterm()
-            await asyncio.wait_for(daemon, STOP_TIMEOUT_S)
-
         daemon, self._daemon = self._daemon, None
         if daemon is not None:
-            Clock.running().run(terminate(daemon))
+            Clock.running().run(_terminate(daemon, self.on_sigterm))
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the daemon has been started, and not stopped since."""
+        return self._daemon is not None
+
+    @contextlib.contextmanager
+    def replace_daemon(self) -> Iterator[None]:
+        """Starts a second daemon from the current settings. Leaving the block stops the first daemon."""
+        old_daemon, on_sigterm, self._daemon = self._daemon, self.on_sigterm, None
+        assert old_daemon is not None, f"{self.name} is not running"
+        try:
+            self.start()
+            yield
+        finally:
+            Clock.running().run(_terminate(old_daemon, on_sigterm))
 
     def restart(self) -> None:
         """Stops the daemon and starts it again."""
@@ -143,6 +154,11 @@ class Host(Machine):
         if self._daemon is not None and self._daemon.done():
             daemon, self._daemon = self._daemon, None
             daemon.result()
+
+
+async def _terminate(daemon: asyncio.Task[None], on_sigterm: Callable[[], object]) -> None:
+    on_sigterm()
+    await asyncio.wait_for(daemon, STOP_TIMEOUT_S)
 
 
 class _HostLogs(logging.Handler):

@@ -1,0 +1,82 @@
+"""Gives the nodes of a fleet test an application that can be updated and broken.
+
+The updater service's state machine is the real one, and runs as a task beside the agent. Only the updater program is
+simulated, because fleet tests start no processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from souverix.node.clock import wait_for_any
+from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.updates.component import Component
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service_settings
+from souverix.node.updates.updater import CallResult
+from tests.components import APP
+from tests.fleet.fleet import Settings
+
+INSPECT_INTERVAL_S = 5
+
+
+@dataclass
+class Application:
+    """The component `app` of one node. A test may change its version and health behind the agent's back."""
+
+    version: str = "1"
+    is_healthy: bool = True
+    #: Called after the updater has changed the version.
+    on_install: Callable[[], object] = lambda: None
+    _staged_version: str = ""
+    _previous_version: str = ""
+
+    def run_verb(self, verb: str, target_version: str) -> CallResult:
+        """Acts as the component's updater program."""
+        if verb == "stage":
+            self._staged_version = target_version or self.version
+            self._previous_version = self.version
+        elif verb in ("apply", "rollback"):
+            self.version = self._staged_version if verb == "apply" else self._previous_version
+            self.on_install()
+        health = "ok" if self.is_healthy else "failed"
+        return CallResult(0, f"version={self.version}\nhealth={health}\n")
+
+
+class Applications:
+    """The simulated applications of a fleet."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self._by_node: dict[str, Application] = {}
+        patch.setattr("souverix.node.process.supervise_updater", _run_updater_service)
+        patch.setattr("souverix.node.updates.runner.run_updater", self._run_updater)
+
+    def add(self, node_id: str, application: Application) -> Settings:
+        """Installs an application, and returns the agent settings to pass to `Fleet.add_node`."""
+        self._by_node[node_id] = application
+        return {
+            f"components.{APP}.updater": "files",
+            f"components.{APP}.environment.NODE": node_id,
+            f"components.{APP}.inspect_interval_s": INSPECT_INTERVAL_S,
+        }
+
+    def _run_updater(
+        self, _program: Path, verb: str, environment: Mapping[str, str], *_: object
+    ) -> CallResult:
+        return self._by_node[environment["NODE"]].run_verb(verb, environment["SOUVERIX_VERSION"])
+
+
+async def _run_updater_service(settings_file: Path, state_dir: Path, stop: asyncio.Event) -> None:
+    directory = AgentFiles(state_dir, COMPONENTS_DIRECTORY)
+    directory.create()
+    with directory.open("lock", create=True) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        settings = read_service_settings(settings_file).components[APP]
+        component = Component(APP, settings, state_dir, state_dir)
+        while not stop.is_set():
+            await wait_for_any(stop, timeout_s=component.step())

@@ -1,0 +1,72 @@
+"""Generates and runs a seeded history of faults and operator actions."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterable
+from itertools import product
+from typing import Any
+
+from tests.fleet.ground_truth.claims import NODE_DETECTION_DELAY_S
+from tests.fleet.ground_truth.world import PARENTS, World
+
+STEP_COUNT = 20
+
+#: Pauses after a step. Short ones make faults overlap, and the long one outlasts every detection delay.
+PAUSES_S = (0, 0, 3, 12, NODE_DETECTION_DELAY_S + 5)
+
+
+def run_history(world: World, seed: int) -> None:
+    """Runs one history, printing its steps. Raises `FalseClaim`."""
+    rng, start_s = random.Random(seed), time.time()
+    for _ in range(STEP_COUNT):
+        action, arguments = _choose_step(world, rng)
+        print(f"{time.time() - start_s:5.0f} s: {action.__name__}", *arguments)
+        action(*arguments)
+        for pause_s in filter(None, (1, rng.choice(PAUSES_S))):
+            world.advance(pause_s)
+            world.check_claims()
+    print(f"{time.time() - start_s:5.0f} s: come_to_rest")
+    world.come_to_rest()
+
+
+def _choose_step(world: World, rng: random.Random) -> tuple[Callable[..., None], tuple[Any, ...]]:
+    """Draws an action and its arguments. Only physically impossible steps are left out."""
+    hosts, nodes = world.hosts, list(world.nodes)
+    running = [name for name, host in hosts.items() if host.is_running]
+    controllers = [name for name in running if name in world.controllers]
+    networked = [name for name, host in hosts.items() if host.upstream and name != "island"]
+    partitioned = [name for name in networked if hosts[name].upstream in hosts[name].unreachable]
+    children = [domain for domain, parent in PARENTS.items() if parent in running]
+    receivers = [to for to, at in (("island", "region"), ("region", "island")) if at in running]
+    bundles = [index for index, bundle in enumerate(world.bundles) if bundle.receiver in running]
+    is_root_running = "global" in running
+    # Each row has a weight, an action, and the possible values of each argument.
+    table: list[tuple[int, Callable[..., None], list[Iterable[object]]]] = [
+        (2, world.stop, [running]),
+        (3, world.cut_power, [running]),
+        (7, world.start, [[name for name in hosts if name not in running]]),
+        (4, world.partition, [[name for name in networked if name not in partitioned]]),
+        (5, world.heal, [partitioned]),
+        (5, world.toggle_health, [nodes]),
+        (2, world.install_by_hand, [nodes]),
+        (2 * is_root_running, world.release, []),
+        (2 * is_root_running, world.move, [nodes, PARENTS]),
+        (2 * is_root_running, world.rejoin, [nodes]),
+        (4, world.export_bundle, [receivers]),
+        (4, world.import_bundle, [bundles[-2:]]),
+        (2, world.fail_over, [controllers]),
+        (1, world.back_up, [controllers]),
+        (2, world.restore, [world.backups]),
+        (1, world.revoke, [children]),
+        (1, world.rebuild, [children]),
+    ]
+    steps = [
+        (action, choices)
+        for weight, action, values in table
+        if (choices := list(product(*values)))
+        for _ in range(weight)
+    ]
+    action, choices = rng.choice(steps)
+    return action, rng.choice(choices)

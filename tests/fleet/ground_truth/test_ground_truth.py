@@ -1,0 +1,20 @@
+"""No controller claims a status that is not true, whatever has happened to the fleet."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.fleet.fleet import Fleet
+from tests.fleet.ground_truth.history import run_history
+from tests.fleet.ground_truth.world import World
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "seed" in metafunc.fixturenames:
+        first_seed = metafunc.config.getoption("--first-seed")
+        seed_count = metafunc.config.getoption("--seeds")
+        metafunc.parametrize("seed", range(first_seed, first_seed + seed_count))
+
+
+def test_every_claim_is_true(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    run_history(World(fleet, monkeypatch), seed)

@@ -1,0 +1,305 @@
+"""A fleet whose every change is recorded as ground truth, with the actions of its operators and its faults.
+
+global ─┬─ region ─┬─ zone-a
+        └─ zone-b  └─ island (air-gapped)
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import grpc
+import pytest
+
+from souverix.node.main import main as souverix_node
+from tests.fleet.applications import Application, Applications
+from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
+from tests.fleet.ground_truth.claims import ClaimChecker
+from tests.fleet.ground_truth.truth import Horizon, NodeState, Truth
+from tests.fleet.runtime import Host, run_command
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+from tools.lab.channels import open_blocking_channel
+from tools.lab.stubs import Stub
+
+PARENTS = {"region": "global", "zone-a": "region", "zone-b": "global", "island": "region"}
+FIRST_HOMES = {"n1": "zone-a", "n2": "zone-b", "n3": "island", "n4": "region"}
+
+#: How long a repaired fleet may take to come to rest: the longest reconnect backoff, several times over.
+SETTLE_TIMEOUT_S = 300
+
+
+class Bundle(NamedTuple):
+    """An exported bundle on its way to the domain `receiver`."""
+
+    receiver: str
+    files: list[Path]
+    horizon: Horizon
+
+
+class Backup(NamedTuple):
+    """A controller's backup, and what the controller could know when the backup was created."""
+
+    file: Path
+    horizon: Horizon
+
+
+class World:
+    """The fleet under test. Actions take the names of hosts, and the product may reject them."""
+
+    def __init__(self, fleet: Fleet, patch: pytest.MonkeyPatch) -> None:
+        self.fleet, self.truth = fleet, Truth()
+        self.bundles: list[Bundle] = []
+        self.backups: dict[str, Backup] = {}
+        #: The domains whose controller was revoked and has not been rebuilt.
+        self.revoked: set[str] = set()
+        self.nodes: dict[str, Host] = {}
+        self._applications: dict[str, Application] = {}
+        self._last_version = 1
+        share_logs_between_replicas(patch)
+        region = fleet.add_controller("region", level="regional")
+        self.controllers = {
+            "global": fleet.root,
+            "region": region,
+            "zone-a": fleet.add_controller("zone-a", region),
+            "zone-b": fleet.add_controller("zone-b"),
+            "island": fleet.add_air_gapped_controller("island", region),
+        }
+        fleet.root.ctl("set domain global --drift-correction correct")
+        fleet.root.ctl("create policy global/app --version app=1 --yes")
+        self.advance(JOIN_TIME_S)
+        self._carry_bundle("island")
+        applications = Applications(patch)
+        for node_id, domain in FIRST_HOMES.items():
+            self._applications[node_id] = Application(on_install=self.record_truth)
+            settings = applications.add(node_id, self._applications[node_id])
+            self.nodes[node_id] = fleet.add_node(node_id, self.controllers[domain], settings=settings)
+            self.record_truth()
+        self.hosts: dict[str, Host] = {**self.controllers, **self.nodes}
+        for domain in self.controllers:
+            self.back_up(domain)
+
+    # Truth and claims.
+
+    def record_truth(self) -> None:
+        """Records the present state of all hosts and links."""
+        for node_id, node in self.nodes.items():
+            application = self._applications[node_id]
+            state = NodeState(_get_reached(node), application.is_healthy, application.version)
+            self.truth.record_node(node_id, state)
+        running = {domain for domain, host in self.controllers.items() if host.is_running}
+        links = [link for link in PARENTS.items() if _get_reached(self.controllers[link[0]])]
+        self.truth.record_network(running - self.revoked, links)
+
+    def advance(self, seconds: float) -> None:
+        """Runs the fleet for a period of virtual time."""
+        self.record_truth()
+        self.fleet.advance(seconds=seconds)
+        self.record_truth()
+
+    def check_claims(self) -> None:
+        """Raises `FalseClaim` if any running controller makes a false claim."""
+        for controller in self.controllers.values():
+            if controller.is_running:
+                self._check_replica(controller, controller.address)
+
+    def _check_replica(self, controller: Controller, address: str) -> None:
+        api = Stub(open_blocking_channel(address, (), controller.client_tls()))
+        try:
+            ClaimChecker(self.truth, controller.name, api).check_claims()
+        except grpc.RpcError as error:
+            # A replica that replays its log, or has not received its role bindings yet, claims nothing.
+            if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED):
+                raise
+
+    # Hosts and links.
+
+    def stop(self, name: str) -> None:
+        self.hosts[name].stop()
+
+    def start(self, name: str) -> None:
+        self.hosts[name].start()
+
+    def cut_power(self, name: str) -> None:
+        """Stops a host without letting it tell any other host."""
+        host = self.hosts[name]
+        neighbors = [other for other in self.hosts.values() if other not in host.unreachable]
+        for neighbor in neighbors:
+            host.disconnect(neighbor)
+        host.stop()
+        for neighbor in neighbors:
+            host.reconnect(neighbor)
+
+    def partition(self, name: str) -> None:
+        self.fleet.partition(self.hosts[name])
+
+    def heal(self, name: str) -> None:
+        self.fleet.heal(self.hosts[name])
+
+    # Nodes.
+
+    def toggle_health(self, node_id: str) -> None:
+        self._applications[node_id].is_healthy ^= True
+
+    def install_by_hand(self, node_id: str) -> None:
+        self._applications[node_id].version = self._next_version()
+
+    def release(self) -> None:
+        self.fleet.root.ctl(
+            f"set policy global/app --version app={self._next_version()} --yes", code=None
+        )
+
+    def move(self, node_id: str, domain: str) -> None:
+        """Changes a node's placement. Its agent keeps dialing the old controller until `rejoin`."""
+        self.fleet.root.ctl(f"set placement {node_id} --domain {domain}", code=None)
+
+    def rejoin(self, node_id: str) -> None:
+        """Points a moved node's agent at the controller that the root lists for the node."""
+        node = self.nodes[node_id]
+        twin = self.fleet.root.ctl(f"get node {node_id} -o json", code=None)
+        home = None if twin.code else self.controllers[twin.json["node"]["domain"]]
+        if home is None or home is node.upstream or not home.is_running:
+            return
+        token = home.ctl(f"create token {home.name} --node {node_id} -o json", code=None)
+        if token.code:
+            return
+        node.stop()
+        self.record_truth()
+        files = ("--config", node.settings_file, "--state-dir", node.data_dir)
+        output = run_command(souverix_node, ("join", token.json["fullToken"], *files), None)
+        print(output)
+        if not output.code:
+            node.upstream = home
+            self.fleet.heal(node)
+        node.start()
+
+    # Bundles.
+
+    def export_bundle(self, receiver: str) -> None:
+        """Exports a bundle at the other side of the air gap."""
+        sender = self.controllers["island" if receiver == "region" else "region"]
+        directory = self.fleet.directory / f"bundle-{time.time_ns()}-{len(self.bundles)}"
+        command = f"bundle export --full --to {receiver}-control --out"
+        if not sender.ctl(command, directory, code=None).code:
+            self.record_truth()
+            horizon = dict(self.truth.horizons[sender.name])
+            self.bundles.append(Bundle(receiver, sorted(directory.iterdir()), horizon))
+
+    def import_bundle(self, index: int) -> None:
+        bundle = self.bundles[index]
+        self.truth.record_transfer(bundle.horizon, bundle.receiver)
+        self.controllers[bundle.receiver].ctl("bundle import", *bundle.files, code=None)
+
+    def _carry_bundle(self, receiver: str) -> None:
+        self.export_bundle(receiver)
+        self.import_bundle(-1)
+        self.advance(JOIN_TIME_S)
+
+    # Controllers.
+
+    def fail_over(self, domain: str) -> None:
+        """Adds a standby, checks its claims, and stops the leader."""
+        with fail_over_to_standby(self.controllers[domain]) as standby_address:
+            self.advance(1)
+            self._check_replica(self.controllers[domain], standby_address)
+
+    def back_up(self, domain: str) -> None:
+        file = self.fleet.directory / f"{domain}-{time.time_ns()}.age"
+        if not self.controllers[domain].ctl("backup create --out", file, code=None).code:
+            self.record_truth()
+            self.backups[domain] = Backup(file, dict(self.truth.horizons[domain]))
+
+    def restore(self, domain: str) -> None:
+        backup = self.backups[domain]
+        self.controllers[domain].restore(backup.file)
+        self.truth.horizons[domain] = dict(backup.horizon)
+
+    def revoke(self, domain: str) -> None:
+        command = f"federation revoke-controller {domain}-control --reason stolen"
+        if not self.controllers[PARENTS[domain]].ctl(command, code=None).code:
+            self.record_truth()
+            self.revoked.add(domain)
+
+    def rebuild(self, domain: str) -> None:
+        """Replaces a controller's host with an empty one, and joins it again under the same name."""
+        controller, parent = self.controllers[domain], PARENTS[domain]
+        command = f"create token {parent} --child {domain} --replace --reason lost -o json"
+        token = self.controllers[parent].ctl(command, code=None)
+        if token.code:
+            return
+        controller.stop()
+        self.record_truth()
+        shutil.rmtree(controller.directory)
+        if domain == "island":
+            shutil.rmtree(self.fleet.credentials_of(controller.admin))
+            controller.join_by_files(token.json["fullToken"])
+        else:
+            controller.install("join", token.json["fullToken"])
+        self.truth.horizons[domain] = dict(self.truth.horizons[parent])
+        self.revoked.discard(domain)
+        self.backups.pop(domain, None)
+        controller.start()
+
+    # The end of a history.
+
+    def come_to_rest(self) -> None:
+        """Ends all faults. Raises `FalseClaim` unless the connected controllers then know all connected nodes."""
+        for name, host in self.hosts.items():
+            if host.upstream is not None and name != "island":
+                self.heal(name)
+            if not host.is_running:
+                host.start()
+        deadline_s = time.time() + SETTLE_TIMEOUT_S
+        while True:
+            self.advance(15)
+            self.check_claims()
+            try:
+                self._check_nothing_is_unknown()
+            except (AssertionError, grpc.RpcError):
+                if time.time() > deadline_s:
+                    raise
+            else:
+                return
+            self._do_operator_work()
+
+    def _do_operator_work(self) -> None:
+        """Does what the attention queue asks for, carries bundles, and completes node moves."""
+        for controller in (self.fleet.root, self.controllers["region"]):
+            listed = controller.ctl("get attention -o json", code=None)
+            for item in [] if listed.code else listed.json.get("items", []):
+                domain = item["subject"].removeprefix("controllers/").removesuffix("-control")
+                if item["kind"] == "ATTENTION_KIND_RECOVERY_MODE" and domain == controller.name:
+                    controller.ctl("federation confirm-membership --reason ok --yes", code=None)
+                elif item["kind"] == "ATTENTION_KIND_CONTROLLER_REVOKED":
+                    if PARENTS[domain] == controller.name:
+                        self.rebuild(domain)
+        self._carry_bundle("island")
+        self._carry_bundle("region")
+        for node_id in self.nodes:
+            self.rejoin(node_id)
+
+    def _check_nothing_is_unknown(self) -> None:
+        homes = {node_id: _get_reached(node) for node_id, node in self.nodes.items()}
+        for observer, domains in {
+            "global": ("global", "region", "zone-a", "zone-b"),
+            "region": ("global", "region", "zone-a"),
+            "zone-a": ("global", "region", "zone-a"),
+            "zone-b": ("global", "zone-b"),
+            "island": ("island",),
+        }.items():
+            checker = ClaimChecker(self.truth, observer, self.controllers[observer].api)
+            checker.check_nothing_is_unknown(domains, homes)
+
+    def _next_version(self) -> str:
+        self._last_version += 1
+        return str(self._last_version)
+
+
+def _get_reached(host: Host) -> str:
+    """Returns the name of a host's upstream if both run and the network connects them, or "" otherwise."""
+    upstream = host.upstream
+    if upstream is None or upstream in host.unreachable:
+        return ""
+    return upstream.name if host.is_running and upstream.is_running else ""

@@ -1,0 +1,57 @@
+"""Adds a standby replica to a controller of a fleet test, and fails over to it.
+
+Both replicas open the same SQLite log, whose file lock elects the leader as an etcd lease would. The controller's
+address is a virtual IP address, which moves to the new leader.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from controller.eventlog.sqlite_log import SqliteLog
+from tests.fleet.fleet import LOOPBACK, Controller
+from tests.memory_channel import PORTS, move_listener
+
+
+def share_logs_between_replicas(patch: pytest.MonkeyPatch) -> None:
+    """Makes the replica with the data directory `zone@r2` use the log in `zone`."""
+
+    def open_shared_log(path: Path, fresh_identity: str) -> SqliteLog:
+        first_data_dir = path.parent.with_name(path.parent.name.partition("@")[0])
+        return SqliteLog(first_data_dir / path.name, fresh_identity)
+
+    patch.setattr("controller.replica.configured_log.SqliteLog", open_shared_log)
+
+
+@contextmanager
+def fail_over_to_standby(controller: Controller) -> Iterator[str]:
+    """Starts a standby and yields its address. Leaving the block stops the leader, so that the standby takes over.
+
+    Requires `share_logs_between_replicas`.
+    """
+    settings = tomllib.loads(controller.settings_file.read_text())
+    replica = f"r{next(PORTS)}"
+    data_dir = controller.data_dir.with_name(f"{controller.name}@{replica}")
+    data_dir.mkdir()
+    leader_dir = Path(settings["controller"]["data_dir"])
+    shutil.copytree(leader_dir / "keys", data_dir / "keys")
+    shutil.copy(leader_dir / "format", data_dir)
+    listeners = {key: f"{LOOPBACK}:{next(PORTS)}" for key in ("address", "enrollment_address")}
+    controller.configure(
+        {
+            "controller.replica": replica,
+            "controller.data_dir": str(data_dir),
+            "listen": settings["listen"] | listeners,
+        }
+    )
+    with controller.replace_daemon():
+        controller.configure({"listen": settings["listen"]})
+        yield listeners["address"]
+    for key, address in listeners.items():
+        move_listener(address, settings["listen"][key])
