@@ -1,6 +1,10 @@
 """Records the connectivity mode of this controller's nodes as `link_state` events.
 
 Modes are decided in `controller/fleet/connectivity`. A heartbeat alone writes no event.
+
+Invariant: a node of this controller is recorded as connected only while this controller observes it, apart from the
+grace period of a failover. Records also arrive from elsewhere: a move copies them, and peers return them after a
+restore or a rebuild. Each such record is compared with the node's actual link, and replaced if it differs.
 """
 
 from __future__ import annotations
@@ -24,16 +28,19 @@ from controller.fleet.connectivity.table import ABSENT_MODES, Disconnect, ModeCh
 from controller.fleet.node_flags import HAS_LINK, may_have_flags
 from controller.fleet.state_view import exists, find_node_placement, timestamp
 from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
+from controller.nodelink.last_observation import LastObservation
 from controller.nodelink.link import Link
 from controller.nodelink.links import RETIME_FACTOR, Links
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import MAX_SUBMISSION_FACTS, commit
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
-from federation.events.aspects import LINK_STATE
+from federation.events.aspects import LINK_STATE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
+from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
@@ -76,6 +83,11 @@ class ConnectivityRecorder:
         self._queue = ChangeQueue()
         self._commit_limiter = TokenBucket(COMMITS_PER_S, COMMITS_BURST, time.monotonic())
         self._wake_event = asyncio.Event()
+        #: The nodes whose record was written elsewhere, and has not been compared with their link yet.
+        self._unverified_nodes: set[str] = set()
+        self._served_domains: frozenset[str] = frozenset()
+        self._has_tree_changed = False
+        self.last_observation = LastObservation(replica)
         self._logged_interval_s = links.timing.interval_s
 
     def link_opened(self, link: Link) -> None:
@@ -148,23 +160,86 @@ class ConnectivityRecorder:
         """Records transitions until cancelled. Nodes of the previous leader get a grace period to reconnect."""
         self._queue.clear()
         self._table.clear()
+        self._served_domains = delivered_domains(
+            self._replica.state.authority, journal.identity.controller
+        )
         try:
-            await self._load_recorded_modes(journal)
-            for link in self._links:
-                if link.has_answered:
-                    self.link_opened(link)
-            while True:
-                self._scale_timing(self._table.count_expected_nodes())
-                for changes in self._table.sweep(time.monotonic()):
-                    for change in changes:
-                        self._enqueue(change)
-                    await asyncio.sleep(SWEEP_PAUSE_S)
-                await self._record_until(journal, time.monotonic() + SWEEP_INTERVAL_S)
+            with self._replica.changes.listen(self._on_commit):
+                await self._load_recorded_modes()
+                for link in self._links:
+                    if link.has_answered:
+                        self.link_opened(link)
+                while True:
+                    await self._verify_foreign_records()
+                    await self._sweep()
+                    await self._record_until(journal, time.monotonic() + SWEEP_INTERVAL_S)
         finally:
+            self.last_observation.observing_from_s = math.inf
             self._table.clear()
 
+    async def _sweep(self) -> None:
+        self._scale_timing(self._table.count_expected_nodes())
+        for changes in self._table.sweep(time.monotonic()):
+            for change in changes:
+                self._enqueue(change)
+            await asyncio.sleep(SWEEP_PAUSE_S)
+
+    def _on_commit(self, applied: AppliedCommit) -> None:
+        self._has_tree_changed |= applied.authority_changed
+        state, own_origin = self._replica.state, self._replica.identity.origin
+        for key in applied.select_keys(LINK_STATE, PLACEMENT):
+            if key.domain not in self._served_domains:
+                continue
+            if any(
+                write.origin != own_origin or write.event().HasField("moved_from")
+                for write in state.siblings(Key(key.domain, key.subject, LINK_STATE))
+            ):
+                self._unverified_nodes.add(key.subject)
+                self._wake_event.set()
+
+    async def _verify_foreign_records(self) -> None:
+        """Compares the records that were written elsewhere, or belong to a newly served domain, with the links."""
+        state = self._replica.state
+        if self._has_tree_changed:
+            self._has_tree_changed, known_domains = False, self._served_domains
+            self._served_domains = delivered_domains(state.authority, state.controller)
+            for domain in self._served_domains - known_domains:
+                self._unverified_nodes.update(state.iter_subjects(domain, "nodes"))
+        subjects, self._unverified_nodes = self._unverified_nodes, set()
+        async for subject in iter_in_slices(subjects):
+            placement = find_node_placement(state, subject)
+            if placement is not None and placement.domain in self._served_domains:
+                self._verify_record(subject.partition("/")[2], placement.domain)
+
+    def _verify_record(self, node: str, domain: str) -> None:
+        """Restates the mode of a node that this leader has heard from. Any other node gets no grace period."""
+        now_s = time.monotonic()
+        measured = self._table.get_measurements(node, now_s)
+        if measured is None or (not measured.linked and measured.in_sync_s is None):
+            self._table.forget(node)
+            self._load_node(node, domain, 0.0)
+            return
+        self._enqueue(
+            ModeChange(
+                node,
+                measured.mode,
+                measured.mode,
+                "record_corrected",
+                "a moved or recovered record did not match the node's connection",
+                now_s,
+                measured.last_seen_s,
+                measured.rtt_s,
+                measured.interval_s,
+                measured.backlog,
+                measured.expected_s,
+            )
+        )
+
     async def _record_until(self, journal: Journal, end_s: float) -> None:
-        """Commits queued mode changes, subject to rate limits, until the monotonic time `end_s`."""
+        """Commits queued mode changes, subject to rate limits, until the monotonic time `end_s`.
+
+        Returns early if there are records to verify.
+        """
         while True:
             self._wake_event.clear()
             now_s = time.monotonic()
@@ -173,7 +248,7 @@ class ConnectivityRecorder:
                 # Sleep until the token bucket refills; there is no event to wait for.
                 while not self._commit_limiter.take(now_s := time.monotonic()):  # noqa: ASYNC110
                     await asyncio.sleep(self._commit_limiter.wait_s(now_s))
-            if now_s >= end_s:
+            if now_s >= end_s or self._unverified_nodes:
                 return
             if len(self._queue) >= STORM_NODES:
                 # Finding due changes scans the whole queue, so poll instead of waking up for every new change.
@@ -224,14 +299,16 @@ class ConnectivityRecorder:
             fields = {"nodes": timing.nodes, "interval_s": round(timing.interval_s, 1)}
             _log.info("heartbeat interval changed", extra=fields)
 
-    async def _load_recorded_modes(self, journal: Journal) -> None:
+    async def _load_recorded_modes(self) -> None:
         """Loads the recorded modes of all nodes.
 
         A first pass counts the nodes, because the reconnect grace period depends on their number. Nodes that connect in
         the meantime are skipped, because their state is newer than the record.
         """
+        unobserved_s = await self.last_observation.read_age_s()
+        observed_s = time.monotonic() - unobserved_s
         expected_nodes: set[str] = set()
-        async with contextlib.aclosing(self._iter_link_states(journal, expected_nodes)) as records:
+        async with contextlib.aclosing(self._iter_link_states(expected_nodes)) as records:
             async for subject, _, recorded_link in records:
                 if int(recorded_link.mode) not in ABSENT_MODES:
                     expected_nodes.add(subject.partition("/")[2])
@@ -240,18 +317,26 @@ class ConnectivityRecorder:
         self._scale_timing(len(expected_nodes))
         timing = self._links.timing
         grace_s = max(MIN_RECONNECT_S, RECONNECT_LEASES * timing.lease_ttl_s, timing.failover_s)
-        async for subject, domain, recorded_link in self._iter_link_states(journal, self._table):
-            self._load(subject, domain, recorded_link, grace_s)
+        # The previous leader would have recorded any longer silence.
+        heard_s = observed_s - timing.node_silence_s - grace_s
+        if unobserved_s > grace_s:
+            grace_s = 0.0
+        async for subject, domain, recorded_link in self._iter_link_states(self._table):
+            self._load(subject, domain, recorded_link, grace_s, heard_s)
+        self.last_observation.observing_from_s = time.monotonic() + (
+            grace_s if expected_nodes else 0
+        )
+        if not expected_nodes:
+            await self.last_observation.update()
 
     async def _iter_link_states(
-        self, journal: Journal, known_nodes: Container[str]
+        self, known_nodes: Container[str]
     ) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
         """Yields (subject, domain, link state) for this controller's nodes.
 
         Nodes in the store come first, followed by the in-memory nodes that are not in `known_nodes`.
         """
-        state = self._replica.state
-        domains = delivered_domains(state.authority, journal.identity.controller)
+        state, domains = self._replica.state, self._served_domains
         async for page in self._replica.store.links():
             for offset in range(0, len(page), NODES_PER_SLICE):
                 for domain, subject, encoded_event in page[offset : offset + NODES_PER_SLICE]:
@@ -285,8 +370,12 @@ class ConnectivityRecorder:
         domain: str,
         recorded_link: connectivity_pb2.LinkState | None,
         grace_s: float,
+        heard_s: float = -math.inf,
     ) -> None:
-        """Adds a node to the connectivity table in its recorded mode, and allows it `grace_s` seconds to reconnect."""
+        """Adds a node to the connectivity table in its recorded mode, and allows it `grace_s` seconds to reconnect.
+
+        `heard_s` is a monotonic time at which the node was still connected, if its record is LIVE or DELAYED.
+        """
         node = subject.partition("/")[2]
         if node in self._table or recorded_link is None or recorded_link.mode not in _MODES:
             return
@@ -303,11 +392,14 @@ class ConnectivityRecorder:
             if recorded_link.HasField("return_time"):
                 due_in_s = (recorded_link.return_time.ToMilliseconds() - wall_clock_ms()) / 1000
                 expected_s = now_s + min(due_in_s, interval_s)
+        last_seen_s = now_s - _age_s(last_seen)
+        if int(recorded_link.mode) in (Mode.LIVE, Mode.DELAYED):
+            last_seen_s = max(last_seen_s, heard_s)
         self._table.restore(
             node,
             domain,
             Mode(recorded_link.mode),
-            now_s - _age_s(last_seen),
+            last_seen_s,
             interval_s,
             now_s + grace_s,
             _failover_disconnect(grace_s),
@@ -347,6 +439,8 @@ class ConnectivityRecorder:
 @cache
 def _failover_disconnect(grace_s: float) -> Disconnect:
     """Returns the disconnect reason for nodes that miss the grace period. Caching saves 140 MiB per million nodes."""
+    if not grace_s:
+        return Disconnect("not_observed", "the node has not connected to the current leader")
     detail = f"the node did not reconnect within {grace_s:g} s of the leader change"
     return Disconnect("failover_reconnect_timeout", detail)
 

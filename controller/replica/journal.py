@@ -143,6 +143,8 @@ class Journal:
         self.identity = identity
         self.head = head
         self.clock = HybridClock(state.clock)
+        #: The monotonic time since which a background write has been waiting for the log, or None if none is.
+        self.delayed_since_s: float | None = None
         self._log = log
         self._leadership = leadership
         self._state = state

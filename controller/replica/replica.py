@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from typing import Any, NoReturn
 
 from controller.auth.authorizer import Authorizer
@@ -52,6 +53,7 @@ from controller.replica.read_your_writes import WriteArrivalWaiter
 from controller.replica.retrying_commits import (
     RETRY_S,
     LeaderTask,
+    are_reports_paused,
     reappend_all,
     recommit_rotations,
     record_restore,
@@ -77,6 +79,9 @@ from souverix.trust.files import ReloadedCredentials
 from souverix.trust.keys import Ed25519Verifier
 
 _log = logging.getLogger(__name__)
+
+#: How long node reports may wait for the log before the replica counts as stalled. It covers an etcd leader election.
+MAX_WRITE_DELAY_S = 10.0
 
 #: Page size for replay: a few hundred typical commits, or four maximum-size commits.
 REPLAY_READ_BYTES = 4 * 1024 * 1024
@@ -229,7 +234,27 @@ class Replica:
 
     def live_view(self, now_s: float) -> LiveView | None:
         """Returns the live connection state at monotonic time `now_s`, or None on a standby, which has no links."""
-        return LiveView(self.connectivity, self._forwarder, now_s) if self.is_leader else None
+        return (
+            LiveView(self.connectivity, self._forwarder, now_s, self.is_stalled)
+            if self.is_leader
+            else None
+        )
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether this replica cannot record the state of its nodes, so that the recorded state is only last known."""
+        delayed_since_s, usage = (
+            self._journal.delayed_since_s if self._journal else None,
+            self.log_storage,
+        )
+        return (
+            bool(self.signing_blocked)
+            or (
+                delayed_since_s is not None
+                and time.monotonic() - delayed_since_s > MAX_WRITE_DELAY_S
+            )
+            or (usage is not None and are_reports_paused(usage))
+        )
 
     def is_lease_valid(self) -> bool:
         """Returns whether the leader lease is still valid according to the local clock."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
@@ -65,19 +66,30 @@ async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
     `decide` may run several times, and its exceptions propagate. If leadership is lost, this function blocks until it
     is cancelled along with the calling leader task.
     """
-    while True:
-        try:
-            return (await journal.submit(decide)).value
-        except (JournalOverloaded, LogUnavailable) as error:
-            _log.warning("commit delayed: event log unavailable", extra={"error": str(error)})
-            await asyncio.sleep(RETRY_S)
-        except (JournalClosed, WriteOutcomeUnknown):
-            await asyncio.Event().wait()
+    start_s = time.monotonic()
+    try:
+        while True:
+            try:
+                return (await journal.submit(decide)).value
+            except (JournalOverloaded, LogUnavailable) as error:
+                journal.delayed_since_s = min(journal.delayed_since_s or start_s, start_s)
+                _log.warning("commit delayed: event log unavailable", extra={"error": str(error)})
+                await asyncio.sleep(RETRY_S)
+            except (JournalClosed, WriteOutcomeUnknown):
+                await asyncio.Event().wait()
+    finally:
+        if journal.delayed_since_s == start_s:
+            journal.delayed_since_s = None
+
+
+def are_reports_paused(usage: LogStorage) -> bool:
+    """Returns whether the log is so full that its remaining space is reserved for writes other than node reports."""
+    return usage.used_fraction >= PAUSE_REPORTS_FRACTION
 
 
 async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
-    """Blocks node reports while the log is nearly full, reserving the remaining space for other writes."""
-    while (usage := storage()) is not None and usage.used_fraction >= PAUSE_REPORTS_FRACTION:
+    """Blocks node reports while the log is nearly full."""
+    while (usage := storage()) is not None and are_reports_paused(usage):
         _log.warning(
             "node reports paused: event log nearly full",
             extra={"used": round(usage.used_fraction, 2)},

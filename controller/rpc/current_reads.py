@@ -193,6 +193,14 @@ class ReadFreshnessChecker:
             scope, request, state, self._replica.config.controller.domain, can_read
         )
         unreachable = sorted(freshness.unreachable_domains(sorted(requested)))
+        for domain in unreachable:
+            if stall := freshness.explain_stall(domain):
+                raise _build_stale_read_error(
+                    "NOT_CURRENT",
+                    [domain],
+                    f"{domain} {stall}, so its data may be stale; see `souverixctl get attention`, "
+                    "or allow stale reads",
+                )
         if unreachable:
             raise _build_stale_read_error(
                 "NOT_CURRENT",

@@ -127,6 +127,7 @@ class Host:
             relay_pb2_grpc.add_RelayLinkServiceServicer_to_server, self.relay_links
         )
         self.run_on_leader(self.node_links)
+        self.run_always(self.node_links.link_manager.connectivity.last_observation)
         self.run_on_leader(self.relay_links)
 
         if isinstance(replica.log, ArchivedLog):

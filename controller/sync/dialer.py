@@ -235,6 +235,7 @@ class ParentDialer:
                 log_kind=config.log.kind,
                 lease_ttl_s=self._replica.lease_ttl_s,
                 stores_blobs=True,
+                is_stalled=lambda: self._replica.is_stalled,
                 peer_role=PeerRole.PARENT,
                 peers={self._parent.controller: ""},
                 keep_open=strategy.keep_open,

@@ -76,6 +76,9 @@ MAX_PENDING_FRAMES = 4096
 #: Otherwise, a child could fill the link to the parent by starting and ending waits.
 MAX_WAIT_FRAMES_PER_TICK = 16
 
+#: How long a peer may have an uninterrupted backlog before its data is shown as last known.
+MAX_BACKLOG_S = 60.0
+
 #: Retry delay while the log is unavailable.
 RETRY_S = 0.5
 
@@ -91,6 +94,9 @@ class SessionListener(Protocol):
 
     def on_session_started(self, driver: SessionDriver) -> None:
         """Called when the handshake is complete and the session starts exchanging events."""
+
+    def on_in_sync_period_ended(self, peer: str, period: InSyncPeriod) -> None:
+        """Called when a session that was in sync has stalled."""
 
     def on_acknowledgement(
         self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]
@@ -126,8 +132,10 @@ class SessionDriver:
         #: Fingerprint of the certificate that the child presented; empty without TLS.
         self.certificate = certificate
         self.last_seen_ms = 0
-        #: When the last frame arrived, in monotonic seconds; None if none has arrived yet.
-        self.last_frame_s: float | None = None
+        #: When the last frame arrived from a peer that had no backlog and was not stalled, in monotonic seconds.
+        self.last_current_s: float | None = None
+        #: Why this open session does not keep the peer's data current, or empty if it does.
+        self.stall = ""
         #: The period during which the peer had nothing left to send, or None until its backlog has arrived.
         self.in_sync_period: InSyncPeriod | None = None
         self._first_frame_s: float | None = None
@@ -331,9 +339,8 @@ class SessionDriver:
             async for frame in incoming_frames:
                 await self._scheduler.turns.wait()
                 self.last_seen_ms = wall_ms()
-                self.last_frame_s = time.monotonic()
                 self._execute(self.session.on_frame(frame, monotonic_ms(), self._read_clock()))
-                self._update_in_sync_period(self.last_frame_s)
+                self._update_in_sync_period(time.monotonic())
                 if self.session.transport.has_output:
                     self._may_have_frames.set()
         except OSError as error:
@@ -345,14 +352,27 @@ class SessionDriver:
     def _update_in_sync_period(self, now_s: float) -> None:
         if self._first_frame_s is None:
             self._first_frame_s = now_s
-        if self.session.peer_in_sync:
+        heartbeats = self.session.heartbeats
+        has_backlog = heartbeats.peer_has_backlog and not self.session.peer_in_sync
+        self.stall = ""
+        if heartbeats.is_peer_stalled:
+            self.stall = "the peer cannot record node reports, or has exhausted its quota"
+        elif not has_backlog:
+            self.last_current_s = now_s
+        elif now_s - (self.last_current_s or self._first_frame_s) >= MAX_BACKLOG_S:
+            self.stall = f"the peer has had a backlog for more than {MAX_BACKLOG_S:g} s"
+        if self.stall:
+            if self.in_sync_period is not None:
+                self._links.on_in_sync_period_ended(self.session.peer, self.in_sync_period)
+            self.in_sync_period = None
+        elif self.session.peer_in_sync:
             self.in_sync_period = InSyncPeriod(
                 self.in_sync_period.since_s if self.in_sync_period else now_s, now_s
             )
         elif (
             self.in_sync_period is None
             and now_s - self._first_frame_s >= AUTONOMOUS_AFTER_S
-            and not self.session.heartbeats.peer_has_backlog
+            and not has_backlog
         ):
             # A busy link always has events in flight, so treat it as in sync once the peer has no backlog.
             self.in_sync_period = InSyncPeriod(now_s, now_s)

@@ -93,8 +93,8 @@ class Links:
         self._history: dict[str, _PeerHistory] = {}
         #: Each peer's most recent established session, retained after it closes for its acknowledged positions.
         self._last_session: dict[str, SyncSession] = {}
-        #: The monotonic time of the last frame in each peer's most recent closed session.
-        self._last_frame_s: dict[str, float] = {}
+        #: The last `SessionDriver.last_current_s` of each peer's closed sessions.
+        self._last_current_s: dict[str, float] = {}
         #: Each peer's in-sync periods from previous sessions.
         self._in_sync_periods: dict[str, list[InSyncPeriod]] = {}
         self.schedules = SyncSchedules()
@@ -147,8 +147,8 @@ class Links:
         peer = driver.session.peer
         if self.children.get(peer) is driver:
             del self.children[peer]
-        if self._last_session.get(peer) is driver.session and driver.last_frame_s is not None:
-            self._last_frame_s[peer] = driver.last_frame_s
+        if self._last_session.get(peer) is driver.session and driver.last_current_s is not None:
+            self._last_current_s[peer] = driver.last_current_s
         period = driver.in_sync_period
         if self.schedules.on_session_closed(self._replica, driver):
             message = ""
@@ -157,7 +157,7 @@ class Links:
                 leader_for_s = driver.session.peer_hello.leader_for_ms / 1000
                 period = period._replace(since_s=min(period.since_s, period.until_s - leader_for_s))
         if period is not None:
-            self._in_sync_periods[peer] = append_period(self._in_sync_periods.get(peer, ()), period)
+            self.on_in_sync_period_ended(peer, period)
         if peer:
             self.closed_peers.add(peer)
             history = self._history.get(peer, _PeerHistory())
@@ -171,6 +171,10 @@ class Links:
         self.sboms.on_session_closed(driver)
         self._forwarder.on_session_closed(driver)
         self._replica.durability.set_waiting(driver, is_waiting=False)
+
+    def on_in_sync_period_ended(self, peer: str, period: InSyncPeriod) -> None:
+        """Remembers a period during which a peer's data was current."""
+        self._in_sync_periods[peer] = append_period(self._in_sync_periods.get(peer, ()), period)
 
     def _announce_waiters(self) -> None:
         if self.parent is not None and self.parent.live.is_set():
@@ -331,10 +335,10 @@ class Links:
         ]
         return max(wall_ms(), *clocks_ms) if clocks_ms else None
 
-    def last_frame_s(self, controller: str) -> float | None:
-        """Returns the monotonic time of a peer's last frame in an established session, or None if there was none."""
+    def last_current_s(self, controller: str) -> float | None:
+        """Returns the monotonic time at which a peer was last connected without a backlog or stall, or None."""
         driver = self.find_active_session(controller)
-        return driver.last_frame_s if driver is not None else self._last_frame_s.get(controller)
+        return (driver.last_current_s if driver else None) or self._last_current_s.get(controller)
 
     def acknowledged_by(self, controller: str, incarnation: int) -> Mapping[StreamId, int]:
         """Returns the stream positions that a peer acknowledged in its most recent session with this process.

@@ -109,6 +109,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 log_kind=config.log.kind,
                 lease_ttl_s=self._replica.lease_ttl_s,
                 stores_blobs=True,
+                is_stalled=lambda: self._replica.is_stalled,
                 peer_role=PeerRole.CHILD,
                 peers=peers,
                 replay_limit=replay_limit,

@@ -527,8 +527,9 @@ class SyncSession:
     def _build_heartbeat(self, hlc_timestamp: int, now_ms: int) -> sync_pb2.Frame:
         in_sync = self._announced_in_sync = self.is_in_sync
         has_backlog = self._outbox.has_backlog or not self._credit.can_send
+        is_stalled = self._settings.is_stalled() or Lane.STATE in self._outbox.paused_lanes
         return self.heartbeats.build_frame(
-            now_ms, hlc_timestamp, in_sync=in_sync, has_backlog=has_backlog
+            now_ms, hlc_timestamp, in_sync=in_sync, has_backlog=has_backlog, is_stalled=is_stalled
         )
 
     def _protocol_error(self, message: str) -> list[Effect]:

@@ -65,5 +65,7 @@ class SyncSessionSettings:
     get_budget: Callable[[str], ChildBudget] | None = None
     #: Returns the link state saved by earlier sessions, by peer ID.
     get_peer_path: Callable[[str], PeerPath] = lambda peer: PeerPath()
+    #: Returns whether this controller is unable to record the state of its nodes.
+    is_stalled: Callable[[], bool] = lambda: False
     #: True if the driver stores blobs. Telemetry is then acknowledged only after its blobs have arrived.
     stores_blobs: bool = False

@@ -21,7 +21,6 @@ from federation.events.aspects import (
     ENROLLMENT,
     EXISTENCE,
     JOB,
-    LINK_STATE,
     PLACEMENT,
     POLICY_HISTORY,
     POLICY_REVISION,
@@ -42,7 +41,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
 from souverix.internal.v1.moves_pb2 import DomainMove
-from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, move_pb2
+from souverix.v1 import domain_pb2, graph_pb2, move_pb2
 
 M = TypeVar("M", bound=Message)
 
@@ -77,13 +76,6 @@ COPIED_KINDS: Final = sorted(
     | {"releases", "revisions", "revocations", "enrollments"}
 )
 
-#: The connectivity modes of a connected node.
-_CONNECTED_MODES: Final = (
-    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
-    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
-    connectivity_pb2.CONNECTIVITY_MODE_RETURNING,
-    connectivity_pb2.CONNECTIVITY_MODE_REPLAYING,
-)
 
 #: Commit size after which no more nodes are added, because other requests wait while a commit is being built.
 MAX_NODE_BATCH_BYTES: Final = 128 * 1024
@@ -113,6 +105,8 @@ def move_nodes(
     Raises `WrongState` in the same cases as `move_node`.
     """
     reason = f"domain {move.source} moved under {move.parent}"
+    source_reply = proposal.winner(reply_key(move.source, move))
+    known_until_ms = hlc_to_ms(source_reply.stamp) if source_reply else 0
     for index, subject in enumerate(subjects):
         if index and proposal.size > MAX_NODE_BATCH_BYTES:
             return subjects[index:]
@@ -126,32 +120,9 @@ def move_nodes(
                 principal=move.principal,
                 reason=reason,
                 assignment=reassign(proposal, subject, source, target),
+                known_until_ms=known_until_ms,
             )
-            _mark_disconnected(proposal, move, subject)
     return ()
-
-
-def _mark_disconnected(proposal: Proposal, move: DomainMove, subject: str) -> None:
-    """Marks a moved node as disconnected in the new domain if it was connected in the old domain."""
-    key = Key(move.successor, subject, LINK_STATE)
-    link = key.read(proposal)
-    if link is None or link.mode not in _CONNECTED_MODES:
-        return
-    new_link = connectivity_pb2.LinkState()
-    new_link.CopyFrom(link)
-    new_link.mode, new_link.previous_mode = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, link.mode
-    if link.HasField("sync_interval"):
-        new_link.mode = connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
-    new_link.reason, new_link.evidence = (
-        "domain_moved",
-        f"the node has not connected to {move.successor} yet",
-    )
-    new_link.since.FromMilliseconds(proposal.wall_ms)
-    if source_reply := proposal.winner(reply_key(move.source, move)):
-        new_link.last_seen_time.FromMilliseconds(
-            min(hlc_to_ms(source_reply.stamp), proposal.wall_ms)
-        )
-    proposal.write(*key, new_link, principal=f"controller:{move.coordinator}")
 
 
 def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple[Key, Write]]:

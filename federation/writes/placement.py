@@ -15,6 +15,9 @@ with a context that reflects what the writer had seen, so the copy is concurrent
 because the new domain's master-of-record was not involved. The same commit rewrites the old domain's placement record,
 so that nothing is copied twice.
 
+A connection is not copied: a node that was connected to the old domain's controller is offline in the new domain until
+that domain's controller observes it.
+
 If the old domain itself has moved, only writes from before that move's cutoff are copied (`federation.writes.moves`).
 """
 
@@ -25,7 +28,7 @@ from collections.abc import Iterator
 from google.protobuf.message import Message
 
 from federation.errors import NotFound, WrongState
-from federation.events.aspects import DECLARED, NODE_ASSIGNMENT, PLACEMENT
+from federation.events.aspects import DECLARED, LINK_STATE, NODE_ASSIGNMENT, PLACEMENT
 from federation.events.causality import CausalContext, join
 from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -36,12 +39,23 @@ from federation.state.state import FederationState
 from federation.writes.node_chains import find_placement_chains, placement_chain_id
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
+from souverix.v1 import connectivity_pb2
 
 #: Aspects that are copied when a node moves. The placement is rewritten instead.
 MOVED_ASPECTS = tuple(
     aspect
     for aspect in DECLARED
     if aspect.options.owner == aspect_pb2.OWNER_NODE and aspect != PLACEMENT
+)
+
+_IN_SYNC_MODES = (
+    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
+    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
+)
+_CONNECTED_MODES = (
+    *_IN_SYNC_MODES,
+    connectivity_pb2.CONNECTIVITY_MODE_RETURNING,
+    connectivity_pb2.CONNECTIVITY_MODE_REPLAYING,
 )
 
 
@@ -83,10 +97,12 @@ def move_node(
     unconfirmed: bool = False,
     reason: str = "",
     assignment: assignment_pb2.NodeAssignment | None = None,
+    known_until_ms: int = 0,
 ) -> facts_pb2.Placement:
     """Moves a node between domains and returns its new placement. Must run on a common ancestor of both.
 
     If `assignment` is given, it is written to the new domain instead of a copy of the old assignment.
+    `known_until_ms` is the time up to which the old domain's state is known, which dates the node's last contact.
 
     Raises:
         NotFound: If the node has no placement in `old_domain`.
@@ -123,7 +139,15 @@ def move_node(
             context = context_after(proposal.siblings(new_key))
             for sibling in siblings:
                 demoted = is_outranked(proposal.state, old_key, sibling, siblings)
-                copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted)
+                copy_write(
+                    proposal,
+                    old_key,
+                    sibling,
+                    new_key,
+                    context,
+                    demoted=demoted,
+                    known_until_ms=known_until_ms,
+                )
     placement = facts_pb2.Placement(
         domain=new_domain,
         epoch=old_placement.body().epoch + 1,
@@ -315,12 +339,18 @@ def copy_write(
     *,
     demoted: bool,
     body: Message | None = None,
+    known_until_ms: int = 0,
 ) -> None:
     """Copies `write` to `new_key` in another domain, with the given causal context.
 
-    A `demoted` copy loses to other writes in the same term. If `body` is given, it replaces the value.
+    A `demoted` copy loses to other writes in the same term. If `body` is given, it replaces the value. See
+    `move_node` for `known_until_ms`.
     """
     event = write.event()
+    if old_key.aspect == LINK_STATE:
+        body = _get_link_after_move(
+            proposal, event.link_state, old_key.domain, new_key.domain, known_until_ms
+        )
     report = (event.report_source, event.report_sequence, event.report_paid_until_ms)
     proposal.write(
         *new_key,
@@ -342,6 +372,32 @@ def copy_write(
         ),
         context=context,
     )
+
+
+def _get_link_after_move(
+    proposal: Proposal,
+    link: connectivity_pb2.LinkState,
+    old_domain: str,
+    new_domain: str,
+    known_until_ms: int,
+) -> connectivity_pb2.LinkState:
+    """Returns a node's link state in its new domain, where it is offline unless the controller stays the same."""
+    get_controllers = proposal.state.authority.controllers_on_path
+    if link.mode not in _CONNECTED_MODES or get_controllers(old_domain) == get_controllers(
+        new_domain
+    ):
+        return link
+    new_link = connectivity_pb2.LinkState()
+    new_link.CopyFrom(link)
+    new_link.mode, new_link.previous_mode = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, link.mode
+    if link.HasField("sync_interval"):
+        new_link.mode = connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
+    new_link.reason, new_link.evidence = "moved", f"the node has not connected to {new_domain} yet"
+    new_link.since.FromMilliseconds(proposal.wall_ms)
+    if link.mode in _IN_SYNC_MODES and known_until_ms > link.last_seen_time.ToMilliseconds():
+        new_link.last_seen_time.FromMilliseconds(min(known_until_ms, proposal.wall_ms))
+        new_link.backlog_messages = 0
+    return new_link
 
 
 def translate_context(

@@ -62,6 +62,8 @@ def reported_status_cell(node: Node, status: Text) -> Cell:
 def flags_cell(resource: Any) -> Cell:
     """Returns a cell with a resource's flags, such as "unconfirmed" or "conflict: policy"."""
     parts = [styled("unconfirmed", "yellow")] if resource.unconfirmed else []
+    if getattr(resource, "controller_revoked", False):
+        parts.append(styled("controller revoked", "red"))
     if resource.conflicted_aspects:
         parts.append(styled(f"conflict: {', '.join(resource.conflicted_aspects)}", "red"))
     return Text(" ").join(parts) if parts else ""

@@ -106,6 +106,7 @@ class NodeWrites(ServicePart):
         def decide(context: WriteContext, location: LocatedNode) -> None:
             check_domain(context.proposal, target_domain)
             _check_not_updating(context.proposal, location)
+            freshness = get_current_freshness(self._replica)
             move_assigned_node(
                 context.proposal,
                 location.subject,
@@ -116,6 +117,7 @@ class NodeWrites(ServicePart):
                 request_digest=context.request_digest,
                 unconfirmed=context.unconfirmed,
                 reason=request.reason,
+                known_until_ms=freshness.as_of_ms(location.placement.domain) or 0,
             )
 
         move = prepare_change(self._replica, request, caller, decide)

@@ -46,9 +46,7 @@ def install(host: Host) -> None:
     controllers = ControllerService(
         replica, links, bundles.ledger, host.payloads, lambda: len(host.node_links.links)
     )
-    controller_list = ControllerList(
-        replica, links, bundles.ledger, lambda: host.get(LagRecorder).measure()
-    )
+    controller_list = ControllerList(replica, links, lambda: host.get(LagRecorder).measure())
     host.serve(
         controller_pb2,
         controllers,

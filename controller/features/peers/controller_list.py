@@ -5,7 +5,6 @@ Levels and masters-of-record come from the replicated authority records. For lea
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
@@ -17,10 +16,10 @@ from controller.fleet.twin.domain import is_known_domain, tree_sort_key
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import hops_between
 from controller.replica.node_rules import get_current_freshness
+from controller.fleet.twin.progress import is_revoked
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.services import ServicePart
-from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.links import Links
 from souverix.internal.v1.facts_pb2 import PeerLeader
 from souverix.v1 import controller_pb2
@@ -33,12 +32,10 @@ class ControllerList(ServicePart):
         self,
         replica: Replica,
         links: Links,
-        ledger: BundleLedger,
         measure_lags: Callable[[], Mapping[str, Lag]],
     ) -> None:
         super().__init__(replica)
         self._links = links
-        self._ledger = ledger
         self._measure_lags = measure_lags
 
     async def list_controllers(
@@ -54,7 +51,7 @@ class ControllerList(ServicePart):
             request, sorted(controllers), controllers.get
         )
         self._fill_leaders(reply)
-        await self._fill_lags(reply)
+        self._fill_lags(reply)
         return reply
 
     def _visible_controllers(self, caller: Caller) -> dict[str, controller_pb2.Controller]:
@@ -73,6 +70,7 @@ class ControllerList(ServicePart):
                 id=record.controller,
                 domain=domain,
                 level=record.level,
+                revoked=is_revoked(state, record.controller),
                 master_of_record_domains=domains_by_controller[record.controller],
             )
             for domain, record in records.items()
@@ -115,24 +113,8 @@ class ControllerList(ServicePart):
             return None
         return find_recorded_leader(self._state, hops[-1])
 
-    async def _fill_lags(self, reply: controller_pb2.ListControllersResponse) -> None:
-        """Fills in each controller's sync lag. For data that arrived in a bundle, the lag is measured from the bundle's
-        creation time.
-        """
-        last_seen_ms = {peer.controller: peer.last_seen_ms or 0 for peer in self._links.peers()}
-        ledger_entries = await asyncio.to_thread(
-            lambda: {peer: self._ledger.peer(peer) for peer in last_seen_ms}
-        )
-        lags, freshness = self._measure_lags(), get_current_freshness(self._replica)
+    def _fill_lags(self, reply: controller_pb2.ListControllersResponse) -> None:
+        lags = self._measure_lags()
         for controller in reply.controllers:
-            if controller.id not in lags:
-                continue
-            lag_s = lags[controller.id].behind_s
-            hops = hops_between(self._state.authority, self._own_domain, controller.domain)
-            if hops and (ledger_entry := ledger_entries.get(hops[0].far)) is not None:
-                down_since_ms = freshness.get_link_down_since_ms(hops[0])
-                if down_since_ms and down_since_ms <= ledger_entry.import_time.ToMilliseconds():
-                    created_ms = ledger_entry.imported_create_time.ToMilliseconds()
-                    data_as_of_ms = max(created_ms, last_seen_ms[hops[0].far])
-                    lag_s = max(lag_s, (freshness.now_ms - data_as_of_ms) // 1000)
-            controller.sync_lag.FromSeconds(lag_s)
+            if controller.id in lags:
+                controller.sync_lag.FromSeconds(lags[controller.id].behind_s)

@@ -27,6 +27,7 @@ from controller.fleet.connectivity.peer_links import (
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.hops import Hop, get_link_key
+from controller.fleet.twin.progress import find_last_write_ms
 from controller.replica.children import get_child_controllers
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
@@ -59,8 +60,8 @@ class PeerLinkRecorder:
         self._domain_thresholds = {override.domain: override for override in connectivity.domains}
         #: For each peer, the record from an earlier incarnation that its state was last loaded from.
         self._loaded_records: dict[str, Dot | None] = {}
-        #: For each peer with a session, the time since which it has been in sync.
-        self._sessions: dict[str, float | None] = {}
+        #: For each peer with a session, the time since which it has been in sync, and why it has stalled.
+        self._sessions: dict[str, tuple[float | None, str]] = {}
         #: When each peer's link must next be checked, in monotonic seconds.
         self._checks: DeadlineQueue[str] = DeadlineQueue()
         #: The domain of each registered child.
@@ -117,10 +118,10 @@ class PeerLinkRecorder:
                 self._has_tree_changed = True
 
     def _find_changed_sessions(self) -> set[str]:
-        """Returns the peers whose session has started, caught up or closed, and notifies the session listeners."""
+        """Returns the peers whose session has started, caught up, stalled or closed, and notifies the listeners."""
         peers, self._links.closed_peers = self._links.closed_peers, set()
         sessions = {
-            peer: driver.in_sync_period.since_s if driver.in_sync_period else None
+            peer: (driver.in_sync_period.since_s if driver.in_sync_period else None, driver.stall)
             for peer, driver in self._links.get_active_sessions().items()
         }
         if sessions != self._sessions:
@@ -159,14 +160,17 @@ class PeerLinkRecorder:
             self._loaded_records[hop.far] = inherited_dot
             self._load_state(peer_links, hop, now_s)
         driver = self._links.find_active_session(hop.far)
-        in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
+        stall = driver.stall if driver is not None else ""
+        in_sync = driver.in_sync_period is not None if driver and not stall else None
         has_backlog = (
             driver is not None
             and driver.in_sync_period is None
             and driver.session.heartbeats.peer_has_backlog
         )
         next_sync = self._links.schedules.next_syncs.get(hop.far)
-        contact = PeerContact(self._links.last_frame_s(hop.far), in_sync, next_sync, has_backlog)
+        contact = PeerContact(
+            self._links.last_current_s(hop.far), in_sync, next_sync, has_backlog, stall
+        )
         thresholds = self._domain_thresholds.get(hop.domain, self._default_thresholds)
         change = peer_links.update(hop.far, contact, thresholds.autonomous_after_s, now_s)
         if (due_s := peer_links.compute_next_update_s(hop.far, contact, now_s)) is not None:
@@ -185,25 +189,19 @@ class PeerLinkRecorder:
         return write.dot if write.origin.incarnation < self._replica.incarnation else None
 
     def _load_state(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> None:
-        """Loads a link's recorded state, using the local commit time of the peer's last event as the last contact."""
+        """Loads a link's recorded state, using the write time of the peer's last event as the last contact."""
         state = self._replica.state
         link = get_link_key(hop).read(state)
-        last_contact_ms = max(
-            (
-                time_ms
-                for stream in state.stream_directory.list_written_by(hop.far)
-                if (time_ms := state.streams[stream].index.commit_time_ms(state.received(stream)))
-                is not None
-            ),
-            default=None,
-        )
-        recorded_state = PeerLinkState.UP
+        last_contact_ms = find_last_write_ms(state, hop.far, wall_clock_ms())
+        # An earlier incarnation's link is confirmed anew, which also tells the peers that this incarnation is running.
+        is_new = link is None or self._loaded_records[hop.far] is not None
+        recorded_state = PeerLinkState.NEW if is_new else PeerLinkState.UP
         if link is not None and link.state == facts_pb2.PEER_LINK_STATE_DOWN:
             recorded_state = PeerLinkState.DOWN
-            last_contact_ms = max(last_contact_ms or 0, link.last_heard_time.ToMilliseconds())
+            last_contact_ms = max(last_contact_ms, link.last_heard_time.ToMilliseconds())
         last_contact_s = (
             None
-            if last_contact_ms is None
+            if link is None and not last_contact_ms
             else now_s - max(0, wall_clock_ms() - last_contact_ms) / 1000
         )
         next_sync = None
@@ -218,18 +216,18 @@ class PeerLinkRecorder:
     def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:
         """Adds a link state record for each change to the proposed commit."""
         for hop, change in changes:
-            # Derive both times from a single clock reading, so that their difference stays correct if the clock is
-            # adjusted.
-            silence_ms = max(0, int((time.monotonic() - change.heard_s) * 1000))
             link = facts_pb2.PeerLink(
                 state=facts_pb2.PEER_LINK_STATE_UP
                 if change.state is PeerLinkState.UP
                 else facts_pb2.PEER_LINK_STATE_DOWN,
                 reason=change.reason,
                 evidence=change.evidence,
-                last_heard_time=timestamp(proposal.wall_ms - silence_ms),
                 time=timestamp(proposal.wall_ms),
             )
+            if change.heard_s is not None:
+                # Both times come from one clock reading, so that their difference survives a clock adjustment.
+                silence_ms = max(0, int((time.monotonic() - change.heard_s) * 1000))
+                link.last_heard_time.FromMilliseconds(max(0, proposal.wall_ms - silence_ms))
             if change.next_sync is not None:
                 due_in_ms = int((change.next_sync.due_s - time.monotonic()) * 1000)
                 link.next_sync_time.FromMilliseconds(proposal.wall_ms + due_in_ms)

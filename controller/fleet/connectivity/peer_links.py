@@ -1,8 +1,8 @@
 """Tracks the state of the sync links between this controller and its peers.
 
 A controller cannot directly observe the links downstream of its children. Each end of a link therefore records the
-link's transitions as events, which replicate like any other (docs/concepts/twins.md). A link with no record is
-assumed to be up, so a healthy federation only writes records for periodic syncs.
+link's transitions as events, which replicate like any other (docs/concepts/twins.md). A link with no record has
+never been up. After its first sync, a healthy link only writes records for periodic syncs.
 
 Callers pass times in monotonic seconds. A time of None means "never".
 """
@@ -29,6 +29,7 @@ class PeerLinkState(enum.IntEnum):
     DOWN with the time of the next sync.
     """
 
+    NEW = 0
     UP = 1
     DOWN = 2
     SCHEDULED = 3
@@ -38,6 +39,7 @@ class PeerEvidence(enum.Enum):
     """The observations that change the state of a link."""
 
     LOST = "no sync session was established within the timeout"
+    STALLED = "a sync session is open, but does not keep the peer's data current"
     BRIEF_CONTACT = "the peer connected briefly and disconnected again"
     IN_SYNC = "a sync session is established and has caught up"
     SYNCED = "a periodic sync is complete"
@@ -47,12 +49,23 @@ class PeerEvidence(enum.Enum):
 #: Reason code recorded when a periodic sync is overdue.
 SYNC_OVERDUE = "sync_overdue"
 
+#: Reason code recorded when the peer is connected, but its reports do not arrive in time.
+SYNC_STALLED = "sync_stalled"
+
 TRANSITIONS: Final[Transitions[PeerLinkState, PeerEvidence]] = {
-    (PeerLinkState.UP, PeerEvidence.LOST): Transition(
-        PeerLinkState.DOWN,
-        "data from the peer may now be stale",
-        reason="connection_lost",
+    (PeerLinkState.NEW, PeerEvidence.IN_SYNC): Transition(
+        PeerLinkState.UP, "data from the peer is current", reason="first_contact"
     ),
+    **{
+        (state, evidence): Transition(
+            PeerLinkState.DOWN, "data from the peer may now be stale", reason=reason
+        )
+        for state in (PeerLinkState.NEW, PeerLinkState.UP)
+        for evidence, reason in (
+            (PeerEvidence.LOST, "connection_lost"),
+            (PeerEvidence.STALLED, SYNC_STALLED),
+        )
+    },
     (PeerLinkState.DOWN, PeerEvidence.BRIEF_CONTACT): Transition(
         PeerLinkState.DOWN,
         "the time of last contact is updated",
@@ -101,28 +114,31 @@ class NextSync(NamedTuple):
 class PeerContact:
     """The current status of the connection to a peer."""
 
-    #: When this process last heard from the peer, or None if it never has.
+    #: When this process last heard from the peer without a backlog or stall, or None if it never has.
     heard_s: float | None
-    #: Whether the session's initial backlog has arrived, or None if there is no session.
+    #: Whether the session's initial backlog has arrived, or None if there is no session or it has stalled.
     in_sync: bool | None
     #: None if the link has no schedule.
     next_sync: NextSync | None = None
     #: True if the peer has reported pending events throughout this session.
     has_backlog: bool = False
+    #: Why an open session has stalled, or empty if it has not.
+    stall: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerChange:
     """A state change of a peer link.
 
-    `heard_s` is the time of last contact. For a link that has come back up, it is the last contact before the outage.
+    `heard_s` is the time of last contact. For a link that has come back up, it is the last contact before the outage,
+    and for a link that is up for the first time, it is None.
     """
 
     peer: str
     state: PeerLinkState
     reason: str
     evidence: str
-    heard_s: float
+    heard_s: float | None
     #: Only set in state SCHEDULED.
     next_sync: NextSync | None = None
 
@@ -158,7 +174,7 @@ class PeerLinks:
         next_sync: NextSync | None = None,
     ) -> None:
         """Adds a peer in its recorded state. `heard_s` is the time of last contact according to that record."""
-        reported_s = None if state is PeerLinkState.UP else heard_s
+        reported_s = None if state in (PeerLinkState.NEW, PeerLinkState.UP) else heard_s
         self._peers[peer] = _Peer(
             state, heard_s, reported_s, _new_rate_limiter(now_s), next_sync=next_sync
         )
@@ -176,14 +192,16 @@ class PeerLinks:
         """
         link = self._peers.get(peer)
         if link is None:
-            link = self._peers[peer] = _Peer(PeerLinkState.UP, None, None, _new_rate_limiter(now_s))
+            link = self._peers[peer] = _Peer(
+                PeerLinkState.NEW, None, None, _new_rate_limiter(now_s)
+            )
         evidence, detail = _evaluate_contact(link, contact, limit_s, now_s)
         transition = TRANSITIONS.get((link.state, evidence)) if evidence is not None else None
         if transition is None or link.last_contact_s is None or not link.rate_limiter.take(now_s):
             return None
         # When a link comes back up, report the last contact before the outage, because the state of the controllers
         # behind the peer is not known yet.
-        reported_s = link.reported_s if transition.to is PeerLinkState.UP else None
+        heard_s = link.reported_s if transition.to is PeerLinkState.UP else link.last_contact_s
         link.state = transition.to
         link.reported_s = link.last_contact_s
         next_sync = None
@@ -194,7 +212,7 @@ class PeerLinks:
             transition.to,
             transition.reason,
             detail,
-            reported_s or link.last_contact_s,
+            heard_s,
             next_sync,
         )
 
@@ -255,6 +273,8 @@ def _evaluate_contact(
             PeerEvidence.OVERDUE,
             f"scheduled sync is {overdue_s:.0f} s overdue (interval {interval})",
         )
+    if contact.stall and link.state is not PeerLinkState.DOWN:
+        return PeerEvidence.STALLED, contact.stall
     detail = f"no sync session for {disconnected_s:.1f} s, limit {timeout_s:g} s"
     if link.state is not PeerLinkState.DOWN:
         return PeerEvidence.LOST, detail

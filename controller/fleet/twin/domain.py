@@ -162,6 +162,7 @@ def compose_domain(state_view: StateView, domain: str, freshness: Freshness) -> 
 
 def _fill_link(resource: domain_pb2.Domain, freshness: Freshness) -> None:
     resource.controller_mode = controller_mode(resource.id, freshness)
+    resource.controller_revoked = freshness.is_controller_revoked(resource.id)
     unreachable_since_ms = freshness.unreachable_since_ms(resource.id)
     if unreachable_since_ms is not None:
         set_time(resource.unreachable_since_time, unreachable_since_ms)

@@ -3,13 +3,15 @@
 A domain's *as-of time* is the time up to which this replica knows the domain's state:
 
 - Local domains are as current as the log: up to now, unless this replica has lost its connection to the log.
-- A remote domain is known up to the last local commit that contains an event from its controller, or up to the last
-  time that all links to that controller were up and in sync. An idle domain is therefore as fresh as a busy domain.
+- A remote domain is known up to the time at which its controller wrote its newest event (`progress.py`), or up to the
+  last time that all links to that controller were up and in sync. An idle domain is therefore as fresh as a busy one.
+- An open link says nothing about a controller whose reports are not being recorded or applied, for example because it
+  was revoked. Its domains count as unreachable, even on that controller itself.
 
 This replica observes the first link on a route directly. For each further link, it relies on the record written by the
 controller at the nearer end (`hops.py`), which reports a failure only after a delay.
 
-Invariant: the absence of a failure record means "up" only if every earlier link has been in sync for at least that
+Invariant: an "up" record is trusted only if every earlier link has been in sync for at least that
 delay. For example, on the route global -> region -> zone, a region that has just restarted does not know yet that the
 zone is disconnected. Global treats the zone as unreachable until the region has had time to report a failure.
 
@@ -18,13 +20,15 @@ This design is specific to Souverix.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import sys
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Protocol
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
+from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
 from controller.fleet.connectivity.schedule import Schedule
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
@@ -38,8 +42,8 @@ from controller.fleet.twin.hops import (
     parse_link_schedule,
     recorded_link,
 )
-from federation.events.clock import hlc_to_ms
-from federation.rules.stream_index import StreamIndex
+from controller.fleet.twin.progress import find_last_write_ms, is_revoked
+from federation.events.identifiers import Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
@@ -74,10 +78,15 @@ class LiveView:
     table: ConnectivityTable
     reach: PeerReachability
     now_s: float
+    #: Whether the replica is unable to record the state of its nodes.
+    is_stalled: bool = False
 
 
 #: Allowance for a link failure record to reach this controller after the failure is detected.
 PROPAGATION_DELAY_S = 2.0
+
+#: The lanes whose events are sent in the order in which they were written. Control events overtake a backlog.
+_ORDERED_LANES = frozenset(Lane) - {Lane.CONTROL}
 
 
 class Freshness:
@@ -115,12 +124,12 @@ class Freshness:
         self._state = state
         self.own_domain = own_domain
         self.now_ms = now_ms
-        self._last_arrival_ms: dict[str, int] = {}
+        self._last_write_ms: dict[str, int] = {}
         self._as_of_by_domain: dict[str, int | None] = {}
         self._restricted_data: dict[str, list[data_policy_pb2.RestrictedData]] = {}
 
     def as_of_ms(self, domain: str) -> int | None:
-        """Returns the time as of which a domain's data is current, or None if its controller has sent no events."""
+        """Returns the time as of which a domain's data is current, or None if the domain has never synced."""
         if domain not in self._as_of_by_domain:
             self._as_of_by_domain[domain] = self._compute_as_of_ms(domain)
         return self._as_of_by_domain[domain]
@@ -141,7 +150,7 @@ class Freshness:
         domain_ids, oldest_ms = list(domains), self.known_ms
         if not domain_ids:
             return None
-        for domain in self._remote_domains(domain_ids):
+        for domain in self._select_possibly_stale(domain_ids):
             as_of_ms = self.as_of_ms(domain)
             if as_of_ms is None:
                 return None
@@ -159,7 +168,7 @@ class Freshness:
     def unreachable_domains(self, domains: Sequence[str]) -> dict[str, int]:
         """Maps each unreachable domain in `domains` to the time at which it became unreachable."""
         unreachable = {}
-        for domain in domains if self._is_log_stale else self._remote_domains(domains):
+        for domain in self._select_possibly_stale(domains):
             since_ms = self.unreachable_since_ms(domain)
             if since_ms is not None:
                 unreachable[domain] = since_ms
@@ -181,14 +190,35 @@ class Freshness:
     def explain_unreachable(self, domains: Sequence[str]) -> list[str]:
         """Returns a human-readable explanation for each unreachable domain."""
         return [
-            f"{domain} {'is between scheduled syncs' if self.schedules(domain) else 'cannot be reached'}"
+            f"{domain} {self.explain_stall(domain) or self._explain_disconnection(domain)}"
             for domain in self.unreachable_domains(domains)
         ]
+
+    def explain_stall(self, domain: str) -> str:
+        """Returns why a domain's data would not be current even over open links, as a verb phrase, or ""."""
+        controller = self._serving_controller(domain)
+        if self._historical_state is not None:
+            return ""
+        if self.is_controller_revoked(domain):
+            return "has a revoked controller"
+        if (domain, controller) in self._blocked_reporters:
+            return "has reports that could not be applied"
+        if controller == self._state.controller and self._live_view and self._live_view.is_stalled:
+            return "has a controller that cannot record reports"
+        return ""
+
+    def is_controller_revoked(self, domain: str) -> bool:
+        """Returns whether the controller that serves a domain is revoked. Always False in a point-in-time query."""
+        return self._historical_state is None and is_revoked(
+            self._state, self._serving_controller(domain)
+        )
 
     def is_between_syncs(self, domain: str) -> bool:
         """Returns whether a domain's controller is unreachable only because links are closed until their next sync."""
         if self.schedules(domain):
             return True
+        if self.explain_stall(domain):
+            return False
         hops = self._hops_to(domain)
         down_hops = [
             hop
@@ -208,7 +238,11 @@ class Freshness:
         sync.
         """
         if domain not in self._schedules:
-            is_closed = not self._is_log_stale and self.unreachable_since_ms(domain) is not None
+            is_closed = (
+                not self._is_log_stale
+                and self.unreachable_since_ms(domain) is not None
+                and not self.explain_stall(domain)
+            )
             self._schedules[domain] = (
                 self._route_schedules(self._hops_to(domain)) if is_closed else ()
             )
@@ -238,7 +272,6 @@ class Freshness:
         """
         if self.unreachable_since_ms(domain) is not None:
             return False
-        # Link failures are always recorded, so a link with no failure record was up.
         has_link_data = self._live_view is not None or self._historical_state is not None
         return True if has_link_data and self._hops_to(domain) else None
 
@@ -254,58 +287,50 @@ class Freshness:
         return self.now_ms - max(0, int((now_s - monotonic_s) * 1000))
 
     def get_link_down_since_ms(self, hop: Hop, remaining_hops: Sequence[Hop] = ()) -> int | None:
-        """Returns when a link between two controllers went down, or None if it is up or has no record.
+        """Returns when a link between two controllers went down, 0 if it was never up, or None if it is up.
 
         A link that has not been in sync for long enough is treated as down. If `remaining_hops` lists further hops on
         the route, the result is when the link stopped providing information about the route's last controller.
         """
-        if self._historical_state is not None:
-            return get_recorded_down_since_ms(self._historical_state, hop)
+        state_view, live_view = self._historical_state or self._state, self._live_view
         report_delay_s = self._report_delay_s(len(remaining_hops))
-        if self._live_view is not None and hop.near == self._state.controller:
-            in_sync_since_s = self._live_view.reach.in_sync_since_s(hop.far)
-            if (
-                in_sync_since_s is not None
-                and self._live_view.now_s - in_sync_since_s >= report_delay_s
-            ):
-                return None
-            last_contact_ms = self._get_last_arrival_ms((hop, *remaining_hops)[-1].far)
-            if in_sync_since_s is None and self._live_view.reach.link_up(hop.far):
-                # The session is still delivering the outage backlog, so arrival times do not indicate fresh data.
-                last_contact_ms = min(
-                    last_contact_ms, get_recorded_down_since_ms(self._state, hop) or last_contact_ms
-                )
-            if not remaining_hops and (schedule := self.get_link_schedule(hop)) is not None:
-                last_contact_ms = max(last_contact_ms, min(schedule.last_ms, self.known_ms))
-            return max(
-                last_contact_ms, self._get_known_until_ms(self._live_view, hop.far, report_delay_s)
-            )
-        up_before_ms = self.now_ms - int(report_delay_s * 1000)
-        since_ms = get_recorded_down_since_ms(self._state, hop, up_before_ms)
-        return max(since_ms or 0, self._manual_sync_as_of_ms(hop)) or since_ms
+        if live_view and self._historical_state is None and hop.near == self._state.controller:
+            since_ms = self._get_observed_down_since_ms(live_view, hop, report_delay_s)
+        else:
+            since_ms = self._get_reported_down_since_ms(hop, int(report_delay_s * 1000))
+        if since_ms is None:
+            return None
+        # Events can still arrive, for example in a bundle.
+        controller = (hop, *remaining_hops)[-1].far
+        if recorded_link(state_view, hop).reason == SYNC_STALLED:
+            return max(since_ms, self._get_last_report_ms(controller))
+        return max(since_ms, self._get_last_write_ms(controller))
 
-    def _is_closed_manual_link(self, hop: Hop) -> bool:
-        """Returns whether a hop is a manually synced link that is currently closed."""
-        if self._historical_state is not None or not is_manual(self._state.authority, hop):
-            return False
-        return recorded_link(self._state, hop).state != facts_pb2.PEER_LINK_STATE_UP
+    def _get_observed_down_since_ms(
+        self, live_view: LiveView, hop: Hop, report_delay_s: float
+    ) -> int | None:
+        """Returns when one of this replica's own links was last in sync, or None if it is in sync now."""
+        in_sync_since_s = live_view.reach.in_sync_since_s(hop.far)
+        if in_sync_since_s is not None and live_view.now_s - in_sync_since_s >= report_delay_s:
+            return None
+        since_ms = self._get_known_until_ms(live_view, hop.far, report_delay_s)
+        if not report_delay_s and (schedule := self.get_link_schedule(hop)) is not None:
+            return max(since_ms, min(schedule.last_ms, self.known_ms))
+        return since_ms
 
-    def _manual_sync_as_of_ms(self, hop: Hop) -> int:
-        """Returns the write time of the newest event received over a closed manual link, or 0 if not applicable.
-
-        Bundles leave no link record, and their arrival time is misleading because they may have been delayed on the
-        way.
-        """
-        if not self._is_closed_manual_link(hop):
-            return 0
-        stamps = (index.run_timestamp(len(index) - 1) for index, _ in self._iter_indexes(hop.far))
-        return min(hlc_to_ms(max(stamps, default=0)), self._get_last_arrival_ms(hop.far))
+    def _get_reported_down_since_ms(self, hop: Hop, report_delay_ms: int) -> int | None:
+        """Returns when a link was last in sync according to its record, or None if the record shows it as up."""
+        state_view = self._historical_state or self._state
+        since_ms = get_recorded_down_since_ms(state_view, hop, self.now_ms - report_delay_ms)
+        if since_ms is None:
+            return None if recorded_link(state_view, hop).state else 0
+        return max(0, since_ms - report_delay_ms)
 
     def _compute_unreachable_since_ms(self, domain: str) -> int | None:
-        """Returns the earliest time at which any hop on the route to a domain failed, or None if all hops are up."""
-        if self._serving_controller(domain) == self._state.controller:
-            return self.known_ms if self._is_log_stale else None
+        """Returns the earliest time at which a domain's data stopped arriving, or None if it still arrives."""
         since_times_ms = [self.known_ms] if self._is_log_stale else []
+        if self.explain_stall(domain):
+            since_times_ms.append(self._get_last_report_ms(self._serving_controller(domain)))
         hops = self._hops_to(domain)
         since_times_ms += [
             since_ms
@@ -314,6 +339,18 @@ class Freshness:
         ]
         return min(since_times_ms, default=None)
 
+    def _explain_disconnection(self, domain: str) -> str:
+        return "is between scheduled syncs" if self.schedules(domain) else "cannot be reached"
+
+    @cached_property
+    def _blocked_reporters(self) -> set[tuple[str, str]]:
+        """(domain, writer) for each stream of node reports that has received events which are not applied."""
+        return {
+            (stream.domain, stream.origin.controller)
+            for stream in self._state.blocked
+            if stream.lane is Lane.STATE
+        }
+
     def _route_schedules(self, hops: Sequence[Hop]) -> Sequence[Schedule]:
         """Returns the schedules of the closed links on a route, or an empty sequence if any link has failed."""
         schedules = []
@@ -321,11 +358,7 @@ class Freshness:
             link = recorded_link(self._historical_state or self._state, hop)
             if (schedule := parse_link_schedule(link)) is not None:
                 schedules.append(schedule)
-            elif (
-                link.state == facts_pb2.PEER_LINK_STATE_DOWN
-                or self._is_direct_link_down(hop)
-                or self._is_closed_manual_link(hop)
-            ):
+            elif link.state != facts_pb2.PEER_LINK_STATE_UP or self._is_direct_link_down(hop):
                 return ()
         return schedules
 
@@ -361,27 +394,28 @@ class Freshness:
 
     def _compute_as_of_ms(self, domain: str) -> int | None:
         controller = self._serving_controller(domain)
+        if (unreachable_since_ms := self.unreachable_since_ms(domain)) is not None:
+            return unreachable_since_ms or None
         if domain == self.own_domain or controller == self._state.controller:
             return self.known_ms
-        last_contact_ms = self._get_last_arrival_ms(controller)
-        if not last_contact_ms:
-            return None
-        unreachable_since_ms = self.unreachable_since_ms(domain)
-        if unreachable_since_ms is not None:
-            return unreachable_since_ms
-        if self._historical_state is not None:
-            return min(last_contact_ms, self.now_ms)
         hops = self._hops_to(domain)
-        if self._live_view is None or not hops:
-            return last_contact_ms
         report_delay_s = self._report_delay_s(len(hops) - 1)
-        return max(
-            last_contact_ms, self._get_known_until_ms(self._live_view, hops[0].far, report_delay_s)
-        )
+        as_of_ms = self._get_last_write_ms(controller)
+        if self._historical_state is not None:
+            # A later event shows that the links, which were recorded as up, really were.
+            as_of_ms = min(find_last_write_ms(self._state, controller, sys.maxsize), self.now_ms)
+        elif self._live_view is not None and hops:
+            known_ms = self._get_known_until_ms(self._live_view, hops[0].far, report_delay_s)
+            as_of_ms = max(as_of_ms, known_ms)
+        return as_of_ms or None
 
-    def _remote_domains(self, domains: Sequence[str]) -> list[str]:
-        """Returns the domains that another controller serves, excluding retired domains."""
+    def _select_possibly_stale(self, domains: Sequence[str]) -> Sequence[str]:
+        """Returns the domains whose data can be out of date. Normally, these are remote and not retired."""
+        if self._is_log_stale:
+            return domains
         local_domains = self._state.authority.find_domains_represented_by(self._state.controller)
+        if self.explain_stall(self.own_domain):
+            local_domains = frozenset()
         if local_domains.issuperset(domains):
             return []
         return [
@@ -399,23 +433,19 @@ class Freshness:
         record = self._state.authority.records.get(domain)
         return record.master_of_record if record is not None else ""
 
-    def _get_last_arrival_ms(self, controller: str) -> int:
-        """Returns when a controller's latest event arrived, in milliseconds since the epoch, or 0 if none has."""
-        if controller not in self._last_arrival_ms:
-            latest_ms = 0
-            for index, last_sequence in self._iter_indexes(controller):
-                time_ms = index.commit_time_ms(last_sequence)
-                if time_ms is not None and time_ms > self.now_ms and self._historical_state is None:
-                    # This controller's clock was ahead when the event arrived. Use the last event whose arrival time is
-                    # not in the future.
-                    sequence = index.first_after(self.now_ms) - 1
-                    time_ms = index.commit_time_ms(sequence) if sequence else None
-                latest_ms = max(latest_ms, time_ms or 0)
-            self._last_arrival_ms[controller] = latest_ms
-        return self._last_arrival_ms[controller]
+    def _get_last_write_ms(self, controller: str) -> int:
+        """Returns the time up to which a controller's events have arrived, or 0 if none has."""
+        if controller not in self._last_write_ms:
+            state, write_ms = self._state, 0
+            hops = self._hops_to(state.authority.find_domain_served_by(controller) or "")
+            # A bundle has all lanes in log order.
+            if not any(is_manual(state.authority, hop) for hop in hops):
+                write_ms = find_last_write_ms(state, controller, self.now_ms, _ORDERED_LANES)
+            self._last_write_ms[controller] = write_ms or find_last_write_ms(
+                state, controller, self.now_ms
+            )
+        return self._last_write_ms[controller]
 
-    def _iter_indexes(self, controller: str) -> Iterator[tuple[StreamIndex, int]]:
-        """Yields the index and the last sequence number of each stream that a controller wrote."""
-        for stream in self._state.stream_directory.list_written_by(controller):
-            stream_state = self._state.streams[stream]
-            yield stream_state.index, stream_state.received
+    def _get_last_report_ms(self, controller: str) -> int:
+        """Like `_get_last_write_ms`, for a controller whose other events may keep arriving without its reports."""
+        return find_last_write_ms(self._state, controller, self.now_ms, (Lane.STATE,))

@@ -62,6 +62,8 @@ class Heartbeats:
     def __init__(self, transport: Transport, interval_ms: int, peer_interval_ms: int) -> None:
         #: True from the peer's hello until it reports that its backlog is empty.
         self.peer_has_backlog = False
+        #: Whether the peer cannot record or send the state of its nodes.
+        self.is_peer_stalled = False
         self._interval_ms = interval_ms
         self._silence_ms = MAX_MISSED_HEARTBEATS * peer_interval_ms
         self._transport = transport
@@ -98,6 +100,7 @@ class Heartbeats:
         """Handles the peer's heartbeat."""
         self._ping_ms, self._ping_received_ms = heartbeat.ping_ms, now_ms
         self.peer_has_backlog = heartbeat.has_backlog
+        self.is_peer_stalled = heartbeat.is_stalled
         round_trip_ms = now_ms - heartbeat.pong_ms - heartbeat.pong_delay_ms
         self._clock.add_sample(heartbeat.clock, now_ms, round_trip_ms)
 
@@ -122,7 +125,7 @@ class Heartbeats:
         return min(self._sent_ms + self._interval_ms, self._last_activity_ms + self._silence_ms)
 
     def build_frame(
-        self, now_ms: int, clock: int, *, in_sync: bool, has_backlog: bool
+        self, now_ms: int, clock: int, *, in_sync: bool, has_backlog: bool, is_stalled: bool
     ) -> sync_pb2.Frame:
         """Builds a heartbeat frame and restarts the heartbeat interval.
 
@@ -131,6 +134,7 @@ class Heartbeats:
             clock: The current HLC timestamp.
             in_sync: Whether the peer has acknowledged everything that this side has to send.
             has_backlog: Whether events are waiting to be sent.
+            is_stalled: Whether this side cannot record or send the state of its nodes.
         """
         self._sent_ms = now_ms
         heartbeat = sync_pb2.Heartbeat(
@@ -140,6 +144,7 @@ class Heartbeats:
             pong_delay_ms=now_ms - self._ping_received_ms,
             level=in_sync,
             has_backlog=has_backlog,
+            is_stalled=is_stalled,
         )
         return sync_pb2.Frame(heartbeat=heartbeat)
 

@@ -81,6 +81,7 @@ NEXT_STEPS = {
     "authority mismatch": _AUTHORITY,
     "authority transfer pending": _AUTHORITY,
     "config mismatch": _AUTHORITY,
+    "controller revoked": _AUDIT,
     "domain retired": _AUDIT,
     "move not closed": _AUDIT,
     "stream quarantined": _AUDIT,

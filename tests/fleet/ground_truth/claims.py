@@ -185,5 +185,5 @@ def _runs_reported_version(node: node_pb2.Node, state: NodeState) -> bool:
 
 
 def _runs_desired_version(node: node_pb2.Node, state: NodeState) -> bool:
-    desired = node.effective_desired_state.state.components.get(COMPONENT)
+    desired = node.effective_desired_state.desired_state.components.get(COMPONENT)
     return desired is None or desired.target_version in ("", state.version)

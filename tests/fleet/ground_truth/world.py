@@ -75,7 +75,9 @@ class World:
         for node_id, domain in FIRST_HOMES.items():
             self._applications[node_id] = Application(on_install=self.record_truth)
             settings = applications.add(node_id, self._applications[node_id])
-            self.nodes[node_id] = fleet.add_node(node_id, self.controllers[domain], settings=settings)
+            self.nodes[node_id] = fleet.add_node(
+                node_id, self.controllers[domain], settings=settings
+            )
             self.record_truth()
         self.hosts: dict[str, Host] = {**self.controllers, **self.nodes}
         for domain in self.controllers:
@@ -269,12 +271,11 @@ class World:
         for controller in (self.fleet.root, self.controllers["region"]):
             listed = controller.ctl("get attention -o json", code=None)
             for item in [] if listed.code else listed.json.get("items", []):
-                domain = item["subject"].removeprefix("controllers/").removesuffix("-control")
+                domain = item["resource"].removeprefix("controllers/").removesuffix("-control")
                 if item["kind"] == "ATTENTION_KIND_RECOVERY_MODE" and domain == controller.name:
                     controller.ctl("federation confirm-membership --reason ok --yes", code=None)
-                elif item["kind"] == "ATTENTION_KIND_CONTROLLER_REVOKED":
-                    if PARENTS[domain] == controller.name:
-                        self.rebuild(domain)
+                elif item["kind"] == "ATTENTION_KIND_CONTROLLER_REVOKED" and PARENTS[domain] == controller.name:
+                    self.rebuild(domain)
         self._carry_bundle("island")
         self._carry_bundle("region")
         for node_id in self.nodes:

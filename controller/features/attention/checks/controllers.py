@@ -8,7 +8,7 @@ from controller.features.attention.conditions import AttentionKind, CheckResult,
 from controller.features.attention.state_check import CheckContext, domain_check, subject_check
 from controller.fleet import recovery
 from controller.fleet.attention.rules import Severity
-from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
+from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
 from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, OVERDUE_INTERVALS
 from controller.fleet.log_rollback import (
     MAX_REPEATS_PER_RESTORE,
@@ -24,6 +24,7 @@ from controller.fleet.twin.hops import (
     get_recorded_down_since_ms,
     recorded_link,
 )
+from controller.fleet.twin.progress import is_revoked
 from federation.events import aspects
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
@@ -55,32 +56,34 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     is_upstream = authority.is_within(context.own_domain, domain)
     hop = Hop(controller, parent, domain) if is_upstream else Hop(parent, controller, domain)
     since_ms = get_recorded_down_since_ms(state_view, hop)
-    if since_ms is None:
+    if since_ms is None or is_revoked(committed_state(state_view), hop.far):
         return CheckResult()
     link = recorded_link(state_view, hop)
     due_ms = since_ms + _grace_period_ms(record, link)
     if context.now_ms < due_ms:
         return CheckResult(requeue_at_ms=None if math.isinf(due_ms) else int(due_ms))
     reason = link.reason.replace("_", " ") or "no reason was recorded"
+    problem = "gets no current data from" if link.reason == SYNC_STALLED else "cannot reach"
     evidence = f" ({link.evidence} when detected)" if link.evidence else ""
-    nodes = 0
-    if not is_upstream:
-        subjects = committed_state(state_view).table.subjects
-        nodes = sum(
-            len(subjects.get((subdomain, "nodes"), ()))
-            for subdomain in authority.list_subtree(domain)
-        )
     condition = Condition(
         CONTROLLER_DISCONNECTED,
         domain if is_upstream else parent_domain,
         f"controllers/{hop.far}",
         Severity.HIGH,
         since_ms,
-        f"{hop.near} cannot reach {hop.far}: {reason}{evidence}",
+        f"{hop.near} {problem} {hop.far}: {reason}{evidence}",
         "souverixctl federation status",
-        nodes=nodes,
+        nodes=0 if is_upstream else _count_nodes(context, domain),
     )
     return CheckResult((condition,))
+
+
+def _count_nodes(context: CheckContext, domain: str) -> int:
+    state = committed_state(context.state_view)
+    return sum(
+        len(state.table.subjects.get((subdomain, "nodes"), ()))
+        for subdomain in state.authority.list_subtree(domain)
+    )
 
 
 def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.PeerLink) -> float:
@@ -98,6 +101,43 @@ def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.Peer
         return 0.0
     period_ms = record.sync.frequency.ToMilliseconds() or DEFAULT_FREQUENCY_S * 1000
     return OVERDUE_INTERVALS * period_ms
+
+
+CONTROLLER_REVOKED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_CONTROLLER_REVOKED,
+    weight=25,
+    title="{id} is revoked",
+    group_title="{count} controllers in {domain} are revoked",
+    group_next_step="get controllers",
+)
+
+#: How often to check whether a revoked controller's successor has written its first event, which can be of any type.
+SUCCESSOR_CHECK_INTERVAL_MS = 10_000
+
+
+@domain_check(aspects.STREAM_SEALED, aspects.PEER_LINK)
+def check_revocation(context: CheckContext, domain: str) -> CheckResult:
+    """Checks whether a domain's controller is revoked. The item ends when it is replaced, or the domain is retired."""
+    state = committed_state(context.state_view)
+    record = state.authority.records.get(domain)
+    if record is None or not is_revoked(state, record.controller):
+        return CheckResult()
+    subject = f"controllers/{record.controller}"
+    write = state.winner(Key(domain, subject, aspects.STREAM_SEALED))
+    if write is None:
+        return CheckResult()
+    condition = Condition(
+        CONTROLLER_REVOKED,
+        domain,
+        subject,
+        Severity.HIGH,
+        hlc_to_ms(write.stamp),
+        f"{record.controller} was revoked by {write.principal} ({write.body().reason}). The nodes in "
+        f"{domain} are unmanaged and their state is unknown until a replacement controller has synced",
+        f"souverixctl create token {record.parent} --child {domain} --replace --reason revoked",
+        nodes=_count_nodes(context, domain),
+    )
+    return CheckResult((condition,), context.now_ms + SUCCESSOR_CHECK_INTERVAL_MS)
 
 
 LOG_ROLLED_BACK = AttentionKind(

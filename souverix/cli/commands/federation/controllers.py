@@ -26,6 +26,8 @@ def _format_domains(controller: Controller) -> str:
 
 
 def _format_sync_lag(controller: Controller) -> str:
+    if controller.revoked:
+        return "revoked"
     if controller.HasField("sync_lag"):
         return format_whole_duration(controller.sync_lag.seconds)
     return "(self)" if controller.current else _UNKNOWN

@@ -40,8 +40,8 @@ async def test_silent_child_times_out_within_a_tick_of_the_limit(pair: Tree) -> 
     await root.clock.advance(seconds=30)
     uplink, driver = pair["zone"].links.parent, root.links.children["zone-control"]
     assert uplink is not None
-    assert driver.last_frame_s is not None
-    deadline_s = driver.last_frame_s + MAX_MISSED_HEARTBEATS * HEARTBEAT_S + TICK_S
+    assert driver.last_current_s is not None
+    deadline_s = driver.last_current_s + MAX_MISSED_HEARTBEATS * HEARTBEAT_S + TICK_S
 
     with patch.object(uplink.session.transport, "put"):
         await root.clock.advance(seconds=deadline_s - time.monotonic())

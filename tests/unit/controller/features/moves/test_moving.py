@@ -346,7 +346,7 @@ async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_succes
     link = (await call(successor, "GetNode", name="nodes/n1")).node.connectivity.link
     assert (link.mode, link.reason) == (
         connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS,
-        "domain_moved",
+        "moved",
     )
     assert (await move_when(root, "DONE")).absent_nodes == ["n1"]
     await successor.write(Key("zone-b", "nodes/n1", TRUST_CHAIN), TRUST_CHAIN.message())

@@ -17,6 +17,9 @@ from tests.federation_fixture import ROOT, MemoryController, controller_below, r
 UP, DOWN = facts_pb2.PEER_LINK_STATE_UP, facts_pb2.PEER_LINK_STATE_DOWN
 MINUTE_MS = 60_000
 
+#: How long the controllers have written nothing when a test starts.
+IDLE_MS = 5 * MINUTE_MS
+
 #: Within how long it is told that one link beyond another is gone.
 TOLD_AFTER_MS = int((AUTONOMOUS_AFTER_S + PROPAGATION_DELAY_S) * 1000)
 
@@ -64,10 +67,20 @@ def three() -> Three:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     zone.declare("cluster-c", "edge-a1")
     controller_below(region, "edge-a2-control", "edge-a2")
+    record_first_sync(top, Hop(top.name, region.name, "region-a"))
+    record_first_sync(region, TO_ZONE)
+    record_first_sync(region, Hop(region.name, "edge-a2-control", "edge-a2"))
+    record_first_sync(zone, Hop(zone.name, region.name, "edge-a1"))
     region.receive_from(zone)
     top.receive_from(region)
     top.receive_from(zone)
+    for controller in (top, region, zone):
+        controller.now_ms += IDLE_MS
     return Three(top, region, zone)
+
+
+def record_first_sync(writer: MemoryController, hop: Hop) -> None:
+    record(writer, hop, UP, heard_ms=0, decided_ms=writer.now_ms)
 
 
 def record(
@@ -130,6 +143,7 @@ def test_incomplete_backlog_does_not_make_a_domain_fresher(three: Three) -> None
     now_ms = three.region.now_ms
     record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     three.region.now_ms += 10 * MINUTE_MS
+    three.zone.now_ms = three.region.now_ms
     three.zone.declare("cluster-d", "edge-a1")
     three.region.receive_from(three.zone)
     assert freshness(three.region, Seen()).as_of_ms("edge-a1") == now_ms - MINUTE_MS
@@ -196,10 +210,12 @@ def test_only_a_link_endpoint_is_trusted_to_report_its_state(three: Three) -> No
 def test_freshness_is_never_in_the_future_after_a_clock_jump(
     three: Three,
 ) -> None:
-    three.zone.write_policy("edge-a1", "before")
+    uplink = Hop(TO_ZONE.far, TO_ZONE.near, TO_ZONE.domain)
+    record_first_sync(three.zone, uplink)
     three.region.receive_from(three.zone)
     before_ms = three.region.now_ms
-    three.zone.write_policy("edge-a1", "meanwhile")
+    three.zone.now_ms += 1_440 * MINUTE_MS
+    record_first_sync(three.zone, uplink)
     three.region.now_ms += 1_440 * MINUTE_MS
     three.region.receive_from(three.zone)
     three.region.now_ms = before_ms + MINUTE_MS
@@ -217,7 +233,7 @@ def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(
 
 
 def test_freshness_defaults_to_the_last_event_if_data_may_be_missing(three: Three) -> None:
-    event_ms = three.top.now_ms
+    event_ms = three.top.now_ms - IDLE_MS
     now_ms = three.top.now_ms = event_ms + 11 * MINUTE_MS
     assert freshness(three.top, Seen()).as_of_ms("region-a") == event_ms
     assert freshness(three.top, None).as_of_ms("region-a") == event_ms
@@ -256,16 +272,16 @@ def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(
 def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(three: Three) -> None:
     """Of a link two hops away that stands again its nearer end tells, and from when it had been gone."""
     below = controller_below(three.zone, "cluster-control", "cluster")
+    record_first_sync(three.zone, Hop(three.zone.name, below.name, "cluster"))
     three.region.receive_from(three.zone)
     three.top.receive_from(three.region)
     three.top.receive_from(three.zone)
-    del below
     now_ms = three.region.now_ms
     record(three.region, TO_ZONE, UP, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     three.top.receive_from(three.region)
     told = freshness(three.top, linked())
     assert told.unreachable_since_ms("edge-a1") is None
-    assert told.unreachable_since_ms("cluster") == now_ms - MINUTE_MS
+    assert told.unreachable_since_ms("cluster") == now_ms - MINUTE_MS - TOLD_AFTER_MS
     three.top.now_ms += TOLD_AFTER_MS
     assert freshness(three.top, linked()).unreachable_since_ms("cluster") is None
 

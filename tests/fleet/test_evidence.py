@@ -1,0 +1,191 @@
+"""LIVE and "current" need evidence from the node or controller that they describe, and carry its age."""
+
+from __future__ import annotations
+
+import time
+from unittest import mock
+
+import pytest
+
+from controller.eventlog.errors import LogUnavailable
+from controller.eventlog.sqlite_log import SqliteLog
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.runtime import Host
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+from tests.fleet.test_replacement import rebuild
+from tests.memory_channel import current_machine
+
+
+@pytest.fixture
+def region(fleet: Fleet) -> Controller:
+    return fleet.add_controller("region", level="regional")
+
+
+@pytest.fixture
+def zone(fleet: Fleet, region: Controller) -> Controller:
+    return fleet.add_controller("zone", region)
+
+
+@pytest.fixture
+def node(fleet: Fleet, zone: Controller) -> Host:
+    """The node `n1` in the zone, which the root shows as LIVE."""
+    node = fleet.add_node("n1", zone)
+    fleet.advance(seconds=15)
+    assert is_live(fleet.root)
+    return node
+
+
+def is_live(controller: Controller) -> bool:
+    return controller.node_ids("mode = LIVE") == ["n1"]
+
+
+def can_read_current(controller: Controller, domain: str = "zone") -> bool:
+    return controller.ctl(f"--current get policies --domain {domain}", code=None).code == 0
+
+
+def test_a_node_is_not_live_at_a_controller_that_it_has_not_reached(
+    fleet: Fleet, node: Host
+) -> None:
+    fleet.add_controller("other").stop()
+    fleet.root.ctl("set placement n1 --domain other")
+
+    last_known = fleet.root.node("n1").connectivity.last_known
+    assert last_known.evidence == "the node has not connected to other yet"
+    assert last_known.last_seen_time.seconds == pytest.approx(time.time(), abs=20)
+
+
+def test_a_node_stays_live_when_it_moves_within_its_controller(
+    fleet: Fleet, zone: Controller, node: Host
+) -> None:
+    zone.ctl("create domain rack --parent zone --kind cluster")
+    zone.ctl("set placement n1 --domain rack")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert is_live(fleet.root)
+
+
+def test_a_dead_node_is_not_live_after_its_zone_is_rebuilt(
+    fleet: Fleet, zone: Controller, node: Host
+) -> None:
+    zone.stop()
+    node.stop()
+    rebuild(fleet, zone)
+    assert not is_live(zone)
+    assert not is_live(fleet.root)
+    assert can_read_current(fleet.root)
+
+
+def test_a_dead_node_is_not_live_after_a_long_controller_outage(
+    fleet: Fleet, zone: Controller, node: Host
+) -> None:
+    fleet.advance(seconds=100)
+    zone.stop()
+    node.stop()
+    stop_s = time.time()
+    fleet.advance(seconds=60)
+    zone.start()
+    fleet.advance(seconds=1)
+    assert not is_live(zone)
+    assert stop_s - 40 <= zone.node("n1").connectivity.link.last_seen_time.seconds <= stop_s
+
+
+def test_a_restart_or_failover_records_no_transition(
+    fleet: Fleet, zone: Controller, node: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link = zone.node("n1").connectivity.link
+    zone.restart()
+    fleet.advance(seconds=30)
+    share_logs_between_replicas(monkeypatch)
+    with fail_over_to_standby(zone):
+        fleet.advance(seconds=1)
+    fleet.advance(seconds=30)
+    assert zone.node("n1").connectivity.link == link
+
+
+def test_a_revoked_controller_is_reported_and_not_current_until_it_is_rebuilt(
+    fleet: Fleet, region: Controller, zone: Controller, node: Host
+) -> None:
+    region.ctl("federation revoke-controller zone-control --reason stolen")
+    fleet.advance(seconds=5)
+    for controller in (fleet.root, region, zone):
+        assert not is_live(controller)
+        assert not can_read_current(controller)
+    fleet.advance(seconds=30)
+    assert "revoked" in fleet.root.ctl("--current get nodes --domain zone", code=None).err
+    assert "revoked" in fleet.root.ctl("get controllers").out
+    assert "controller revoked" in fleet.root.ctl("get domains").out
+    [item] = fleet.root.attention("CONTROLLER_REVOKED")
+    assert "stolen" in item.cause
+    assert not fleet.root.attention("CONTROLLER_DISCONNECTED")
+
+    rebuild(fleet, zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert is_live(fleet.root)
+    assert not fleet.root.attention("CONTROLLER_REVOKED")
+
+
+def test_an_open_link_is_no_evidence_while_reports_are_throttled(
+    fleet: Fleet, region: Controller, node: Host
+) -> None:
+    region.ctl("set domain region --child-limit 'zone events=1'")
+    fleet.record_reports(node, count=3)
+    node.stop()
+    fleet.advance(seconds=30)
+    assert not can_read_current(region)
+    assert not can_read_current(fleet.root)
+
+    region.ctl("set domain region --child-limit none")
+    fleet.advance(seconds=30)
+    assert can_read_current(fleet.root)
+
+
+def test_an_open_link_is_no_evidence_while_the_zone_cannot_write(
+    fleet: Fleet, region: Controller, zone: Controller, node: Host
+) -> None:
+    append = SqliteLog.append
+
+    def fail_in_zone(*arguments: object) -> object:
+        if current_machine.get() is zone:
+            raise LogUnavailable("the disk is full")
+        return append(*arguments)  # type: ignore[arg-type]
+
+    with mock.patch.object(SqliteLog, "append", fail_in_zone):
+        node.stop()
+        fleet.advance(seconds=35)
+        assert not any(map(is_live, (fleet.root, region, zone)))
+
+    node.start()
+    fleet.advance(seconds=30)
+    assert is_live(fleet.root)
+
+
+def test_data_is_as_old_as_the_bundle_that_carried_it(fleet: Fleet, region: Controller) -> None:
+    island = fleet.add_air_gapped_controller("island", region)
+    region.send_bundle(island)
+    fleet.add_node("n1", island)
+    files, export_s = island.export_bundle(region), time.time()
+    fleet.advance(seconds=100)
+    region.ctl("bundle import", *files)
+    fleet.advance(seconds=3)
+
+    for controller in (fleet.root, region):
+        assert export_s - 5 <= controller.node("n1").as_of_time.seconds <= export_s
+        past = controller.node("n1", as_of_time={"seconds": int(time.time()) - 1})
+        assert export_s - 5 <= past.connectivity.unreachable_since_time.seconds <= export_s
+
+
+def test_a_bundle_does_not_make_a_zone_that_never_connected_current(
+    fleet: Fleet, region: Controller
+) -> None:
+    zone = Controller(fleet, "zone", region)
+    zone.admin = "zone-admin"
+    zone.join_by_files(region.create_token("--child", "zone", "--level", "local"))
+    fleet.partition(zone)
+    fleet.launch(zone)
+    fleet.advance(seconds=20)
+    assert not can_read_current(fleet.root)
+
+    region.send_bundle(zone)
+    fleet.add_node("n1", zone)
+    zone.send_bundle(region)
+    fleet.advance(seconds=3)
+    assert not is_live(fleet.root)
