@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from enum import StrEnum
+from functools import cache
 from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
@@ -78,12 +79,20 @@ def split_annotation(type_hint: Any) -> tuple[Any, tuple[Any, ...], tuple[Rule, 
     return get_origin(type_hint) or type_hint, get_args(type_hint), tuple(rules)
 
 
+def get_field_types(kind: type) -> Mapping[str, Any]:
+    """Returns the annotated type of each field of a dataclass. Agents need them every second, so they are cached."""
+    return _get_cached_type_hints(kind, include_extras=True)
+
+
+_get_cached_type_hints = cache(get_type_hints)
+
+
 def from_table(kind: type[T], table: Mapping[str, object], prefix: str = "") -> T:
     """Validates a table and converts it to an instance of the dataclass `kind`.
 
     Raises `ValueError` with the name of the invalid setting, preceded by `prefix`.
     """
-    hints = get_type_hints(kind, include_extras=True)
+    hints = get_field_types(kind)
     fields_by_name = {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
     for name in table:
         if name not in fields_by_name:

@@ -15,12 +15,12 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, is_dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, get_type_hints
+from typing import Annotated, Any, TypeVar
 
 from souverix.node.updates.states import UpdateState
 from souverix.settings.applications import REMOVALS, is_updater_satisfied
 from souverix.settings.config_files import select_labels
-from souverix.settings.declaration import Rule, from_table, split_annotation
+from souverix.settings.declaration import Rule, from_table, get_field_types, split_annotation
 from souverix.trust.durable_files import write_durably
 
 T = TypeVar("T")
@@ -520,7 +520,7 @@ def _without_unknown_fields(type_hint: Any, value: Any) -> Any:
     if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
         return {
             name: _without_unknown_fields(field_type, value[name])
-            for name, field_type in get_type_hints(kind).items()
+            for name, field_type in get_field_types(kind).items()
             if name in value
         }
     if kind is tuple and isinstance(value, list):
