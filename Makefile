@@ -43,7 +43,7 @@ UV_INSTALL := $(UV) pip install --quiet --constraint requirements.lock --build-c
 INSTALL_TOOLS := @$(PYTHON) tools/install.py
 PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup tools browser-files proto lint test test-process sim chaos bench demo demo-tools tour pictures docs lock packages image clean help
+.PHONY: setup tools browser-files proto lint test test-process sim ground-truth chaos bench demo demo-tools tour pictures docs lock packages image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
@@ -100,6 +100,10 @@ test-process: setup tools ## run the tests that use real processes and sockets
 
 sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --start $(START)
+
+ground-truth: SEEDS = 200
+ground-truth: setup ## compare reported statuses with the truth: make ground-truth SEEDS=200 START=0
+	$(BIN)/pytest -n auto tests/fleet/ground_truth --seeds $(SEEDS) --first-seed $(START)
 
 chaos: setup ## inject faults into real processes, and check the history: make chaos SEED=1 DURATION_S=600
 	$(INSTALL_TOOLS) etcd grpcurl

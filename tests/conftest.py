@@ -73,7 +73,7 @@ if MEMORY_FILES.is_dir() and shutil.disk_usage(MEMORY_FILES).free > 4 << 30:
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Adds the options of `tests/scenarios` and `tests/fleet/ground_truth`."""
     parser.addoption("--rewrite", action="store_true", help="write the scenarios' output anew")
-    parser.addoption("--seeds", type=int, default=4, help="number of ground-truth histories")
+    parser.addoption("--seeds", type=int, default=3, help="number of ground-truth histories")
     parser.addoption("--first-seed", type=int, default=0, help="seed of the first history")
 
 

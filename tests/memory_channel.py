@@ -296,11 +296,11 @@ def _listener_at(
     return server, server.listeners[address]
 
 
-def move_listener(address: str, new_address: str) -> None:
-    """Makes a running server answer at another address, as if it had taken over a virtual IP address."""
+def add_listener_address(address: str, new_address: str) -> None:
+    """Makes a running server also answer at another address, as if it had taken over a virtual IP address."""
     server, _ = _listener_at(address, None)
-    server.listeners[new_address] = server.listeners.pop(address)
-    _servers[new_address] = _servers.pop(address)
+    server.listeners[new_address] = server.listeners[address]
+    _servers[new_address] = server
 
 
 def served_certificate(address: str) -> bytes:

@@ -16,7 +16,7 @@ import pytest
 
 from controller.eventlog.sqlite_log import SqliteLog
 from tests.fleet.fleet import LOOPBACK, Controller
-from tests.memory_channel import PORTS, move_listener
+from tests.memory_channel import PORTS, add_listener_address
 
 
 def share_logs_between_replicas(patch: pytest.MonkeyPatch) -> None:
@@ -40,7 +40,10 @@ def fail_over_to_standby(controller: Controller) -> Iterator[str]:
     data_dir = controller.data_dir.with_name(f"{controller.name}@{replica}")
     data_dir.mkdir()
     leader_dir = Path(settings["controller"]["data_dir"])
-    shutil.copytree(leader_dir / "keys", data_dir / "keys")
+    # Replicas find each other through etcd to copy these.
+    for name in ("keys", "archive", "values"):
+        if (leader_dir / name).exists():
+            shutil.copytree(leader_dir / name, data_dir / name)
     shutil.copy(leader_dir / "format", data_dir)
     listeners = {key: f"{LOOPBACK}:{next(PORTS)}" for key in ("address", "enrollment_address")}
     controller.configure(
@@ -54,4 +57,4 @@ def fail_over_to_standby(controller: Controller) -> Iterator[str]:
         controller.configure({"listen": settings["listen"]})
         yield listeners["address"]
     for key, address in listeners.items():
-        move_listener(address, settings["listen"][key])
+        add_listener_address(address, settings["listen"][key])

@@ -62,6 +62,7 @@ def test_the_lag_of_an_air_gapped_zone_includes_the_time_in_transit(fleet: Fleet
     assert rows(root)[zone.id] == ["AUTONOMOUS", *UNKNOWN, "unknown", "zone"]
     assert rows(zone) == {zone.id: ["unknown", *CONNECTED, "(self)", "unknown"]}
 
+    root.ctl("create policy global/base --policy-version v1 --yes")
     root.send_bundle(zone)
     assert rows(zone, root.admin)[root.id] == ["GLOBAL", *UNKNOWN, "0s", "global"]
 

@@ -15,8 +15,8 @@ from controller.features.peers.leaders import find_recorded_leader, find_session
 from controller.fleet.twin.domain import is_known_domain, tree_sort_key
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import hops_between
-from controller.replica.node_rules import get_current_freshness
 from controller.fleet.twin.progress import is_revoked
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.services import ServicePart

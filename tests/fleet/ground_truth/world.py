@@ -28,7 +28,7 @@ PARENTS = {"region": "global", "zone-a": "region", "zone-b": "global", "island":
 FIRST_HOMES = {"n1": "zone-a", "n2": "zone-b", "n3": "island", "n4": "region"}
 
 #: How long a repaired fleet may take to come to rest: the longest reconnect backoff, several times over.
-SETTLE_TIMEOUT_S = 300
+SETTLE_TIMEOUT_S = 180
 
 
 class Bundle(NamedTuple):
@@ -67,7 +67,7 @@ class World:
             "zone-b": fleet.add_controller("zone-b"),
             "island": fleet.add_air_gapped_controller("island", region),
         }
-        fleet.root.ctl("set domain global --drift-correction correct")
+        fleet.root.ctl("set domain global --drift-correction correct --yes")
         fleet.root.ctl("create policy global/app --version app=1 --yes")
         self.advance(JOIN_TIME_S)
         self._carry_bundle("island")
@@ -169,10 +169,15 @@ class World:
             return
         node.stop()
         self.record_truth()
+        old_settings = node.settings_file.read_text()
+        node.configure({"controllers": [home.address], "enrollment": [home.enrollment_address]})
         files = ("--config", node.settings_file, "--state-dir", node.data_dir)
-        output = run_command(souverix_node, ("join", token.json["fullToken"], *files), None)
-        print(output)
-        if not output.code:
+        output = run_command(
+            souverix_node, ("join", token.json["fullToken"], "--replace", *files), None
+        )
+        if output.code:
+            node.settings_file.write_text(old_settings)
+        else:
             node.upstream = home
             self.fleet.heal(node)
         node.start()
@@ -227,6 +232,7 @@ class World:
     def rebuild(self, domain: str) -> None:
         """Replaces a controller's host with an empty one, and joins it again under the same name."""
         controller, parent = self.controllers[domain], PARENTS[domain]
+        self._confirm_membership_if_asked(self.controllers[parent])
         command = f"create token {parent} --child {domain} --replace --reason lost -o json"
         token = self.controllers[parent].ctl(command, code=None)
         if token.code:
@@ -269,17 +275,19 @@ class World:
     def _do_operator_work(self) -> None:
         """Does what the attention queue asks for, carries bundles, and completes node moves."""
         for controller in (self.fleet.root, self.controllers["region"]):
-            listed = controller.ctl("get attention -o json", code=None)
-            for item in [] if listed.code else listed.json.get("items", []):
-                domain = item["resource"].removeprefix("controllers/").removesuffix("-control")
-                if item["kind"] == "ATTENTION_KIND_RECOVERY_MODE" and domain == controller.name:
-                    controller.ctl("federation confirm-membership --reason ok --yes", code=None)
-                elif item["kind"] == "ATTENTION_KIND_CONTROLLER_REVOKED" and PARENTS[domain] == controller.name:
+            self._confirm_membership_if_asked(controller)
+            for domain in _list_flagged_domains(controller, "controller-revoked"):
+                if PARENTS[domain] == controller.name:
                     self.rebuild(domain)
         self._carry_bundle("island")
         self._carry_bundle("region")
         for node_id in self.nodes:
             self.rejoin(node_id)
+
+    def _confirm_membership_if_asked(self, controller: Controller) -> None:
+        self.advance(JOIN_TIME_S)
+        if controller.name in _list_flagged_domains(controller, "recovery-mode"):
+            controller.ctl("federation confirm-membership --reason reviewed --yes", code=None)
 
     def _check_nothing_is_unknown(self) -> None:
         homes = {node_id: _get_reached(node) for node_id, node in self.nodes.items()}
@@ -296,6 +304,12 @@ class World:
     def _next_version(self) -> str:
         self._last_version += 1
         return str(self._last_version)
+
+
+def _list_flagged_domains(controller: Controller, kind: str) -> list[str]:
+    """Returns the domains that have an attention item of a kind."""
+    listed = controller.ctl(f"get attention --kind {kind} -o json", code=None)
+    return [] if listed.code else [item["domain"] for item in listed.json.get("items", [])]
 
 
 def _get_reached(host: Host) -> str:

@@ -26,7 +26,11 @@ LIMIT_S = 10.0
 CHILD = "edge-zone-a1-control"
 
 EXPECTED = {
+    (PeerLinkState.NEW, E.IN_SYNC): UP,
+    (PeerLinkState.NEW, E.LOST): DOWN,
+    (PeerLinkState.NEW, E.STALLED): DOWN,
     (UP, E.LOST): DOWN,
+    (UP, E.STALLED): DOWN,
     (DOWN, E.BRIEF_CONTACT): DOWN,
     (DOWN, E.IN_SYNC): UP,
     **{(state, E.SYNCED): SCHEDULED for state in PeerLinkState},

@@ -121,7 +121,7 @@ def test_proposal_overlay_reads_like_committed_records() -> None:
     root.submit(decide)
 
 
-def test_as_of_time_is_the_last_contact_with_the_domains_controller() -> None:
+def test_as_of_time_is_when_the_last_event_was_written_and_not_when_it_arrived() -> None:
     root = root_controller()
     zone = controller_below(root, "edge-a1-control", "edge-a1")
     create(zone, "edge-a1")
@@ -133,7 +133,7 @@ def test_as_of_time_is_the_last_contact_with_the_domains_controller() -> None:
     node = compose(root, START_MS + 60_000)
     own = compose(zone, START_MS + 60_000)
 
-    assert node.as_of_time.ToMilliseconds() == START_MS + 5_000
+    assert node.as_of_time.ToMilliseconds() == START_MS
     assert own.as_of_time.ToMilliseconds() == START_MS + 60_000
 
 

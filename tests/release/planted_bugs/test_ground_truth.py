@@ -1,0 +1,103 @@
+"""The ground-truth test finds each way of inferring a status without evidence."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import NamedTuple
+from unittest import mock
+
+import pytest
+
+from federation.state.state import FederationState
+from tests.confinement import use_memory_grpc
+from tests.fleet.fleet import Fleet
+from tests.fleet.ground_truth.claims import FalseClaim
+from tests.fleet.ground_truth.history import run_history
+from tests.fleet.ground_truth.world import World
+from tests.fleet.runtime import simulated_hosts
+
+#: Number of seeds within which a bug must be found.
+SEEDS_PER_BUG = 30
+
+RECORDER = "controller.nodelink.connectivity.ConnectivityRecorder"
+
+
+class PlantedBug(NamedTuple):
+    """Replacements that revert a fix, and the kind of claim that must then be found to be false."""
+
+    replacements: dict[str, object]
+    claim_pattern: str
+    #: The seed that found the bug last. Starting there only saves time.
+    first_seed: int
+
+
+def find_last_arrival_ms(state: FederationState, controller: str, *_: object) -> int:
+    streams = (
+        state.streams[stream] for stream in state.stream_directory.list_written_by(controller)
+    )
+    return max((stream.index.commit_time_ms(stream.received) or 0 for stream in streams), default=0)
+
+
+BUGS = {
+    "copied-records-stay-live": PlantedBug(
+        {
+            "federation.writes.placement._get_link_after_move": lambda _, link, *__: link,
+            f"{RECORDER}._verify_record": lambda *_: None,
+        },
+        "LIVE",
+        4,
+    ),
+    "dated-by-arrival": PlantedBug(
+        {"controller.fleet.twin.freshness.find_last_write_ms": find_last_arrival_ms}, "age", 7
+    ),
+    "open-link-is-evidence": PlantedBug(
+        {
+            "controller.fleet.twin.freshness.is_revoked": lambda *_: False,
+            "controller.replica.replica.Replica.is_stalled": False,
+        },
+        "LIVE|age|current",
+        10,
+    ),
+    "grace-after-any-outage": PlantedBug(
+        {
+            "controller.nodelink.last_observation.LastObservation.read_age_s": mock.AsyncMock(
+                return_value=0.0
+            )
+        },
+        "LIVE|healthy|version",
+        0,
+    ),
+}
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", BUGS)
+def test_a_history_exposes_the_bug(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_memory_grpc(monkeypatch)
+    bug = BUGS[name]
+    for target, replacement in bug.replacements.items():
+        monkeypatch.setattr(target, replacement)
+    for seed in range(bug.first_seed, bug.first_seed + SEEDS_PER_BUG):
+        if re.match(bug.claim_pattern, false_claim := find_false_claim(tmp_path / str(seed), seed)):
+            print(f"{name}: found by seed {seed}: {false_claim}")
+            return
+    pytest.fail(f"none of {SEEDS_PER_BUG} histories exposed the bug")
+
+
+def find_false_claim(directory: Path, seed: int) -> str:
+    """Runs a history in a new fleet, and returns its first false claim, or "" if there is none."""
+    directory.mkdir()
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        simulated_hosts(patch) as clock,
+        Fleet(directory, clock) as fleet,
+    ):
+        fleet.init()
+        try:
+            run_history(World(fleet, patch), seed)
+        except FalseClaim as error:
+            return str(error).splitlines()[0]
+    return ""
