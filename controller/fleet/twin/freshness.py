@@ -316,6 +316,10 @@ class Freshness:
         since_ms = self._get_known_until_ms(live_view, hop.far, report_delay_s)
         if not report_delay_s and (schedule := self.get_link_schedule(hop)) is not None:
             return max(since_ms, min(schedule.last_ms, self.known_ms))
+        # The record outlives a failover. That of the parent link is not used, because a child can return the record to
+        # a restored controller, but not the parent's events that it describes.
+        if not report_delay_s and hop.domain != self.own_domain:
+            return max(since_ms, get_recorded_down_since_ms(self._state, hop) or 0)
         return since_ms
 
     def _get_reported_down_since_ms(self, hop: Hop, report_delay_ms: int) -> int | None:

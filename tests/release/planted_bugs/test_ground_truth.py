@@ -10,7 +10,6 @@ from unittest import mock
 import pytest
 
 from federation.state.state import FederationState
-from tests.confinement import use_memory_grpc
 from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.history import run_history
@@ -72,11 +71,11 @@ BUGS = {
 
 
 @pytest.mark.timeout(1800)
+@pytest.mark.usefixtures("confinement")
 @pytest.mark.parametrize("name", BUGS)
 def test_a_history_exposes_the_bug(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    use_memory_grpc(monkeypatch)
     bug = BUGS[name]
     for target, replacement in bug.replacements.items():
         monkeypatch.setattr(target, replacement)
