@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from federation.rules.packed_columns import Columns, unpack_columns
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.state.table import Aspects
@@ -31,7 +32,7 @@ class MemoryStore:
 
     def restored(self, fresh: FederationState) -> FederationState:
         """Fills a new state from the store, and follows it from then on."""
-        numbers = restore(fresh, self.parts)
+        numbers = restore(fresh, self.parts, self.load_page)
         for domain, subject in self.rows:
             fresh.table.put_cold(domain, subject)
         self.follow(fresh)
@@ -55,6 +56,7 @@ class MemoryStore:
         self.parts.update((name, encode()) for name, encode in changed.encode.items())
         for name in changed.dropped:
             del self.parts[name]
+        self._recorder.evict_index_pages(self.load_page)
         for subject in self._dirty:
             aspects = self._state.table.get_if_hot(*subject)
             # The subject is not in memory and was not written. Only computed values changed.
@@ -64,6 +66,11 @@ class MemoryStore:
         for subject in self.rows:
             if cools():
                 self._state.table.evict(*subject)
+
+    def load_page(self, name: str) -> Columns:
+        """See `PageLoader`."""
+        self.loads += 1
+        return unpack_columns(self.parts[name])
 
     def load(self, domain: str, subject: str) -> Aspects:
         """See `ColdSubjects.load`."""
@@ -95,7 +102,11 @@ def contents(state: FederationState) -> dict[str, object]:
                 held.keys,
                 held.skipped,
                 [(run.seal.sequence, list(run.writes)) for run in held.waiting],
-                held.index.columns(0, len(held.index)),
+                [
+                    *map(held.index.read_page, range(held.index.closed_page_count)),
+                    held.index.copy_tail(),
+                ],
+                held.index.copy_bounds(0, held.index.closed_page_count),
             )
             for stream, held in state.streams.items()
         },

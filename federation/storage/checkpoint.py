@@ -18,7 +18,9 @@ from typing import Any, NamedTuple
 from federation.events.aspects import KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import dot_to_message, stream_to_message
 from federation.events.identifiers import Key, StreamId
+from federation.rules.packed_columns import Columns, pack_columns
 from federation.rules.restrictions import KnownInvalidations
+from federation.rules.stream_index import StreamIndex
 from federation.rules.streams import StreamState
 from federation.state.applied import AppliedCommit, AuditItem
 from federation.state.confirmations import Confirmations
@@ -30,10 +32,16 @@ from souverix.internal.v1 import event_pb2, snapshot_pb2
 from souverix.v1 import signing_key_pb2
 
 #: Entries per part. Each checkpoint rewrites the last part, which averages about 10 KB.
-RUNS_PER_PART = 512
+BOUNDS_PER_PART = 512
 OFFSETS_PER_PART = 4_096
 REQUESTS_PER_PART = 256
 AUDITS_PER_PART = 64
+
+#: Name prefix of the parts that contain closed stream index pages. They are read on demand, not during a restore.
+INDEX_PAGE_PREFIX = "page/"
+
+#: Reads the part with the given name from the store, and decodes it with `unpack_columns`.
+PageLoader = Callable[[str], Columns]
 
 
 class CheckpointDelta(NamedTuple):
@@ -54,7 +62,8 @@ class CheckpointRecorder:
         self._state = state
         self._stream_numbers: dict[StreamId, int] = {}
         self._dirty_streams: set[StreamId] = set(state.streams)
-        self._stored_run_counts: dict[StreamId, int] = {}
+        self._stored_page_counts: dict[StreamId, int] = {}
+        self._streams_to_evict: set[StreamId] = set()
         self._waiting: dict[StreamId, set[int]] = {}
         self._blocked: frozenset[StreamId] = frozenset()
         self._authority_changed = True
@@ -87,8 +96,9 @@ class CheckpointRecorder:
         state = self._state
         self._stream_numbers = stream_numbers
         self._dirty_streams.clear()
-        self._stored_run_counts = {
-            stream: len(stream_state.index) for stream, stream_state in state.streams.items()
+        self._stored_page_counts = {
+            stream: stream_state.index.closed_page_count
+            for stream, stream_state in state.streams.items()
         }
         self._waiting = {
             stream: {run.seal.sequence for run in stream_state.waiting}
@@ -153,6 +163,15 @@ class CheckpointRecorder:
         self._put_audits(delta)
         return delta
 
+    def evict_index_pages(self, load_page: PageLoader) -> None:
+        """Drops the collected stream index pages from memory. Call this only when all collected changes are stored."""
+        for stream in self._streams_to_evict:
+            self._state.streams[stream].index.evict(
+                self._stored_page_counts[stream],
+                bind_page_loader(load_page, self._stream_numbers[stream]),
+            )
+        self._streams_to_evict.clear()
+
     def _put_stream(
         self, delta: CheckpointDelta, stream: StreamId, stream_state: StreamState
     ) -> None:
@@ -162,6 +181,7 @@ class CheckpointRecorder:
             received=stream_state.received,
             chain_hash=stream_state.chain_hash,
             applied=stream_state.applied,
+            index_page_count=stream_state.index.closed_page_count,
             waiting_reason=stream_state.waiting_reason,
             quarantine_reason=stream_state.quarantine_reason,
             blocked=stream in self._state.blocked,
@@ -175,12 +195,22 @@ class CheckpointRecorder:
             ],
         ).SerializeToString()
         self._put_waiting(delta, stream, stream_state, stream_number)
-        end_index = len(stream_state.index)
-        for first in _part_starts(self._stored_run_counts.get(stream, 0), end_index, RUNS_PER_PART):
-            columns = stream_state.index.columns(first, min(end_index, first + RUNS_PER_PART))
-            name = f"index/{stream_number:08}/{first:012}"
-            delta.encode[name] = partial(_encode_index_part, stream, first, columns)
-        self._stored_run_counts[stream] = end_index
+        self._put_index(delta, stream, stream_state.index, stream_number)
+
+    def _put_index(
+        self, delta: CheckpointDelta, stream: StreamId, index: StreamIndex, stream_number: int
+    ) -> None:
+        delta.encode[f"index/{stream_number:08}"] = partial(pack_columns, index.copy_tail())
+        stored_count, page_count = self._stored_page_counts.get(stream, 0), index.closed_page_count
+        if stored_count == page_count:
+            return
+        for page in range(stored_count, page_count):
+            delta.put[_format_page_name(stream_number, page)] = index.get_packed_page(page)
+        for first in _part_starts(stored_count, page_count, BOUNDS_PER_PART):
+            bounds = index.copy_bounds(first, first + BOUNDS_PER_PART)
+            delta.encode[f"bounds/{stream_number:08}/{first:012}"] = partial(pack_columns, bounds)
+        self._stored_page_counts[stream] = page_count
+        self._streams_to_evict.add(stream)
 
     def _put_waiting(
         self,
@@ -293,6 +323,15 @@ class CheckpointRecorder:
         self._audits_dropped = evicted_parts
 
 
+def bind_page_loader(load_page: PageLoader, stream_number: int) -> Callable[[int], Columns]:
+    """Returns a function that loads one stream's index pages by page number."""
+    return lambda page: load_page(_format_page_name(stream_number, page))
+
+
+def _format_page_name(stream_number: int, page: int) -> str:
+    return f"{INDEX_PAGE_PREFIX}{stream_number:08}/{page:012}"
+
+
 def _part_starts(written_count: int, end_index: int, part_size: int) -> range:
     """Returns the start indexes of the parts that contain the entries from `written_count` to `end_index`."""
     return (
@@ -316,21 +355,6 @@ def _intern_stream(stream_numbers: dict[StreamId, int], streams: Any, stream: St
         number = stream_numbers[stream] = len(stream_numbers)
         streams.append(stream_to_message(stream))
     return number
-
-
-def _encode_index_part(
-    stream: StreamId, first_index: int, columns: Sequence[Sequence[int]]
-) -> bytes:
-    last_sequences, offsets, times_ms, hlc_timestamps, *counts = columns
-    return snapshot_pb2.StreamIndexPart(
-        stream=stream_to_message(stream),
-        first=first_index,
-        last_sequence=last_sequences,
-        offset=offsets,
-        time_ms=times_ms,
-        stamp=hlc_timestamps,
-        counts=[snapshot_pb2.RunningCounts(events=column) for column in counts],
-    ).SerializeToString()
 
 
 def _encode_requests_part(

@@ -14,34 +14,44 @@ from federation.errors import CorruptStore, InvalidWrite
 from federation.events.aspects import CONFLICT, KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import aspect_by_name, stream_from_message
 from federation.events.identifiers import Dot, Key, StreamId
+from federation.rules.packed_columns import unpack_columns
 from federation.rules.restrictions import KnownInvalidations
+from federation.rules.stream_index import StreamIndex
 from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.truncation import Truncation
 from federation.state.applied import AuditItem
 from federation.state.conflicts import UnrecordedConflict
 from federation.state.requests import RequestOutcome
 from federation.state.state import FederationState
+from federation.storage.checkpoint import BOUNDS_PER_PART, PageLoader, bind_page_loader
 from federation.storage.stored_writes import unpack_writes
 from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import authority_pb2
 
 
-def restore(state: FederationState, parts: Mapping[str, bytes]) -> dict[StreamId, int]:
+def restore(
+    state: FederationState, parts: Mapping[str, bytes], load_page: PageLoader
+) -> dict[StreamId, int]:
     """Loads a checkpoint into a new state, and returns the stream numbers used in part names.
+
+    `parts` may omit the stream index pages, which the state reads later through `load_page`.
 
     Raises:
         CorruptStore: If a part is missing or unreadable.
     """
     try:
-        return _Restorer(state, parts).run()
+        return _Restorer(state, parts, load_page).run()
     except (DecodeError, InvalidWrite, KeyError, ValueError, IndexError) as error:
         raise CorruptStore(f"failed to read checkpoint: {error}") from error
 
 
 class _Restorer:
-    def __init__(self, state: FederationState, parts: Mapping[str, bytes]) -> None:
+    def __init__(
+        self, state: FederationState, parts: Mapping[str, bytes], load_page: PageLoader
+    ) -> None:
         self._state = state
         self._parts = parts
+        self._load_page = load_page
         self._names_by_kind: dict[str, list[str]] = {}
         for name in sorted(parts):
             self._names_by_kind.setdefault(name.partition("/")[0], []).append(name)
@@ -52,14 +62,6 @@ class _Restorer:
         state.next_offset, state.clock = position.next_offset, position.clock
         self._restore_authorities()
         stream_numbers = self._restore_streams()
-        for part in self._read_parts("index", snapshot_pb2.StreamIndexPart):
-            index = state.streams[stream_from_message(part.stream)].index
-            if len(index) != part.first:
-                raise CorruptStore(
-                    f"checkpoint has a corrupt stream index: expected run {len(index)}, got run {part.first}"
-                )
-            counts = (column.events for column in part.counts)
-            index.extend([part.last_sequence, part.offset, part.time_ms, part.stamp, *counts])
         for part in self._read_parts("control", snapshot_pb2.ControlOffsetsPart):
             state.control_offsets.extend(part.offsets)
         self._restore_timestamp_caps()
@@ -113,6 +115,7 @@ class _Restorer:
                 part.received,
                 part.chain_hash,
                 part.applied,
+                index=self._restore_index(stream_numbers[stream], part),
                 waiting_reason=part.waiting_reason,
                 quarantine_reason=part.quarantine_reason,
                 keys=[(key_use.first_sequence, key_use.key_id) for key_use in part.keys],
@@ -129,6 +132,25 @@ class _Restorer:
                 runs = {run.chain_hash: run for run in evidence.runs}
                 state.evidence[stream_from_message(evidence.stream)] = runs
         return stream_numbers
+
+    def _restore_index(
+        self, stream_number: int, position: snapshot_pb2.StoredPosition
+    ) -> StreamIndex:
+        tail = unpack_columns(self._parts[f"index/{stream_number:08}"])
+        bounds = (
+            unpack_columns(self._parts[f"bounds/{stream_number:08}/{first:012}"])
+            for first in range(0, position.index_page_count, BOUNDS_PER_PART)
+        )
+        index = StreamIndex.restore(tail, bounds, bind_page_loader(self._load_page, stream_number))
+        last_sequence = index.last_sequence(len(index) - 1) if index else 0
+        if (index.closed_page_count, last_sequence) != (
+            position.index_page_count,
+            position.received,
+        ):
+            raise CorruptStore(
+                f"the index of stream {stream_number} in the checkpoint does not match its position"
+            )
+        return index
 
     def _restore_waiting_run(self, run: snapshot_pb2.WaitingRun) -> None:
         stream = stream_from_message(run.stream)

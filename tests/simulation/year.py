@@ -18,6 +18,7 @@ from typing import Any
 from controller.replica.pruning_worker import REPORTED_ASPECTS
 from federation.events.codec import EventDecoder, stream_from_message
 from federation.events.identifiers import Aspect, Lane, StreamId
+from federation.rules.stream_index import StreamIndex
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from tests.simulation import invariants
@@ -193,7 +194,7 @@ class Year:
 def size_of(state: FederationState) -> int:
     """Returns how many elements all collections of a state have.
 
-    Arrays do not count: the index of a stream has an entry for each run, and shrinks only when the log is replayed.
+    Arrays and stream indexes do not count: an index has an entry for each run, and only a store evicts its pages.
     Neither do ring buffers, which are bounded but can take more than a simulated year to fill.
     """
     # The simulation notes more in the same object.
@@ -201,7 +202,11 @@ def size_of(state: FederationState) -> int:
     size, seen, left = 0, set[int](), [getattr(state, name) for name in names]
     while left:
         each = left.pop()
-        if id(each) in seen or (isinstance(each, deque) and each.maxlen):
+        if (
+            id(each) in seen
+            or isinstance(each, StreamIndex)
+            or (isinstance(each, deque) and each.maxlen)
+        ):
             continue
         seen.add(id(each))
         if isinstance(each, Mapping):

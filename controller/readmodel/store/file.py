@@ -22,13 +22,15 @@ from typing import Any, NamedTuple
 from controller.eventlog.disk import is_unwritable_error
 from controller.fleet.node_flags import compute_flags
 from controller.fleet.twin.history import Transitions, trim_transitions
-from controller.readmodel.store.compression import ColumnCodec
+from controller.readmodel.store.compression import ColumnCodec, Compression
 from controller.readmodel.store.connections import StoreConnections
 from controller.readmodel.store.ring_table import RingTable
+from federation.errors import CorruptStore
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.codec import EventDecoder, Write
+from federation.rules.packed_columns import Columns, unpack_columns
 from federation.state.table import Aspects
-from federation.storage.checkpoint import CheckpointDelta
+from federation.storage.checkpoint import INDEX_PAGE_PREFIX, CheckpointDelta
 from federation.storage.stored_writes import (
     pack_aspects,
     pack_aspects_split,
@@ -37,7 +39,7 @@ from federation.storage.stored_writes import (
 )
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 6
+SCHEMA_VERSION = 7
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
@@ -151,6 +153,26 @@ def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubj
     )
 
 
+def read_startup_parts(
+    connection: sqlite3.Connection, compression: Compression
+) -> dict[str, bytes]:
+    """Returns the checkpoint parts that a restore needs. Raises `sqlite3.Error` or `ValueError` on corruption."""
+    # Two range scans skip the index pages, whereas NOT LIKE would visit all of them.
+    rows = connection.execute(
+        "SELECT name, data FROM parts WHERE name < ? UNION ALL SELECT name, data FROM parts WHERE name > ?",
+        (INDEX_PAGE_PREFIX, f"{INDEX_PAGE_PREFIX}~"),
+    )
+    return {name: compression.unpack(data) for name, data in rows}
+
+
+def read_index_page(connection: sqlite3.Connection, compression: Compression, name: str) -> Columns:
+    """Returns a stream index page. Raises `CorruptStore`, `sqlite3.Error` or `ValueError` on corruption."""
+    row = connection.execute("SELECT data FROM parts WHERE name = ?", (name,)).fetchone()
+    if row is None:
+        raise CorruptStore(f"checkpoint part {name} is missing")
+    return unpack_columns(compression.unpack(row[0]))
+
+
 class StoreFile:
     """The store's database file. Only point reads may run on the event loop; other methods need the worker thread."""
 
@@ -253,9 +275,12 @@ class StoreFile:
         ).fetchone()
 
     def parts(self) -> dict[str, bytes]:
-        """Returns all parts of the checkpoint."""
-        rows = self._connections.writer.execute("SELECT name, data FROM parts")
-        return {name: self._codec.writer.unpack(data) for name, data in rows}
+        """Returns all parts of the checkpoint, except for stream index pages."""
+        return read_startup_parts(self._connections.writer, self._codec.writer)
+
+    def load_index_page(self, name: str) -> Columns:
+        """Returns a stream index page. This is a point read; see `read_index_page` for errors."""
+        return read_index_page(self._connections.reader, self._codec.reader, name)
 
     def index(self, after_id: int, limit: int) -> list[IndexRow]:
         """Returns a page of subjects, in the order in which they were added."""

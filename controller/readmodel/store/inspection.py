@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import ast
 import sqlite3
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
 from controller.readmodel.store.compression import Compression
 from controller.readmodel.store.connections import StoreError
-from controller.readmodel.store.file import SCHEMA_VERSION, Provenance
+from controller.readmodel.store.file import (
+    SCHEMA_VERSION,
+    Provenance,
+    read_index_page,
+    read_startup_parts,
+)
 from controller.readmodel.store.store import MERGE_RULES_DIGEST
 from federation.errors import CorruptStore
+from federation.rules.packed_columns import Columns
 from federation.state.state import FederationState
 from federation.storage.checkpoint_restore import restore
 from federation.storage.stored_writes import unpack_aspects
@@ -29,17 +37,31 @@ def read_stored_state(path: Path, state: FederationState) -> None:
     Raises:
         StoreError: If the file is missing, corrupt or incompatible.
     """
+    with _open_read_only(path) as connection:
+        state.replace_with(_load_state(path, connection, state))
+
+
+@contextmanager
+def _open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
     # If there is no WAL, the file is self-contained. Open it as immutable, because any other mode would create a WAL.
     mode = "mode=ro" if path.with_name(f"{path.name}-wal").exists() else "immutable=1"
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)) as connection:
             connection.execute("BEGIN")
-            state.replace_with(_load_state(connection, state))
+            yield connection
     except (sqlite3.Error, CorruptStore, DecodeError, ValueError, KeyError) as error:
         raise StoreError(f"failed to read state store {path}: {error}") from error
 
 
-def _load_state(connection: sqlite3.Connection, empty_state: FederationState) -> FederationState:
+def _load_index_page(path: Path, compression: Compression, name: str) -> Columns:
+    # Stored pages never change, so they can be read in a later transaction than the state.
+    with _open_read_only(path) as connection:
+        return read_index_page(connection, compression, name)
+
+
+def _load_state(
+    path: Path, connection: sqlite3.Connection, empty_state: FederationState
+) -> FederationState:
     meta, roots = dict(connection.execute("SELECT name, value FROM meta")), empty_state.keys.roots
     provenance = Provenance(*ast.literal_eval(meta["grounds"].decode()))
     version = connection.execute("PRAGMA user_version").fetchone()[0]
@@ -52,7 +74,7 @@ def _load_state(connection: sqlite3.Connection, empty_state: FederationState) ->
         )
     if "log_hash" not in meta:
         raise StoreError("the state store is still empty")
-    unpack = Compression(meta.get("dictionary", b"")).unpack
+    compression = Compression(meta.get("dictionary", b""))
     state = FederationState(
         empty_state.controller,
         empty_state.keys.verifier,
@@ -61,9 +83,10 @@ def _load_state(connection: sqlite3.Connection, empty_state: FederationState) ->
     )
     restore(
         state,
-        {name: unpack(data) for name, data in connection.execute("SELECT name, data FROM parts")},
+        read_startup_parts(connection, compression),
+        partial(_load_index_page, path, compression),
     )
     for domain, subject, packed in connection.execute(_PINNED_SUBJECTS):
-        aspects = unpack_aspects(unpack(packed), state.decoder)
+        aspects = unpack_aspects(compression.unpack(packed), state.decoder)
         state.table.mutable_aspects(domain, subject).update(aspects)
     return state

@@ -1,4 +1,4 @@
-"""Persists the replicated state behind the event log, and evicts inactive subjects from memory.
+"""Persists the replicated state behind the event log, and evicts inactive subjects and old index pages from memory.
 
 The event log is the source of truth. A store file that does not match the log is discarded.
 
@@ -16,6 +16,7 @@ import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -34,6 +35,7 @@ from controller.readmodel.store.file import (
 from federation.errors import CorruptStore
 from federation.events.codec import ASPECTS, Write
 from federation.events.identifiers import Aspect
+from federation.rules.packed_columns import Columns
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.state.table import Aspects
@@ -62,6 +64,9 @@ MAX_CHANGED_SUBJECTS = 20_000
 
 #: Number of evictable subjects to cache in memory. This uses about 100 MB and covers a typical working set.
 MAX_HOT_SUBJECTS = 20_000
+
+#: Number of decoded stream index pages to cache in memory, across all streams. This uses about 18 MB.
+MAX_CACHED_INDEX_PAGES = 1_024
 
 #: Page size for startup and full scans. Reading a page takes about 10 ms.
 PAGE_ROWS = 5_000
@@ -122,6 +127,7 @@ class Store:
         self._histories = histories
         self._max_hot = max_hot_subjects
         self._recorder = CheckpointRecorder(state)
+        self._load_index_page = lru_cache(MAX_CACHED_INDEX_PAGES)(self._read_index_page)
         self._position = LogPosition(0, b"")
         self._written_offset = 0
         #: True if the last write failed, for example because the disk is full.
@@ -290,6 +296,12 @@ class Store:
         except (sqlite3.Error, ValueError, KeyError, CorruptStore) as error:
             raise self._mark_corrupt(error) from error
 
+    def _read_index_page(self, name: str) -> Columns:
+        try:
+            return self._file.load_index_page(name)
+        except (sqlite3.Error, ValueError, CorruptStore) as error:
+            raise self._mark_corrupt(error) from error
+
     # Full scans.
 
     async def summaries(self) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
@@ -386,6 +398,7 @@ class Store:
         self._written_offset = batch.position.next_offset
         self._in_flight_subjects = frozenset()
         self._histories.mark_saved()
+        self._recorder.evict_index_pages(self._load_index_page)
         for subject_key, flags in flags_by_subject.items():
             if subject_key[1].partition("/")[0] in EVICTABLE_KINDS:
                 self._clean_subjects[subject_key] = flags
@@ -414,7 +427,7 @@ class Store:
             state.controller, state.keys.verifier, roots.root_key, root_chain=roots.configured_chain
         )
         parts = await self._run_in_thread(self._file.parts)
-        stream_numbers = restore(restored_state, parts)
+        stream_numbers = restore(restored_state, parts, self._load_index_page)
         after = 0
         while rows := await self._run_in_thread(
             lambda after=after: self._file.index(after, PAGE_ROWS)  # type: ignore[misc]

@@ -137,7 +137,16 @@ def test_checkpoint_writes_only_changed_parts() -> None:
         store.record_commit(state.apply(commit.offset, commit))
     store.store()
     names = {name.partition("/")[0] for name in store.parts}
-    assert names == {"position", "authority", "stream", "index", "control", "requests"}
+    assert names == {
+        "position",
+        "authority",
+        "stream",
+        "index",
+        "bounds",
+        "page",
+        "control",
+        "requests",
+    }
     assert len([name for name in store.parts if name.startswith("requests/")]) == 3
 
     root.write_policy(ROOT, "v600", request_id="r600")
@@ -165,4 +174,4 @@ def test_corrupt_part_is_detected(damage: bytes) -> None:
     store.store()
     [stream] = [name for name in store.parts if name.startswith("stream/")]
     with pytest.raises(CorruptStore):
-        restore(fresh_of(root), {**store.parts, stream: damage})
+        restore(fresh_of(root), {**store.parts, stream: damage}, store.load_page)
