@@ -6,9 +6,10 @@ be corrected. This module reads their structure with asn1crypto, and leaves keys
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from asn1crypto import algos, keys, parser, pem, x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -17,23 +18,19 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
+from souverix.pkix.certificates import Certificate, CertificateError
+from souverix.pkix.names import GeneralName, Name, NameConstraints, NameForm
+
 #: These limits bound the parsing that an unauthenticated client can cause. Real certificates need half as much.
 MAX_CERTIFICATE_BYTES: Final = 4096
 MAX_NAME_BYTES: Final = 512
 MAX_EXTENSIONS: Final = 32
 MAX_PARSED_EXTENSION_BYTES: Final = 256
 
-#: Maximum length of a name in a message.
-_MAX_NAME_CHARACTERS: Final = 200
-
 _HASHES: Final = {
     algorithm.name: algorithm
     for algorithm in (hashes.SHA1(), hashes.SHA256(), hashes.SHA384(), hashes.SHA512())
 }
-
-_ATTRIBUTE_LABELS: Final = {
-    "2.5.4.3": "CN", "2.5.4.6": "C", "2.5.4.7": "L", "2.5.4.8": "ST", "2.5.4.10": "O", "2.5.4.11": "OU",
-}  # fmt: skip
 
 #: asn1crypto has no exception type of its own, and raises all of these for malformed input.
 _PARSE_ERRORS: Final = (
@@ -44,18 +41,6 @@ _PARSE_ERRORS: Final = (
     OverflowError,
     RecursionError,
 )
-
-
-class CertificateError(ValueError):
-    """A certificate is malformed or not trusted. The message is printable, even if the certificate is hostile."""
-
-
-@dataclass(frozen=True, slots=True)
-class Name:
-    """A distinguished name. Comparison ignores string types, case, extra spaces and the order within a set."""
-
-    normalized: tuple[frozenset[str], ...]
-    text: str = field(compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,40 +68,33 @@ class Signature:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Certificate:
-    """The fields that chain verification needs. Key usages and extensions have asn1crypto's names."""
+class TpmCertificate(Certificate):
+    """The certificate of an endorsement key, or of a manufacturer's CA."""
 
-    der: bytes
-    subject: Name
-    issuer: Name
     public_key: PublicKeyTypes
-    not_before: datetime
-    not_after: datetime
     signature: Signature
-    is_ca: bool
-    #: How many CAs may follow this one in a chain. None if there is no limit.
-    max_path_length: int | None
-    #: None if the extension is absent.
-    key_usages: frozenset[str] | None
-    #: Dotted object identifiers. None if the extension is absent.
-    extended_key_usages: frozenset[str] | None
-    critical_extensions: frozenset[str]
+    #: Not parsed until a name constraint needs it, so that an irregular encoding does not reject the TPM.
+    alternative_names_extension: x509.Extension | None
 
-    @property
-    def can_issue(self) -> bool:
-        """Whether the key may sign certificates."""
-        return self.is_ca and (self.key_usages is None or "key_cert_sign" in self.key_usages)
+    def has_valid_signature(self, issuer: Self) -> bool:
+        """See `Certificate.has_valid_signature`."""
+        return self.signature.is_valid_for(issuer.public_key)
 
-    def is_signed_by(self, issuer: Certificate) -> bool:
-        """Returns whether the issuer's name and signature match. Does not check that the issuer is a CA."""
-        return self.issuer == issuer.subject and self.signature.is_valid_for(issuer.public_key)
+    def read_alternative_names(self) -> tuple[GeneralName, ...]:
+        """See `Certificate.read_alternative_names`. Raises `CertificateError`."""
+        try:
+            return _parse_general_names(_parse_extension(self.alternative_names_extension) or ())
+        except _PARSE_ERRORS as error:
+            raise CertificateError(
+                "the certificate's alternative names are malformed or too large"
+            ) from error
 
     def to_pem(self) -> str:
         """Returns the original bytes in PEM format."""
         return str(pem.armor("CERTIFICATE", self.der), "ascii")
 
 
-def parse_certificate(data: bytes) -> Certificate:
+def parse_certificate(data: bytes) -> TpmCertificate:
     """Parses the DER certificate at the start of `data`, ignoring any bytes after it. Raises `CertificateError`."""
     try:
         return _parse_certificate(data[: parser.peek(data)])
@@ -128,7 +106,7 @@ def parse_certificate(data: bytes) -> Certificate:
         raise CertificateError("the certificate is malformed") from error
 
 
-def parse_pem_certificates(data: bytes) -> list[Certificate]:
+def parse_pem_certificates(data: bytes) -> list[TpmCertificate]:
     """Parses one or more PEM certificates, skipping duplicates and other content. Raises `CertificateError`."""
     try:
         blocks = [
@@ -147,7 +125,7 @@ def parse_pem_certificates(data: bytes) -> list[Certificate]:
     return list(certificates.values())
 
 
-def _parse_certificate(der: bytes) -> Certificate:
+def _parse_certificate(der: bytes) -> TpmCertificate:
     """Reads every needed field at once, because asn1crypto is lazy and would otherwise raise errors on later use."""
     if len(der) > MAX_CERTIFICATE_BYTES:
         raise CertificateError(f"the certificate is larger than {MAX_CERTIFICATE_BYTES} bytes")
@@ -160,27 +138,20 @@ def _parse_certificate(der: bytes) -> Certificate:
     extensions = {extension["extn_id"].native: extension for extension in body["extensions"]}
     if len(extensions) < len(body["extensions"]):
         raise CertificateError("the certificate has a duplicate extension")
-
-    def read_extension(name: str) -> Any:
-        if name not in extensions:
-            return None
-        value = extensions[name]["extn_value"]
-        if len(value.contents) > MAX_PARSED_EXTENSION_BYTES:
-            raise CertificateError(
-                f"the certificate's {name} extension is larger than {MAX_PARSED_EXTENSION_BYTES} bytes"
-            )
-        return value.parsed
-
-    constraints = read_extension("basic_constraints")
-    usages, extended_usages = read_extension("key_usage"), read_extension("extended_key_usage")
-    return Certificate(
+    constraints = _parse_extension(extensions.get("basic_constraints"))
+    usages = _parse_extension(extensions.get("key_usage"))
+    extended_usages = _parse_extension(extensions.get("extended_key_usage"))
+    subtrees = _parse_extension(extensions.get("name_constraints"))
+    signature = _parse_signature(body["signature"], signed_data, certificate.signature)
+    return TpmCertificate(
         der=der,
         subject=_parse_name(body["subject"]),
         issuer=_parse_name(body["issuer"]),
         public_key=_parse_public_key(body["subject_public_key_info"]),
         not_before=_parse_time(body["validity"]["not_before"]),
         not_after=_parse_time(body["validity"]["not_after"]),
-        signature=_parse_signature(body["signature"], signed_data, certificate.signature),
+        signature=signature,
+        is_signed_with_sha1=isinstance(signature.hash_algorithm, hashes.SHA1),
         is_ca=constraints is not None and bool(constraints["ca"].native),
         max_path_length=None if constraints is None else constraints["path_len_constraint"].native,
         key_usages=None if usages is None else frozenset(usages.native),
@@ -190,9 +161,24 @@ def _parse_certificate(der: bytes) -> Certificate:
             else frozenset(usage.dotted for usage in extended_usages)
         ),
         critical_extensions=frozenset(
-            name for name, extension in extensions.items() if extension["critical"].native
+            extension["extn_id"].dotted
+            for extension in extensions.values()
+            if extension["critical"].native
         ),
+        name_constraints=None if subtrees is None else _parse_name_constraints(subtrees),
+        alternative_names_extension=extensions.get("subject_alt_name"),
     )
+
+
+def _parse_extension(extension: x509.Extension | None) -> Any:
+    if extension is None:
+        return None
+    name, value = extension["extn_id"].native, extension["extn_value"]
+    if len(value.contents) > MAX_PARSED_EXTENSION_BYTES:
+        raise CertificateError(
+            f"the certificate's {name} extension is larger than {MAX_PARSED_EXTENSION_BYTES} bytes"
+        )
+    return value.parsed
 
 
 def _parse_public_key(key: keys.PublicKeyInfo) -> PublicKeyTypes:
@@ -206,17 +192,27 @@ def _parse_public_key(key: keys.PublicKeyInfo) -> PublicKeyTypes:
 def _parse_name(name: x509.Name) -> Name:
     if len(name.chosen.contents) > MAX_NAME_BYTES:
         raise CertificateError(f"the certificate has a name longer than {MAX_NAME_BYTES} bytes")
-    parts = [[_format_attribute(attribute) for attribute in part] for part in name.chosen]
-    text = ",".join("+".join(part) for part in reversed(parts))
-    return Name(
-        tuple(frozenset(map(str.casefold, part)) for part in parts),
-        "".join(filter(str.isprintable, text[:_MAX_NAME_CHARACTERS])),
+    return Name.from_attributes(
+        [(attribute["type"].dotted, attribute["value"].native) for attribute in part]
+        for part in name.chosen
     )
 
 
-def _format_attribute(attribute: x509.NameTypeAndValue) -> str:
-    oid, words = attribute["type"].dotted, str(attribute["value"].native).split()
-    return f"{_ATTRIBUTE_LABELS.get(oid, oid)}={' '.join(words)}"
+def _parse_general_names(names: Iterable[x509.GeneralName]) -> tuple[GeneralName, ...]:
+    """Decodes only directory names, which is the form that identifies a TPM's manufacturer and model."""
+    return tuple(
+        GeneralName(NameForm.DIRECTORY, _parse_name(name.chosen))
+        if name.name == "directory_name"
+        else GeneralName(NameForm.OTHER, name.name)
+        for name in names
+    )
+
+
+def _parse_name_constraints(subtrees: x509.NameConstraints) -> NameConstraints:
+    return NameConstraints(
+        _parse_general_names(subtree["base"] for subtree in subtrees["permitted_subtrees"]),
+        _parse_general_names(subtree["base"] for subtree in subtrees["excluded_subtrees"]),
+    )
 
 
 def _parse_time(time: x509.Time) -> datetime:

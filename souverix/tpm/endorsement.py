@@ -1,16 +1,15 @@
 """Fingerprints endorsement keys, and verifies their certificates against a TPM manufacturer's CAs.
 
 Invariant: every chain ends at a root that an administrator configured. A TPM may supply intermediate CAs, but they are
-untrusted input. Chains grow from the roots, so a key verifies signatures only after a trusted CA has certified it.
+untrusted input.
 
-Source: TCG EK Credential Profile for TPM 2.0. The verifiers in `cryptography` are not used because they enforce Web PKI
-rules, which these certificates do not follow.
+Source: TCG EK Credential Profile for TPM 2.0.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Final
@@ -18,12 +17,15 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from souverix.tpm.certificates import (
-    Certificate,
-    CertificateError,
-    parse_certificate,
-    parse_pem_certificates,
+from souverix.pkix.certificates import CertificateError, Problem
+from souverix.pkix.paths import (
+    Purpose,
+    build_paths,
+    explain_missing_path,
+    extend_paths,
+    select_valid_path,
 )
+from souverix.tpm.certificates import TpmCertificate, parse_certificate, parse_pem_certificates
 
 #: The extended key usage tcg-kp-EKCertificate.
 ENDORSEMENT_USAGE: Final = "2.23.133.8.1"
@@ -34,23 +36,15 @@ MAX_MANUFACTURER_CAS: Final = 128
 #: Maximum intermediate CAs from a TPM, which limits the work that an unauthenticated client can cause. Intel stores 3.
 MAX_INTERMEDIATES: Final = 8
 
-#: The prefix of the TCG's object identifiers, and anyExtendedKeyUsage.
-_TCG_PREFIX, _ANY_USAGE = "2.23.133.", "2.5.29.37.0"
+#: The prefix of the TCG's object identifiers.
+_TCG_PREFIX: Final = "2.23.133."
 
 _DECRYPTION_USAGES: Final = frozenset({"key_encipherment", "key_agreement"})
 
-#: The extensions that may be critical. The last three only describe the TPM and its issuer.
-_KNOWN_EXTENSIONS: Final = frozenset({
-    "basic_constraints", "key_usage", "extended_key_usage",
-    "certificate_policies", "subject_alt_name", "subject_directory_attributes",
-})  # fmt: skip
-
-#: A certificate followed by its issuers, up to the root.
-_Chain = tuple[Certificate, ...]
-
-
-class UnknownIssuerError(CertificateError):
-    """The chain does not lead to this manufacturer, so it may belong to another one."""
+#: Manufacturers mark their CAs with various TCG usages. `parse_endorsement_certificate` is stricter about the leaf.
+_ENDORSEMENT: Final = Purpose(
+    "TPM endorsement", _DECRYPTION_USAGES, lambda usage: usage.startswith(_TCG_PREFIX)
+)
 
 
 def fingerprint(key: PublicKeyTypes) -> str:
@@ -59,7 +53,7 @@ def fingerprint(key: PublicKeyTypes) -> str:
     return hashlib.sha256(key_der).hexdigest()
 
 
-def parse_endorsement_certificate(der: bytes, key: PublicKeyTypes) -> Certificate:
+def parse_endorsement_certificate(der: bytes, key: PublicKeyTypes) -> TpmCertificate:
     """Parses a certificate, and checks that it describes `key` as an endorsement key. Raises `CertificateError`."""
     if not der:
         raise CertificateError("the TPM has no certificate for its endorsement key")
@@ -71,12 +65,12 @@ def parse_endorsement_certificate(der: bytes, key: PublicKeyTypes) -> Certificat
     return certificate
 
 
-def parse_intermediates(data: bytes) -> list[Certificate]:
+def parse_intermediates(data: bytes) -> list[TpmCertificate]:
     """Parses a TPM's concatenated CA certificates, up to `MAX_INTERMEDIATES` or the first malformed one.
 
     Unusable data is not an error, because the configured CAs may be enough to build the chain.
     """
-    certificates: list[Certificate] = []
+    certificates: list[TpmCertificate] = []
     with suppress(CertificateError):
         while data and len(certificates) < MAX_INTERMEDIATES:
             certificates.append(parse_certificate(data))
@@ -103,20 +97,22 @@ class ManufacturerCas:
         roots = [ca for ca in cas if ca.is_signed_by(ca)]
         #: The subject of each root, by the SHA-256 of its certificate.
         self.roots = {_digest(root): root.subject.text for root in roots}
-        self._chains = _extend_chains(
+        self._paths = extend_paths(
             [(root,) for root in roots], [ca for ca in cas if ca not in roots]
         )
-        self._cas = {chain[0] for chain in self._chains}
+        self._cas = {path[0] for path in self._paths}
         for ca in cas:
             if not ca.can_issue:
                 raise ValueError(f"contains {ca.subject.text!r}, which is not a CA certificate")
             if ca not in self._cas:
-                reason = _explain_missing_chain(ca, cas, self._chains)
+                reason = explain_missing_path(ca, cas, self._paths)
                 raise ValueError(
                     f"contains {ca.subject.text!r}, but not a chain to its root CA: {reason}"
                 )
 
-    def verify(self, leaf: Certificate, intermediates: Sequence[Certificate], now: datetime) -> str:
+    def verify(
+        self, leaf: TpmCertificate, intermediates: Sequence[TpmCertificate], now: datetime
+    ) -> str:
         """Verifies an endorsement key certificate, and returns the hex SHA-256 of its root CA's certificate.
 
         Args:
@@ -127,50 +123,19 @@ class ManufacturerCas:
         Raises:
             CertificateError: If there is no valid chain. The message gives the reason.
         """
-        chains, problems = _extend_chains(self._chains, intermediates), []
-        for chain in chains:
-            if chain[0].can_issue and leaf.is_signed_by(chain[0]):
-                problem = self._find_problem((leaf, *chain), now)
-                if not problem:
-                    return _digest(chain[-1])
-                problems.append(problem)
-        if problems:
-            raise CertificateError(problems[0])
-        raise _explain_missing_chain(leaf, intermediates, chains)
-
-    def _find_problem(self, chain: _Chain, now: datetime) -> str:
-        """Returns why a correctly signed chain is invalid, or an empty string."""
-        for position, certificate in enumerate(chain):
-            name = _describe(certificate)
-            if now < certificate.not_before:
-                return f"{name} is not valid until {certificate.not_before:%Y-%m-%d %H:%M} UTC"
-            if now > certificate.not_after:
-                return f"{name} expired on {certificate.not_after:%Y-%m-%d}"
-            if (
-                certificate.max_path_length is not None
-                and position - 1 > certificate.max_path_length
-            ):
-                return f"the chain exceeds the path length limit of {name}"
-            if certificate in self._cas:
-                continue
-            if certificate.signature.hash_algorithm.name == "sha1":
-                return f"{name} is signed with SHA-1"
-            if not _allows_tpm_usage(certificate):
-                return f"{name} is restricted to other purposes by its extended key usage"
-            if unknown_extensions := certificate.critical_extensions - _KNOWN_EXTENSIONS:
-                return (
-                    f"{name} has the unsupported critical extension {min(unknown_extensions):.64}"
-                )
+        paths = build_paths(leaf, intermediates, self._paths)
+        path = select_valid_path(paths, _ENDORSEMENT, now, vetted_cas=self._cas)
         # A root may also have CAs for other products, whose decryption keys must not pass as endorsement keys.
-        if chain[0].extended_key_usages is None and chain[1] not in self._cas:
-            return (
+        if leaf.extended_key_usages is None and path[1] not in self._cas:
+            raise CertificateError(
                 "the certificate has no extended key usage, so its issuer "
-                f"{chain[1].subject.text!r} must be among the manufacturer's certificates"
+                f"{path[1].subject.text!r} must be among the manufacturer's certificates",
+                Problem.WRONG_PURPOSE,
             )
-        return ""
+        return _digest(path[-1])
 
 
-def _has_endorsement_usage(certificate: Certificate) -> bool:
+def _has_endorsement_usage(certificate: TpmCertificate) -> bool:
     usages = certificate.key_usages
     if certificate.extended_key_usages is None:
         # Google Cloud omits the extension. Only the key usage distinguishes its endorsement and attestation keys.
@@ -179,48 +144,5 @@ def _has_endorsement_usage(certificate: Certificate) -> bool:
     return can_decrypt and ENDORSEMENT_USAGE in certificate.extended_key_usages
 
 
-def _allows_tpm_usage(certificate: Certificate) -> bool:
-    """Returns False if the issuer limited the certificate to purposes unrelated to TPMs, such as TLS."""
-    usages = certificate.extended_key_usages
-    return usages is None or any(
-        usage == _ANY_USAGE or usage.startswith(_TCG_PREFIX) for usage in usages
-    )
-
-
-def _extend_chains(
-    trusted_chains: Iterable[_Chain], candidates: Sequence[Certificate]
-) -> list[_Chain]:
-    """Returns the trusted chains, plus one chain for each candidate that descends from them."""
-    chains = list(trusted_chains)
-    for chain in chains:  # A breadth-first search: the loop also visits the chains that it appends.
-        if chain[0].can_issue:
-            issued = [candidate for candidate in candidates if candidate.is_signed_by(chain[0])]
-            chains.extend((certificate, *chain) for certificate in issued)
-            candidates = [candidate for candidate in candidates if candidate not in issued]
-    return chains
-
-
-def _explain_missing_chain(
-    certificate: Certificate, intermediates: Iterable[Certificate], chains: Iterable[_Chain]
-) -> CertificateError:
-    """Follows issuer names from a certificate that has no chain, and describes the link that is broken."""
-    verified = {chain[0].subject: chain[0] for chain in chains}
-    unvisited = {intermediate.subject: intermediate for intermediate in intermediates}
-    while certificate.issuer not in verified and certificate.issuer in unvisited:
-        certificate = unvisited.pop(certificate.issuer)
-    issuer_name = repr(certificate.issuer.text)
-    if certificate.issuer not in verified:
-        return UnknownIssuerError(
-            f"the issuer {issuer_name} is not among the trusted CA certificates"
-        )
-    if not verified[certificate.issuer].can_issue:
-        return CertificateError(f"the issuer {issuer_name} is not allowed to sign certificates")
-    return CertificateError(f"{_describe(certificate)} has no valid signature from {issuer_name}")
-
-
-def _describe(certificate: Certificate) -> str:
-    return f"CA {certificate.subject.text!r}" if certificate.is_ca else "the certificate"
-
-
-def _digest(certificate: Certificate) -> str:
+def _digest(certificate: TpmCertificate) -> str:
     return hashlib.sha256(certificate.der).hexdigest()

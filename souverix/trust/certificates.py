@@ -1,10 +1,11 @@
-"""Parses certificates and verifies chains at a given time (RFC 5280 §6, with additional rules).
+"""Parses certificates, and verifies the chains of Souverix identities.
 
-The additional rules are:
+`souverix.pkix` validates the path. This module adds these rules:
 
 - Every certificate contains exactly one Souverix identity.
 - Every issuer has a CA identity for its domain.
 - A leaf certificate belongs to the same domain as its direct issuer.
+- A CA's permitted DNS names are a subset of its issuer's.
 
 TLS also verifies the chain, but does not check which CA may issue which identity.
 """
@@ -12,16 +13,26 @@ TLS also verifies the chain, but does not check which CA may issue which identit
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import lru_cache
 from typing import TypeVar, cast
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID, PublicKeyAlgorithmOID
 
+from souverix.pkix.certificates import CertificateError, Problem
+from souverix.pkix.names import is_in_dns_subtree
+from souverix.pkix.paths import (
+    Purpose,
+    build_paths,
+    check_validity,
+    validate_ca_path,
+    validate_path,
+)
+from souverix.pkix.strict import adapt, is_issued_by
 from souverix.trust.canonical_certificates import canonicalize
 from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
 from souverix.trust.identity import ROOT_NAME, Identity, Kind
@@ -43,6 +54,25 @@ MAX_ROOTS = 8
 _KEY_ALGORITHMS = frozenset(
     oid for oid in vars(PublicKeyAlgorithmOID).values() if isinstance(oid, x509.ObjectIdentifier)
 )
+
+#: Every identity is a TLS client, including the controllers and relays that are also servers.
+_CLIENT_AUTHENTICATION = Purpose(
+    "TLS client authentication",
+    frozenset({"digital_signature"}),
+    lambda usage: usage == ExtendedKeyUsageOID.CLIENT_AUTH.dotted_string,
+)
+
+#: The API reason and the message template for each path validation problem.
+_REJECTIONS = {
+    Problem.MALFORMED: (Reason.MALFORMED, "{}"),
+    Problem.UNKNOWN_ISSUER: (Reason.UNKNOWN_ISSUER, "no chain to a trusted root: {}"),
+    Problem.BAD_SIGNATURE: (Reason.UNKNOWN_ISSUER, "no chain to a trusted root: {}"),
+    Problem.ISSUER_NOT_CA: (Reason.ISSUER_NOT_CA, "{}"),
+    Problem.NOT_YET_VALID: (Reason.NOT_YET_VALID, "{}; check for clock skew"),
+    Problem.EXPIRED: (Reason.EXPIRED, "{}; renew it"),
+    Problem.CONSTRAINT_VIOLATED: (Reason.OUT_OF_SCOPE, "{}"),
+    Problem.WRONG_PURPOSE: (Reason.NOT_A_LEAF, "{}"),
+}
 
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
@@ -178,17 +208,8 @@ def path_to_root(
 
 def check_time(certificate: x509.Certificate, at: datetime) -> None:
     """Raises `CertificateRejected` unless the certificate is valid at the timezone-aware time `at`."""
-    if at < certificate.not_valid_before_utc:
-        raise CertificateRejected(
-            Reason.NOT_YET_VALID,
-            "the certificate is not valid until "
-            f"{certificate.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}; check for clock skew",
-        )
-    if at > certificate.not_valid_after_utc:
-        raise CertificateRejected(
-            Reason.EXPIRED,
-            f"the certificate expired at {certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}; renew it",
-        )
+    with _translate_errors():
+        check_validity(adapt(certificate), at)
 
 
 def check_issued(
@@ -201,16 +222,19 @@ def check_issued(
     identity = certificate_identity(leaf)
     _check_leaf(leaf, identity)
     check_time(leaf, at)
-    for ca in cas:
-        if _is_signed_by(leaf, ca):
-            issuer = _check_ca(ca)
-            check_time(ca, at)
-            _check_names(leaf, identity, issuer)
-            return ca
-    raise CertificateRejected(
-        Reason.UNKNOWN_ISSUER,
-        f"{identity} was not issued by a known CA of domain {identity.domain}",
-    )
+    ca = find_issuer(leaf, cas)
+    if ca is None:
+        raise CertificateRejected(
+            Reason.UNKNOWN_ISSUER,
+            f"{identity} was not issued by a known CA of domain {identity.domain}",
+        )
+    _check_same_domain(identity, _check_ca(ca))
+    # DNS names play no part in a client's identity. When a site moves, its CA is reissued for other DNS names, and
+    # its existing leaves must remain valid.
+    anchor = replace(adapt(ca), name_constraints=None)
+    with _translate_errors():
+        validate_path((adapt(leaf), anchor), _CLIENT_AUTHENTICATION, at)
+    return ca
 
 
 def find_issuer(
@@ -249,12 +273,10 @@ def verify_chain(
     leaf = chain[0]
     identity = certificate_identity(leaf)
     _check_leaf(leaf, identity)
-    check_time(leaf, verify_time)
-    cas = chain[1:]
-    _check_names(leaf, identity, _check_ca(cas[0]))
-    _check_ca_chain(cas, verify_time)
-    for ca in cas:
-        _check_permitted(get_dns_names(leaf), leaf, ca)
+    _check_same_domain(identity, _check_ca(chain[1]))
+    _check_ca_hierarchy(chain[1:])
+    with _translate_errors():
+        validate_path(tuple(map(adapt, chain)), _CLIENT_AUTHENTICATION, verify_time)
     return Chain(identity, chain)
 
 
@@ -278,6 +300,15 @@ def check_constraints(cas: Sequence[x509.Certificate], verify_time: datetime) ->
     _check_ca_chain(cas, verify_time)
 
 
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except CertificateError as error:
+        reason, template = _REJECTIONS[error.problem]
+        raise CertificateRejected(reason, template.format(error)) from error
+
+
 def _check_length(certificates: Sequence[x509.Certificate]) -> None:
     if not 0 < len(certificates) <= MAX_CHAIN_LENGTH:
         raise CertificateRejected(
@@ -291,16 +322,11 @@ def _build_chain(
 ) -> tuple[x509.Certificate, ...]:
     _check_length(certificates)
     anchors = tuple(roots)
-    chain = [certificates[0]]
-    issuers = iter_issuers(certificates[0], (*anchors, *certificates[1:]))
-    while chain[-1] not in anchors:
-        issuer = next(issuers, None)
-        if issuer is None:
-            raise CertificateRejected(
-                Reason.UNKNOWN_ISSUER,
-                f"the issuer of {certificate_identity(chain[-1])} is neither a trusted root nor part of the chain",
-            )
-        chain.append(issuer)
+    intermediates = [adapt(ca) for ca in certificates[1:] if has_tls_key(ca)]
+    root_paths = [(adapt(root),) for root in anchors if has_tls_key(root)]
+    with _translate_errors():
+        shortest_path = build_paths(adapt(certificates[0]), intermediates, root_paths)[0]
+    chain = [certificate.source for certificate in shortest_path]
     presented_count, used_count = (
         sum(certificate not in anchors for certificate in group) for group in (certificates, chain)
     )
@@ -313,26 +339,23 @@ def _build_chain(
 
 
 def _check_ca_chain(chain: Sequence[x509.Certificate], verify_time: datetime) -> None:
-    """Checks each CA from the issuing CA to the root, including its constraints on subordinate CAs."""
+    _check_ca_hierarchy(chain)
+    with _translate_errors():
+        validate_ca_path(tuple(map(adapt, chain)), _CLIENT_AUTHENTICATION, verify_time)
+
+
+def _check_ca_hierarchy(chain: Sequence[x509.Certificate]) -> None:
+    """Checks the identity of each CA from the issuing CA to the root, and the DNS names that it delegates."""
     trust_domain = certificate_identity(chain[0]).trust_domain
     for depth, ca in enumerate(chain):
         identity = _check_ca(ca)
-        check_time(ca, verify_time)
         if identity.trust_domain != trust_domain:
             raise CertificateRejected(
                 Reason.OUT_OF_SCOPE,
                 f"{identity} cannot issue certificates for trust domain {trust_domain}",
             )
-        constraints = get_extension(ca, x509.BasicConstraints)
-        max_path_length = constraints.path_length if constraints is not None else None
-        if max_path_length is not None and depth > max_path_length:
-            raise CertificateRejected(
-                Reason.OUT_OF_SCOPE,
-                f"path length constraint exceeded: {identity} allows {max_path_length} subordinate CAs, but the "
-                f"chain has {depth}",
-            )
         for subordinate in chain[:depth]:
-            _check_permitted(permitted_dns_names(subordinate), subordinate, ca)
+            _check_delegated_names(subordinate, ca)
 
 
 def _check_size(der: bytes) -> None:
@@ -359,16 +382,8 @@ def _check_well_formed(certificate: x509.Certificate) -> None:
         raise CertificateRejected(Reason.MALFORMED, f"malformed certificate: {error}") from error
 
 
-# All clients share the same few CA certificates, whose signatures would otherwise be verified for every connection.
-@lru_cache(maxsize=256)
 def _is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
-    if certificate.issuer != ca.subject or not has_tls_key(ca):
-        return False
-    try:
-        certificate.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
-        return False
-    return True
+    return certificate.issuer == ca.subject and has_tls_key(ca) and is_issued_by(certificate, ca)
 
 
 def _public_key(certificate: x509.Certificate) -> object:
@@ -387,17 +402,9 @@ def get_extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Ext
 
 
 def _check_ca(certificate: x509.Certificate) -> Identity:
-    """Returns a CA certificate's identity. Raises `CertificateRejected` if it is not a valid CA."""
+    """Returns a CA certificate's identity. Raises `CertificateRejected` if it is not a Souverix CA."""
     identity = certificate_identity(certificate)
-    constraints = get_extension(certificate, x509.BasicConstraints)
-    usage = get_extension(certificate, x509.KeyUsage)
-    if (
-        identity.kind is not Kind.CA
-        or constraints is None
-        or not constraints.ca
-        or usage is None
-        or not usage.key_cert_sign
-    ):
+    if identity.kind is not Kind.CA or get_extension(certificate, x509.KeyUsage) is None:
         raise CertificateRejected(Reason.ISSUER_NOT_CA, f"issuer {identity} is not a CA")
     if identity.name not in (identity.domain, ROOT_NAME):
         raise CertificateRejected(
@@ -424,7 +431,7 @@ def _check_leaf(certificate: x509.Certificate, identity: Identity) -> None:
         )
 
 
-def _check_names(leaf: x509.Certificate, identity: Identity, issuer: Identity) -> None:
+def _check_same_domain(identity: Identity, issuer: Identity) -> None:
     if (identity.trust_domain, identity.domain) != (issuer.trust_domain, issuer.domain):
         raise CertificateRejected(
             Reason.OUT_OF_SCOPE,
@@ -458,20 +465,18 @@ def get_ip_addresses(certificate: x509.Certificate) -> tuple[str, ...]:
 
 def is_permitted(name: str, permitted_names: Iterable[str]) -> bool:
     """Returns whether a DNS name equals, or is a subdomain of, a name in `permitted_names`."""
-    return any(name == subtree or name.endswith("." + subtree) for subtree in permitted_names)
+    return any(is_in_dns_subtree(name, subtree) for subtree in permitted_names)
 
 
-def _check_permitted(
-    names: Sequence[str] | None, certificate: x509.Certificate, ca: x509.Certificate
-) -> None:
-    """Checks a certificate's DNS `names` against a CA's name constraints. None stands for an unconstrained sub-CA."""
-    permitted_names = permitted_dns_names(ca)
+def _check_delegated_names(subordinate: x509.Certificate, ca: x509.Certificate) -> None:
+    """Checks that a subordinate CA's name constraints are at least as narrow as those of `ca`."""
+    names, permitted_names = permitted_dns_names(subordinate), permitted_dns_names(ca)
     if permitted_names is None:
         return
-    if names is None or not all(is_permitted(name, permitted_names) for name in names):
+    if not names or not all(is_permitted(name, permitted_names) for name in names):
         raise CertificateRejected(
             Reason.OUT_OF_SCOPE,
             f"name constraint violated: {certificate_identity(ca)} permits only names under "
-            f"{', '.join(permitted_names)}, but {certificate_identity(certificate)} covers "
+            f"{', '.join(permitted_names)}, but {certificate_identity(subordinate)} covers "
             f"{', '.join(names or ['all names'])}",
         )

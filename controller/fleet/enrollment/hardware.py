@@ -33,10 +33,10 @@ from federation.events.aspects import (
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.event_pb2 import Event
-from souverix.tpm.certificates import Certificate, CertificateError
+from souverix.pkix.certificates import CertificateError, Problem
+from souverix.tpm.certificates import TpmCertificate
 from souverix.tpm.endorsement import (
     ManufacturerCas,
-    UnknownIssuerError,
     parse_endorsement_certificate,
 )
 from souverix.v1 import tpm_pb2
@@ -121,7 +121,7 @@ def verify_manufacturer(
     state_view: StateView,
     domain: str,
     certificate: bytes,
-    intermediates: Sequence[Certificate],
+    intermediates: Sequence[TpmCertificate],
     key: PublicKeyTypes,
     now_ms: int,
 ) -> ManufacturerVerdict:
@@ -146,11 +146,10 @@ def verify_manufacturer(
     for manufacturer_id, cas in manufacturers:
         try:
             return ManufacturerVerdict(manufacturer_id, cas.verify(leaf, intermediates, now))
-        except UnknownIssuerError as error:
-            # A manufacturer that knows the issuer has the more useful reason.
-            reason = reason or str(error)
         except CertificateError as error:
-            reason = str(error)
+            # A manufacturer that knows the issuer has the more useful reason.
+            if not reason or error.problem is not Problem.UNKNOWN_ISSUER:
+                reason = str(error)
     return ManufacturerVerdict(error=reason)
 
 

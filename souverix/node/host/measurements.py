@@ -30,6 +30,7 @@ PROGRAM_PACKAGES = (
     "manifest",
     "node",
     "payloads",
+    "pkix",
     "settings",
     "state_machine",
     "telemetry",

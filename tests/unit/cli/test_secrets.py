@@ -164,7 +164,7 @@ def test_with_tls_the_node_certificate_must_certify_the_encryption_key(
             confirmed(certificate_tree, "n1", domain="edge-zone-a2"),
             "the node is in domain edge-zone-a1",
         ),
-        (confirmed(stranger, "n1"), "neither a trusted root nor part of the chain"),
+        (confirmed(stranger, "n1"), "no chain to a trusted root"),
     ):
         with pytest.raises(
             BadInput, match=f"failed to verify the encryption key for node n1: .*{cause}"

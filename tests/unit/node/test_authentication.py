@@ -143,7 +143,7 @@ def test_only_the_controller_can_sign_the_challenge(
 def test_controller_under_another_root_is_rejected(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
-    with pytest.raises(NotAuthentic, match="neither a trusted root"):
+    with pytest.raises(NotAuthentic, match="no chain to a trusted root"):
         Stream(certificate_tree, CertificateTree(tmp_path).controller(ZONE).read()).begun()
 
 

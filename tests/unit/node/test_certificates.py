@@ -104,7 +104,7 @@ def test_relay_accepts_only_agents_from_its_own_domain(
         stranger = authority_below(stranger, domain, certificate_tree.made_at)
     alien = certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", authority=stranger)
     write_roots(alien.roots.parent, stranger.certificates[-1:])
-    assert "neither a trusted root" in relay.check_agent(Shown(alien.read()), "n1")
+    assert "no chain to a trusted root" in relay.check_agent(Shown(alien.read()), "n1")
     assert relay.check_agent(Shown(None), "n1") == "no client certificate was presented"
 
 

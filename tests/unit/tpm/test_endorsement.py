@@ -15,7 +15,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from souverix.tpm.certificates import CertificateError, parse_certificate
+from souverix.pkix.certificates import CertificateError
+from souverix.tpm.certificates import parse_certificate
 from souverix.tpm.endorsement import (
     ENDORSEMENT_USAGE,
     MAX_INTERMEDIATES,
@@ -41,6 +42,7 @@ from tests.unit.tpm.certificate_shapes import (
     extended_usage,
     extension,
     filler,
+    sequence,
     unsorted_name,
 )
 
@@ -152,7 +154,7 @@ def test_rsa_signatures_are_verified(scheme: padding.PKCS1v15 | padding.PSS) -> 
     ("leaf", "reason"),
     [
         (Certified("tpm", Certified("factory"), EK), "no valid signature from 'CN=factory'"),
-        (Certified("tpm", FACTORY, EK, years=(2018, 2028)), "expired on 2028-01-01"),
+        (Certified("tpm", FACTORY, EK, years=(2018, 2028)), "expired at 2028-01-01"),
         (Certified("tpm", FACTORY, EK, years=(2031, 2040)), "not valid until 2031-01-01"),
         (Certified("tpm", FACTORY, EK, years=(0, 2040)), "malformed validity period"),
         (Certified("tpm", FACTORY, EK, uses_sha1=True), "signed with SHA-1"),
@@ -216,6 +218,28 @@ def test_intermediate_from_the_tpm_may_have_a_tcg_or_unrestricted_usage(usage: s
 def test_configured_ca_is_trusted_regardless_of_its_usage() -> None:
     ca = Certified("ca", ROOT, [*CA, SERVER_USAGE])
     assert verify(Certified("tpm", ca, EK), [ROOT, ca], in_tpm=[ca]) == "CN=root"
+
+
+@pytest.mark.parametrize("is_configured", [True, False])
+def test_name_constraints_apply_to_the_subject_and_alternative_names(is_configured: bool) -> None:
+    allowed, other = (sequence(encode(0xA4, common_name(name))) for name in ("tpm", "other"))
+    constraints = extension("2.5.29.30", sequence(encode(0xA0, allowed)), critical=b"")
+    ca = Certified("ca", ROOT, [*CA, constraints])
+
+    def verify_names(subject: str, alternative_names: bytes) -> str:
+        leaf = Certified(subject, ca, [*EK, extension("2.5.29.17", alternative_names)])
+        return verify(leaf, [ROOT, ca] if is_configured else [ROOT], in_tpm=[ca])
+
+    assert verify_names("tpm", allowed) == "CN=root"
+    for names in (("other", allowed), ("tpm", other)):
+        with pytest.raises(CertificateError, match="of CA 'CN=ca' do not allow 'CN=other'"):
+            verify_names(*names)
+    with pytest.raises(CertificateError, match="alternative names are malformed"):
+        verify_names("tpm", NULL)
+
+
+def test_malformed_alternative_names_are_ignored_without_name_constraints() -> None:
+    assert verify(Certified("tpm", FACTORY, [*EK, extension("2.5.29.17", NULL)])) == "CN=root"
 
 
 def test_configured_ca_expires() -> None:

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from souverix.tpm.certificates import CertificateError, parse_certificate
+from souverix.pkix.certificates import CertificateError
+from souverix.tpm.certificates import parse_certificate
 from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import parse_der, parse_pem
 from souverix.trust.errors import CertificateRejected

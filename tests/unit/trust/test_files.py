@@ -93,7 +93,7 @@ def test_missing_and_invalid_files_are_reported(
 def test_roots_that_do_not_match_the_chain_are_rejected(files: TrustFiles, tmp_path: Path) -> None:
     other = CertificateTree(tmp_path / "other", {"global": ""})
     write_file(files.roots, to_pem_of(other), private=False)
-    with pytest.raises(FilesUnusable, match="neither a trusted root"):
+    with pytest.raises(FilesUnusable, match="no chain to a trusted root"):
         files.read()
 
 

@@ -18,8 +18,9 @@ from souverix.cli.results import present, scoped_id, warn_about_writes
 from souverix.cli.session import Session
 from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formatting import format_count
+from souverix.pkix.certificates import CertificateError
 from souverix.settings.options import option
-from souverix.tpm.certificates import CertificateError, parse_certificate, parse_pem_certificates
+from souverix.tpm.certificates import parse_certificate, parse_pem_certificates
 from souverix.trust.bounded_files import read_bounded
 from souverix.v1 import endorsement_pb2, enrollment_pb2
 

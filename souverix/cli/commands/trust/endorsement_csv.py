@@ -15,7 +15,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from souverix.client.errors import BadInput
-from souverix.tpm.certificates import CertificateError, parse_certificate
+from souverix.pkix.certificates import CertificateError
+from souverix.tpm.certificates import parse_certificate
 from souverix.tpm.endorsement import fingerprint
 from souverix.v1.endorsement_pb2 import EndorsementKeySpec
 

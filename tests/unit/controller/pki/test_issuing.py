@@ -98,7 +98,7 @@ def test_controller_certificate_keeps_its_names(region: Region) -> None:
 
 def test_expired_ca_fails_to_issue_with_an_error(region: Region) -> None:
     region.now += timedelta(days=4 * 365)
-    with pytest.raises(CaUnavailable, match="the certificate expired at"):
+    with pytest.raises(CaUnavailable, match=r"CA .* expired at"):
         region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
 
 

@@ -215,7 +215,9 @@ async def test_rejection_reason_comes_from_the_issuing_manufacturer(
     verdict = hardware.verify_manufacturer(
         root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms()
     )
-    assert verdict == hardware.ManufacturerVerdict(error="the certificate expired on 2010-01-01")
+    assert verdict == hardware.ManufacturerVerdict(
+        error="the certificate expired at 2010-01-01T00:00:00Z"
+    )
 
 
 async def test_certificate_that_is_not_strict_der_can_be_registered(root: Controller) -> None:

@@ -106,5 +106,5 @@ def test_chain_can_be_in_any_order_but_must_be_complete() -> None:
     for order in itertools.permutations(chain):
         assert verify_chain(der(*order), root.certificate, NOW_MS).certificates == chain
         assert verify_chain(der(*order), line.certificate, NOW_MS).certificates == chain[:2]
-    with pytest.raises(BadChain, match="the issuer of CN=station"):
+    with pytest.raises(BadChain, match="the issuer 'CN=line' is not among the trusted"):
         verify_chain(der(chain[0], chain[2]), root.certificate, NOW_MS)
