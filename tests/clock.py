@@ -86,7 +86,7 @@ class Clock:
         patch.setattr(time, "clock_gettime", lambda clock: clocks[clock]() / 1e9)
         if not runs_in_real_time:
             patch.setattr(time, "sleep", self._sleep)
-            patch.setattr("souverix.client.blocking._BlockingCalls._sleep", self._sleep)
+            patch.setattr("souverix.client.client.BlockingCalls._sleep", self._sleep)
             # Looked up at each call, because `Fleet.meanwhile` wraps `run`.
             patch.setattr(asyncio, "run", lambda coroutine: Clock.running().run(coroutine))
 

@@ -95,7 +95,10 @@ def _fetch_names(context: click.Context, collection: str, incomplete: str) -> li
         request.filter = f'id = "{incomplete}*"'
         request.read_mask.paths.append("name")
     settings = replace(
-        client_context(get_global_settings(context)), timeout_s=MAX_WAIT_S / 2, retry_for_s=0
+        client_context(get_global_settings(context)),
+        timeout_s=MAX_WAIT_S / 2,
+        retry_for_s=0,
+        auto_renew=False,
     )
     with Client(settings) as client:
         reply = client.call(request)

@@ -20,7 +20,6 @@ from souverix.cli.global_options import LIST_FORMATS, Format, get_global_setting
 from souverix.cli.groups import Group
 from souverix.cli.options import REASON, metadata_reason_option
 from souverix.cli.output.output import Output
-from souverix.cli.renewal import renew_if_due
 from souverix.client import ApiError, Context, audit_reason
 from souverix.client.errors import BadInput
 from souverix.settings.commands import StrictCommand
@@ -53,14 +52,7 @@ class Session:
     @cached_property
     def connection(self) -> Connection:
         """The API client. Raises BadInput if the connection options are missing or invalid."""
-        context = self.context
-        renew_if_due(context, self.output.note)
-        return Connection(context, self.output)
-
-    def reconnect(self) -> None:
-        """Closes the connection, so that the next RPC reconnects and reloads the certificate."""
-        if "connection" in self.__dict__:
-            self.__dict__.pop("connection").close()
+        return Connection(self.context, self.output)
 
     @property
     def context(self) -> Context:

@@ -6,46 +6,24 @@ completion without an event loop.
 
 from __future__ import annotations
 
-import logging
-import threading
-import time
 from collections.abc import AsyncGenerator, Callable, Iterator
-from typing import Any, Self, TypeVar
+from typing import Self, TypeVar
 
-from souverix.client.client import AsyncClient, AsyncCommand, Streaming, Unary
+from souverix.client.client import AsyncCommand, BlockingCalls, Streaming, Unary
 from souverix.client.contexts import Context
 from souverix.dial.dialer import run_blocking
 from souverix.v1 import command_pb2
 
 T = TypeVar("T")
 
-_LOG = logging.getLogger("souverix.client")
-
-
-class _BlockingCalls(AsyncClient):
-    """An `AsyncClient` that uses blocking channels."""
-
-    _is_blocking = True
-    _sleep = staticmethod(time.sleep)
-
-    async def _wait_for_headers(self, call: Any, limit_s: float) -> bool:
-        start_s = time.monotonic()
-        timer = threading.Timer(limit_s, call.cancel)
-        timer.start()
-        try:
-            call.initial_metadata()
-        finally:
-            timer.cancel()
-        return time.monotonic() - start_s < limit_s
-
 
 class Client:
     """The synchronous equivalent of `AsyncClient`."""
 
     def __init__(
-        self, context: Context | None = None, note: Callable[[str], None] = _LOG.info
+        self, context: Context | None = None, note: Callable[[str], None] | None = None
     ) -> None:
-        self._calls = _BlockingCalls(context, note)
+        self._calls = BlockingCalls(context, note)
         #: The server addresses and credentials.
         self.context = self._calls.context
 
@@ -56,7 +34,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Closes all channels."""
+        """See `AsyncClient.close`."""
         run_blocking(self._calls.close())
 
     @property

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import threading
 import time
 import uuid
+import weakref
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import cache
@@ -21,10 +23,13 @@ from grpc import StatusCode
 from souverix.client.connections import Connections
 from souverix.client.contexts import Context
 from souverix.client.errors import ApiError, ClientError, WaitedTooLong
+from souverix.client.reasons import audit_reason
+from souverix.client.renewal import Renewer
 from souverix.dial.attempts import maybe_await
-from souverix.dial.dialer import Connection, Unreachable
+from souverix.dial.dialer import Connection, Unreachable, run_blocking
 from souverix.dial.limits import chunk_bytes, estimate_transfer_s
 from souverix.dial.routes import Route
+from souverix.tasks import MAX_RESTART_DELAY_S, restart_on_failure, spawn
 from souverix.v1 import command_pb2
 
 T = TypeVar("T")
@@ -86,23 +91,29 @@ class AsyncClient:
 
     Use it as an async context manager, or call `close`.
 
+    From its first RPC until it is closed, the client renews the user certificate in `context.tls`. It also reloads
+    credentials that another program has replaced.
+
     Args:
         context: The server addresses and credentials. Defaults to `Context.load()`.
         note: Receives messages for the user, such as a notice that another address is being tried. By default, the
-            messages are logged.
+            messages are logged, and failed renewals are logged as warnings.
     """
 
     _is_blocking = False
     _sleep: Callable[[float], Any] = staticmethod(asyncio.sleep)
 
     def __init__(
-        self, context: Context | None = None, note: Callable[[str], None] = _LOG.info
+        self, context: Context | None = None, note: Callable[[str], None] | None = None
     ) -> None:
         #: The server addresses and credentials.
         self.context = Context.load() if context is None else context
         self._connections = Connections(self.context, self._is_blocking)
         self._stale_addresses: set[str] = set()
-        self._note = note
+        self._note: Callable[[str], None] = note or _LOG.info
+        self._warn: Callable[[str], None] = note or _LOG.warning
+        self._must_start_renewal = bool(self.context.tls) and self.context.auto_renew
+        self._stop_renewal: Callable[[], object] = lambda: None
 
     async def __aenter__(self) -> Self:
         return self
@@ -111,7 +122,9 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes all channels."""
+        """Stops renewing the certificate, and closes all channels."""
+        self._must_start_renewal = False
+        self._stop_renewal()
         await self._connections.close()
 
     @property
@@ -158,6 +171,9 @@ class AsyncClient:
         After a reconnect, the watch continues from the last resume token. If there is no token or it has expired, the
         watch relists the current state and reports items that have disappeared as `deleted`. `opened` is called before
         each stream is opened.
+
+        A controller ends a stream when the certificate or token that opened it expires. If its file has been renewed in
+        the meantime, the watch reconnects.
         """
         watch_request = _copy(request)
         deadline_s = time.monotonic() + (float("inf") if limit_s is None else limit_s)
@@ -166,6 +182,7 @@ class AsyncClient:
             if not _resume_token(watch_request):
                 items.start_listing()
             remaining_s = None if limit_s is None else deadline_s - time.monotonic()
+            credentials_version = self._connections.reload_credentials()
             opened()
             try:
                 async with aclosing(self._call_with_retries(watch_request, remaining_s)) as replies:
@@ -187,12 +204,18 @@ class AsyncClient:
                     return
                 failure_count += 1
                 resume_token = _resume_token(watch_request)
+                is_renewed = (
+                    error.code is StatusCode.UNAUTHENTICATED
+                    and self._connections.reload_credentials() != credentials_version
+                )
+                is_resumable = is_renewed or error.code in _RESUMABLE_CODES
                 if error.code is StatusCode.OUT_OF_RANGE and resume_token:
                     watch_request.resume_token = resume_token = ""  # The resume token has expired.
-                elif error.code not in _RESUMABLE_CODES or failure_count >= MAX_EMPTY_STREAMS:
+                elif not is_resumable or failure_count >= MAX_EMPTY_STREAMS:
                     raise
                 action = "resuming" if resume_token else "restarting and may have missed changes"
-                self._note(f"{error.address}: {error.message}; the watch is {action}")
+                cause = "switching to renewed credentials" if is_renewed else error.message
+                self._note(f"{error.address}: {cause}; the watch is {action}")
             await maybe_await(self._sleep(INITIAL_BACKOFF_S))
 
     async def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
@@ -263,6 +286,9 @@ class AsyncClient:
         `adapt_request` is called with the handshake duration before each attempt, to size the request for the link
         speed.
         """
+        if self._must_start_renewal:
+            self._must_start_renewal = False
+            await self._start_renewal(create_renewer(self.context))
         first_request: Message = request
         if callable(request):
             async with aclosing(_iterate(request())) as requests:
@@ -391,6 +417,24 @@ class AsyncClient:
             call.cancel()
             await replies.aclose()
 
+    async def _start_renewal(self, renewer: Renewer) -> None:
+        """Starts the periodic checks. Waits for the first one, so that a short-lived program also renews."""
+        has_checked = asyncio.Event()
+
+        async def keep_renewing() -> None:
+            while True:
+                try:
+                    delay_s = await asyncio.to_thread(renewer.renew_if_due, self._warn)
+                finally:
+                    has_checked.set()
+                await asyncio.sleep(delay_s)
+
+        with audit_reason(""):  # The task would otherwise inherit the reason of the first RPC.
+            task = spawn(restart_on_failure(keep_renewing), on_failure=None)
+        task.add_done_callback(lambda _: has_checked.set())
+        self._stop_renewal = task.cancel
+        await has_checked.wait()
+
     async def _wait_for_headers(self, call: Any, limit_s: float) -> bool:
         """Waits for the response headers. Returns False on timeout."""
         try:
@@ -425,6 +469,53 @@ class AsyncClient:
                 cause += f" (affects {domains})"
             age = "a domain has never synced" if as_of.startswith("1970-") else f"as of {as_of}"
             self._note(f"may be stale ({age}): {cause}")
+
+
+class BlockingCalls(AsyncClient):
+    """An `AsyncClient` that uses blocking channels. Its coroutines never suspend."""
+
+    _is_blocking = True
+    _sleep = staticmethod(time.sleep)
+
+    async def _wait_for_headers(self, call: Any, limit_s: float) -> bool:
+        start_s = time.monotonic()
+        timer = threading.Timer(limit_s, call.cancel)
+        timer.start()
+        try:
+            call.initial_metadata()
+        finally:
+            timer.cancel()
+        return time.monotonic() - start_s < limit_s
+
+    async def _start_renewal(self, renewer: Renewer) -> None:
+        is_closed, warn = threading.Event(), self._warn
+
+        def keep_renewing(delay_s: float) -> None:
+            while not is_closed.wait(delay_s):
+                try:
+                    delay_s = renewer.renew_if_due(warn)
+                except Exception:  # noqa: BLE001 any failure is retried
+                    _LOG.exception("failed to check the certificate; retrying")
+                    delay_s = MAX_RESTART_DELAY_S
+
+        # The thread has no reference to the client, so it also ends if the client is dropped without being closed.
+        self._stop_renewal = weakref.finalize(self, is_closed.set)
+        first_delay_s = renewer.renew_if_due(warn)
+        threading.Thread(
+            target=keep_renewing, args=(first_delay_s,), name="souverix-renewal", daemon=True
+        ).start()
+
+
+def create_renewer(context: Context) -> Renewer:
+    """Returns a renewer for the certificate in `context.tls`, for programs that renew on their own schedule."""
+
+    async def call(issuer_context: Context, request: Unary[T]) -> T:
+        async with BlockingCalls(issuer_context) as client:
+            return await client.call(request)
+
+    return Renewer(
+        context, lambda issuer_context, request: run_blocking(call(issuer_context, request))
+    )
 
 
 class _WatchedItems:

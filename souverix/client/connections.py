@@ -6,13 +6,15 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 import grpc
 
 from souverix.client.contexts import DEFAULT_TIMEOUT_S, Context
+from souverix.client.errors import BadInput
 from souverix.dial.attempts import DENIED_BY_PROXY, LOCAL_CLOCK_SUFFIX, NO_TLS
 from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.dial.validity import CLIENT_CERTIFICATE_PREFIX
@@ -41,6 +43,30 @@ class _Tls:
         return self.credentials
 
 
+class _Credentials(NamedTuple):
+    #: Read before the files' contents, so that a concurrent replacement causes another reload.
+    version: object
+    tls: _Tls | None
+
+
+def _read_credentials_version(context: Context) -> object:
+    """Returns a value that changes whenever a certificate, key or token file changes, or None if one is missing."""
+    try:
+        stats = [Path(file).stat() for file in (*context.tls_files(), context.token_file) if file]
+    except OSError:
+        return None
+    return [(stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in stats]
+
+
+def _load_tls(context: Context) -> _Tls | None:
+    credentials, chain = context.credentials(), context.tls_files()[0]
+    if credentials is None:
+        return None
+    return _Tls(
+        credentials, context.server_name or None, Path(chain).read_bytes() if chain else None
+    )
+
+
 class Connections:
     """Provides the current connection to each RPC. A replaced connection stays open until its last RPC ends.
 
@@ -48,12 +74,8 @@ class Connections:
     """
 
     def __init__(self, context: Context, is_blocking: bool) -> None:
-        credentials = context.credentials()
-        self._tls = None
-        if credentials is not None:
-            chain = context.tls_files()[0]
-            chain_pem = Path(chain).read_bytes() if chain else None
-            self._tls = _Tls(credentials, context.server_name or None, chain_pem)
+        self._context = context
+        self._credentials = _Credentials(_read_credentials_version(context), _load_tls(context))
         self._addresses = context.addresses()
         #: The most recently connected address, or initially the first configured address.
         self.address = self._addresses[0]
@@ -69,14 +91,31 @@ class Connections:
             _ThreadLock() if is_blocking else asyncio.Lock()
         )
         self._current: Connection | None = None
+        #: The credentials with which `_current` was opened.
+        self._current_tls: _Tls | None = None
         self._active_calls: Counter[Connection] = Counter()
+
+    def reload_credentials(self) -> object:
+        """Reloads the credential files if they have changed. Returns a value that identifies the loaded versions."""
+        version = _read_credentials_version(self._context)
+        if version != self._credentials.version:
+            # Keep the old credentials while another program is halfway through replacing the files.
+            with suppress(BadInput, OSError):
+                self._credentials = _Credentials(version, _load_tls(self._context))
+        return self._credentials.version
 
     @asynccontextmanager
     async def use(self, limit_s: float) -> AsyncIterator[Connection]:
         """Yields the current connection, connecting within `limit_s` seconds if needed. Raises `Unreachable`."""
         async with self._lock:
-            if self._current is None or not self._current.is_ready():
-                self._current = None
+            self.reload_credentials()
+            tls = self._credentials.tls
+            if (
+                self._current is None
+                or tls is not self._current_tls
+                or not self._current.is_ready()
+            ):
+                self._current, self._current_tls = None, tls
                 for idle_connection in [
                     candidate
                     for candidate, call_count in self._active_calls.items()
@@ -85,7 +124,7 @@ class Connections:
                     del self._active_calls[idle_connection]
                     await idle_connection.close()
                 timeout_s = min(limit_s, self._timeout_s)
-                self._current = await self._dialer.open(self._addresses, self._tls, timeout_s)
+                self._current = await self._dialer.open(self._addresses, tls, timeout_s)
             connection = self._current
             self.address, self.handshake_s = connection.route.address, connection.handshake_s
             self._active_calls[connection] += 1
@@ -130,10 +169,10 @@ class Connections:
                 route, _ = await dialer.fetch_certificate(self._addresses, timeout_s)
         except Unreachable as error:
             plaintext_routes = [route for route, cause in error.causes.items() if cause == NO_TLS]
-            if plaintext_routes and self._tls:
+            if plaintext_routes and self._credentials.tls:
                 return f"{plaintext_routes[0]} does not use TLS: remove `tls` and the other TLS options"
             return ""
-        if self._tls:
+        if self._credentials.tls:
             return (
                 f"{route} uses TLS, but certificate verification may have failed; run `souverixctl "
                 "doctor` for details, and set `server_name` if the controller's name differs from "

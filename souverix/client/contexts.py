@@ -60,6 +60,8 @@ class Context:
     principal: str = ""
     #: Directory with identity.pem and roots.pem, as created by `souverixctl pki issue`.
     tls: str = ""
+    #: Whether the client renews the user certificate in `tls`. Disable it if another program does so.
+    auto_renew: bool = True
     #: Alternative to `tls`: the certificate chain, private key and root CA files. Token authentication needs only `ca`.
     cert: str = ""
     key: str = ""

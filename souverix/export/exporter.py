@@ -24,8 +24,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
-from souverix.cli.renewal import TRUST_BUNDLE_TIMEOUT_S, apply_ca_rotations, renew_if_due
 from souverix.client import ApiError, AsyncClient, ClientError, Context, StatusCode
+from souverix.client.client import create_renewer
+from souverix.client.renewal import TRUST_BUNDLE_TIMEOUT_S
 from souverix.export.feeds import RETRY_DELAY_S, Session, check_partitions, create_feeds
 from souverix.export.metrics import ExportMetrics
 from souverix.export.outbox import Outbox, read_checkpoints
@@ -85,6 +86,7 @@ class Exporter:
             tls=str(controller.tls),
             server_name=controller.server_name,
             retry_for_s=RETRY_DELAY_S,
+            auto_renew=False,  # A standby has no open client, so `_renew_certificate` renews instead.
         )
         identity = TrustFiles.in_directory(controller.tls).read().identity
         self._context.credentials()
@@ -211,7 +213,7 @@ class Exporter:
     async def _renew_certificate(self) -> None:
         rotation_context = replace(self._context, retry_for_s=0, timeout_s=TRUST_BUNDLE_TIMEOUT_S)
         while True:
-            await asyncio.to_thread(renew_if_due, self._context, _log.warning)
+            await asyncio.to_thread(create_renewer(self._context).renew_if_due, _log.warning)
             await asyncio.sleep(CHECK_INTERVAL_S)
             # Each step of a CA rotation waits for this user, and `renew_if_due` checks only once per hour.
-            await asyncio.to_thread(apply_ca_rotations, rotation_context, _log.debug)
+            await asyncio.to_thread(create_renewer(rotation_context).apply_ca_rotations, _log.debug)

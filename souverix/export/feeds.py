@@ -83,7 +83,7 @@ class Feed(ABC):
         preferred = addresses
         while True:
             try:
-                # A new client for each stream picks up a renewed certificate.
+                # A new client for each stream starts with the preferred replica.
                 context = replace(self._session.context, server=",".join(preferred))
                 async with AsyncClient(context, _log.debug) as client:
                     is_stalled = await self._follow(client)

@@ -41,6 +41,7 @@ REVIEWED = {
     "controller/sync/bundle/importer.py": (1, AWAITED),
     "controller/telemetry/loop_monitor.py": (1, "Python prints it, and the lag becomes unknown"),
     "souverix/cli/completion.py": (1, "shell completion offers nothing"),
+    "souverix/client/client.py": (1, "the renewal thread logs any failure and retries"),
     "souverix/console/live.py": (1, AWAITED),
     "souverix/dial/attempts.py": (1, AWAITED),
     "souverix/fleetsim/fleet.py": (1, AWAITED),

@@ -412,6 +412,7 @@ class LocalFederation(LocalLayout):
             server=self.server(domain),
             principal=f"user:{user}",
             tls=str(self.certificates.leaf(of, Kind.USER, user)) if self.secured else "",
+            auto_renew=False,  # The lab issues and replaces these certificates itself.
             timeout_s=DEADLINE_S,
             retry_for_s=DEADLINE_S,
         )

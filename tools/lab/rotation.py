@@ -6,9 +6,8 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
-from souverix.cli.renewal import apply_ca_rotations
 from souverix.client import ApiError, Client, Context
-from souverix.client.client import Unary
+from souverix.client.client import Unary, create_renewer
 from souverix.trust.ca import new_root, verify_csr
 from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.identity import Kind
@@ -41,7 +40,7 @@ class Operator:
 
     def follow(self) -> None:
         """Takes new roots and authorities, and renews the certificate if needed."""
-        apply_ca_rotations(self._context(self.domain), lambda note: None)
+        create_renewer(self._context(self.domain)).apply_ca_rotations(lambda note: None)
 
     def status(self, domain: str) -> rotation_pb2.Rotation:
         """Returns the status of a domain's rotation."""
@@ -100,4 +99,5 @@ class Operator:
             server_name=self._federation.certificates.server_name(domain),
             timeout_s=DEADLINE_S,
             retry_for_s=DEADLINE_S,
+            auto_renew=False,  # The certificate changes only in `follow`.
         )

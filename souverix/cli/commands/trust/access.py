@@ -12,12 +12,12 @@ from souverix.cli import completion, options, verbs
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import format_time
-from souverix.cli.renewal import apply_ca_rotations, renew
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, labels, present, scoped_id, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
+from souverix.client.client import create_renewer
 from souverix.formatting import enum_field_name
 from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
@@ -181,10 +181,11 @@ def renew_certificate(session: Session) -> None:
     \b
     souverixctl auth renew
     """
-    if apply_ca_rotations(session.context, session.output.note):
+    renewer = create_renewer(session.context)
+    if renewer.apply_ca_rotations(session.output.note):
         session.output.line("your credentials were updated for a CA rotation")
         return
-    credentials = renew(session.context)
+    credentials = renewer.renew()
     expiry = f"{credentials.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
     session.output.line(
         f"the certificate for {credentials.identity.principal} is valid until {expiry}"

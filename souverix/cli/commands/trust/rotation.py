@@ -25,11 +25,11 @@ from souverix.cli.commands.trust.ca_files import (
 )
 from souverix.cli.global_options import Format
 from souverix.cli.output.times import duration_seconds, format_time, time_ago
-from souverix.cli.renewal import apply_ca_rotations
 from souverix.cli.requests import apply_options, send
 from souverix.cli.results import build_field_columns, present, present_write, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.client import ApiError, Context, WaitedTooLong
+from souverix.client.client import create_renewer
 from souverix.client.contexts import ContextsFile
 from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name, format_count
@@ -281,8 +281,8 @@ def _advance_rotation(
         cache(session.output.note),
     )
     for _ in _poll_until_timeout(timeout):
-        if [context for context in contexts if apply_ca_rotations(context, note)]:
-            session.reconnect()
+        for context in contexts:
+            create_renewer(context).apply_ca_rotations(note)
         if last_rejection is not None:
             # Poll the status instead of retrying the write, because every rejected write is audited.
             stragglers = _fetch_rotation(session, request.domain).stragglers

@@ -14,8 +14,8 @@ from controller.features.rotation.status import build_rotation_status, read_pend
 from controller.fleet.trust import read_domain_trust
 from controller.pki.signing import Ed25519Signer
 from federation.writes.proposal import Proposal
-from souverix.cli.renewal import apply_ca_rotations, renew
 from souverix.client import Context
+from souverix.client.client import create_renewer
 from souverix.internal.v1 import sync_pb2_grpc
 from souverix.internal.v1.facts_pb2 import TrustReport
 from souverix.node.join import _is_ca_rotated_out
@@ -175,7 +175,7 @@ async def test_user_can_renew_before_the_controller_switches_its_certificate(
     await until(
         lambda: issuer.has_ca_changed_since(tree.credentials(ZONE).leaf), "the new authority"
     )
-    await to_thread(renew, context)
+    await to_thread(create_renewer(context).renew)
     notes: list[str] = []
-    await to_thread(apply_ca_rotations, context, notes.append)
+    await to_thread(create_renewer(context).apply_ca_rotations, notes.append)
     assert not notes

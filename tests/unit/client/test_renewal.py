@@ -1,4 +1,4 @@
-"""`souverixctl` renews its user's certificate at a real controller, over TLS."""
+"""The renewer replaces a user's certificate at a real controller, over TLS."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from controller.scheduling.steady_clock import utc_now
-from souverix.cli.renewal import SCHEDULE_FILE, renew, renew_if_due
 from souverix.client import ApiError, Client, Context
+from souverix.client.client import create_renewer
+from souverix.client.renewal import SCHEDULE_FILE
 from souverix.trust.ca import issue_time, new_csr
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import (
@@ -52,7 +53,9 @@ class Person:
         write_roots(self.directory, authority.certificates[-1:])
         write_identity(self.directory, to_pem(key), (leaf, *authority.intermediates))
         self.first = self.credentials
-        self.context = Context(server=zone.federation.address(DOMAIN), tls=str(self.directory))
+        self.context = Context(
+            server=zone.federation.address(DOMAIN), tls=str(self.directory), auto_renew=False
+        )
         self.notes: list[str] = []
 
     @property
@@ -60,7 +63,7 @@ class Person:
         return TrustFiles.in_directory(self.directory).read()
 
     async def runs(self) -> None:
-        await asyncio.to_thread(renew_if_due, self.context, self.notes.append)
+        await asyncio.to_thread(create_renewer(self.context).renew_if_due, self.notes.append)
 
     def whoami(self) -> str:
         with Client(self.context) as client:
@@ -87,7 +90,7 @@ async def test_recently_issued_certificate_is_not_renewed(zone: Enrolling) -> No
     await alice.runs()
     assert alice.credentials == alice.first
     with pytest.raises(ApiError) as refused:
-        await asyncio.to_thread(renew, alice.context)
+        await asyncio.to_thread(create_renewer(alice.context).renew)
     assert refused.value.reason == "RENEWAL_TOO_EARLY"
 
 
@@ -114,7 +117,7 @@ async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(
         )
     )
     with pytest.raises(ApiError) as refused:
-        await asyncio.to_thread(renew, alice.context)
+        await asyncio.to_thread(create_renewer(alice.context).renew)
     assert refused.value.reason == "CERTIFICATE_REVOKED"
 
 

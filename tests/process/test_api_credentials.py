@@ -1,0 +1,150 @@
+"""Runs the API guide's commands for obtaining and renewing credentials, and blocking watches that outlive theirs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from souverix.client import Client, Context
+from souverix.client.renewal import SCHEDULE_FILE
+from souverix.trust.ca import issue_time
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
+from souverix.v1.policy_pb2 import WatchPoliciesRequest
+from tests.operator_shell import commands_on
+from tests.process.ctl import Ctl
+from tests.process.updated_nodes import TOP
+from tests.processes import free_port
+from tests.tokens import AUDIENCE, ISSUER, Provider
+from tools.docs.sources import ROOT
+from tools.lab.federation import LocalFederation
+from tools.lab.processes import TOOLS
+from tools.lab.waiting import DEADLINE_S, wait_until
+
+#: Leaves several seconds for a renewal on a loaded machine.
+SHORT_LIFETIME = timedelta(seconds=10)
+
+
+@dataclass
+class Deployment:
+    """A controller that accepts certificates and OIDC tokens."""
+
+    federation: LocalFederation
+    provider: Provider
+    user_address: str
+    roots: Path
+
+    def run_as_admin(self, commands: str, home: Path) -> None:
+        context = self.federation.context("global")
+        run_shell(commands, home, SOUVERIX_SERVER=context.server, SOUVERIX_TLS=context.tls)
+
+
+def run_shell(commands: str, home: Path, **variables: str) -> str:
+    """Runs commands that must succeed, and returns their standard output."""
+    path = f"{Path(sys.executable).parent}:{TOOLS / 'bin'}:{os.environ['PATH']}"
+    environment = {"PATH": path, "HOME": str(home), **variables}
+    return subprocess.check_output(
+        ["sh", "-euc", commands], cwd=home, env=environment, text=True, timeout=2 * DEADLINE_S
+    )
+
+
+@pytest.fixture(scope="module")
+def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    directory, provider = tmp_path_factory.mktemp("federation"), Provider()
+    with LocalFederation(directory, [TOP]) as federation:
+        user_address = f"127.0.0.1:{free_port()}"
+        federation.configure(
+            "global",
+            f'listen.user_address = "{user_address}"\n'
+            f'[access.oidc]\nname = "corp"\nissuer = "{ISSUER}"\naudience = "{AUDIENCE}"\n'
+            f'jwks = "{provider.write(directory / "jwks.json")}"\nclock_skew_s = 0\n',
+        )
+        federation.start_all()
+        members = ("--member=user:watcher", "--member=oidc:watcher@corp")
+        Ctl.at(federation, "global")("create", "role-binding", "global", "--role=viewer", *members)
+        roots = Path(federation.context("global").tls, "roots.pem")
+        yield Deployment(federation, provider, user_address, roots)
+
+
+@pytest.mark.usefixtures("grpcurl_binary")
+def test_guide_obtains_and_renews_a_certificate(deployment: Deployment, tmp_path: Path) -> None:
+    create_user, join = commands_on("use/api.md#obtain-a-certificate")
+    timer, script = commands_on("use/api.md#renew-from-another-language")
+    daily_job = commands_on("use/api.md#credentials-for-a-ci-job")[0]
+    (tmp_path / "client").symlink_to(ROOT / "client")
+    deployment.run_as_admin(create_user, tmp_path)
+    *_, contexts, tls = run_shell(join + "echo $SOUVERIX_CONTEXTS $CERTS", tmp_path).split()
+    address, files = deployment.federation.address("global"), TrustFiles.in_directory(Path(tls))
+    variables = {"SOUVERIX_CONTEXTS": contexts, "CERTS": tls, "ADDR": address}
+    leaf = files.read().leaf
+    assert leaf.not_valid_after_utc - issue_time(leaf) == timedelta(days=7)
+
+    # The CA is too new to have issued a certificate days ago.
+    age, lifetime = timedelta(minutes=4), timedelta(minutes=10)
+    for commands in (timer, script, daily_job):
+        now = datetime.now(UTC)
+        aged = deployment.federation.certificates.issue(
+            "global", Kind.USER, "deployer", at=now - age, lifetime=lifetime
+        )
+        shutil.copy(aged / "identity.pem", tls)
+        Path(tls, SCHEDULE_FILE).unlink(missing_ok=True)
+
+        run_shell(commands, tmp_path, **variables)
+        renewed = files.read()
+        assert renewed.leaf.not_valid_after_utc > now + lifetime - age
+
+        run_shell(commands, tmp_path, **variables)  # Authenticates with the new certificate.
+        assert files.read().leaf == renewed.leaf
+
+
+@pytest.mark.usefixtures("grpcurl_binary")
+def test_guide_authenticates_an_ephemeral_job(deployment: Deployment, tmp_path: Path) -> None:
+    _, grant_role, job = commands_on("use/api.md#credentials-for-a-ci-job")
+    deployment.run_as_admin(grant_role, tmp_path)
+    shutil.copy(deployment.roots, tmp_path)
+    token = deployment.provider.token("pipeline")
+
+    output = run_shell(job, tmp_path, ID_TOKEN=token, USER_ADDR=deployment.user_address)
+
+    assert "oidc:pipeline@corp" in output
+
+
+def test_blocking_watch_outlives_its_certificate(deployment: Deployment) -> None:
+    federation, notes = deployment.federation, list[str]()
+    tls = federation.certificates.issue("global", Kind.USER, "watcher", lifetime=SHORT_LIFETIME)
+    other_threads = set(threading.enumerate())
+
+    with Client(Context(server=federation.server("global"), tls=str(tls)), notes.append) as client:
+        replies = client.watch(WatchPoliciesRequest(domain="global"), 2 * DEADLINE_S)
+        assert any("renewed credentials" in "".join(notes) for _ in replies)
+        (renewal,) = (
+            thread
+            for thread in set(threading.enumerate()) - other_threads
+            if thread.name == "souverix-renewal"
+        )
+
+    wait_until(lambda: not renewal.is_alive(), "the end of the renewal thread")
+
+
+def test_blocking_watch_outlives_its_token(deployment: Deployment, tmp_path: Path) -> None:
+    file, notes = tmp_path / "token", list[str]()
+    file.touch(0o600)
+    file.write_text(deployment.provider.token("watcher", lifetime=SHORT_LIFETIME))
+    context = Context(
+        server=deployment.user_address, ca=str(deployment.roots), token_file=str(file)
+    )
+
+    with Client(context, notes.append) as client:
+        replies = client.watch(WatchPoliciesRequest(domain="global"), 2 * DEADLINE_S)
+        next(replies)
+        file.write_text(deployment.provider.token("watcher"))
+        assert any("renewed credentials" in "".join(notes) for _ in replies)
