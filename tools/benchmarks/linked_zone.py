@@ -104,4 +104,4 @@ class LinkedZone:
             events = self.deployment.call(at or self.domain, request, self.leader).events
             found = sorted(event.record.report_sequence for event in events)
             if found != list(range(1, self.swarm.reports_of(number) + 1)):
-                raise RuntimeError(f"the log has the reports {found} of {request.name}")
+                raise RuntimeError(f"the log has the reports {found} of {request.node}")
