@@ -14,9 +14,9 @@ from souverix.export.port import Topic
 from souverix.formatting import enum_field_name
 from souverix.v1 import domain_pb2, node_pb2
 from tests.fleet.console import console_page
+from tests.fleet.exporter import ExporterHost
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.runtime import Hardware
-from tests.fleet.test_export import ExporterHost
 from tests.memory_kafka import MemoryKafka
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 

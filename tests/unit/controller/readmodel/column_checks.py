@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.twin.history import Histories
+from controller.fleet.twin.last_known import REPORTED_STATUSES
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
@@ -51,7 +53,10 @@ def check_totals(columns: NodeColumns) -> None:
         sums = columns.totals.aggregate([code for code in codes if code])
         held = [s for s in contents(columns).values() if s is not None and s.domain in domains]
         assert sums.nodes == len(held)
-        assert sums.total("healthy") == sum(s.health == 1 and s.mode in (1, 2, 3) for s in held)
+        connected = [summary for summary in held if summary.mode in (Mode.LIVE, Mode.DELAYED)]
+        for name, status in REPORTED_STATUSES.items():
+            values = [getattr(summary, name) for summary in connected]
+            assert sums.count_confirmed(name) == values.count(status.good)
         for name in ENUMS:
             counts: Counter[Any] = Counter(getattr(summary, name) for summary in held)
             assert {v: n for v, n in enumerate(sums.counts_by(name)) if n} == counts
