@@ -37,7 +37,7 @@ def test_a_node_is_created_changed_moved_and_deleted_from_the_root(fleet: Fleet)
     )
     root.ctl("set node gw-1 --display-name 'Gateway One'")
     fleet.advance(seconds=1)
-    described = root.ctl("describe node gw-1").out
+    described = root.ctl("describe node gw-1 -o wide").out
     for text in ("Gateway One", "target version: 2.1.0", "master of record: east-control"):
         assert text in described
 

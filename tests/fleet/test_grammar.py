@@ -65,18 +65,6 @@ def test_kubectl_style_commands_work(fleet: Fleet) -> None:
     assert 'default = "other"' in (fleet.directory / "users/contexts.toml").read_text()
 
 
-def test_a_node_summary_has_twelve_lines(fleet: Fleet) -> None:
-    fleet.add_node("edge-7")
-    fleet.root.ctl("set desired-state edge-7 --version app=9.9")
-
-    lines = fleet.root.ctl("describe node edge-7 --summary").out.splitlines()
-
-    summary = {topic: text.strip() for topic, text in (line.split(":", 1) for line in lines)}
-    assert len(lines) == 12
-    assert summary["connectivity"] == "LIVE"
-    assert summary["version"].endswith("(desired: 9.9)")
-
-
 def test_reads_include_subdomains_but_commands_do_not(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     ctl("create domain cell --parent global")

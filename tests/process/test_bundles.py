@@ -45,7 +45,7 @@ def test_a_node_behind_an_air_gap_is_updated_by_bundle(tmp_path: Path) -> None:
         @eventually
         def _() -> None:
             assert_updated(island)
-            assert "bandwidth kbps: " in island("describe", "node", "gateway-1").out
+            assert "bandwidth kbps: " in island("describe", "node", "gateway-1", "-o", "wide").out
 
         assert (component / "current/program").read_text() == program
         carry(island, root, "global-control")

@@ -46,7 +46,9 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
         drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]
         return {each["value"] for each in drift.get("policyDrift", {}).get("values", ())}
 
-    wait_until(lambda: "peering_rules" in ctl.run("describe", "node", NODE).out, "the values")
+    wait_until(
+        lambda: "peering_rules" in ctl.run("describe", "node", NODE, "-o", "wide").out, "the values"
+    )
     follow(set_limits)
     certificate, down = "interconnect.stir_certificate_end", "interconnect.peering_rules_down"
     assert outside() == {certificate, down}

@@ -145,7 +145,7 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     component = gap.wait_for_update("2.0", "SUCCEEDED")
     assert (gap.running(), component["digest"]) == ("signed", image_id)
     assert component["verification"]["signer"] == "build"
-    described = gap.zone("describe", "node", NODE).out
+    described = gap.zone("describe", "node", NODE, "-o", "wide").out
     assert image_id[:19] in described
     assert "build" in described
 

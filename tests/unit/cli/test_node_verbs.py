@@ -83,7 +83,7 @@ async def test_components_are_shown_with_their_health_and_last_update(
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     address = await serve(controller)
-    whole = await ctl("describe", "node", "n1", "--server", address)
+    whole = await ctl("describe", "node", "n1", "-o", "wide", "--server", address)
     row = r"gateway +2\.0\.0 +DEGRADED +disk almost full +2\.0\.1 ROLLED_BACK 5m ago: port 5060 is closed"
     assert re.search(row, whole.out)
     for shown in ("- name: gateway", "health reason: disk almost full", "state: ROLLED_BACK"):

@@ -31,6 +31,7 @@ from souverix.cli.commands.fleet.nodes import (
     format_last_seen,
     format_trust_score,
 )
+from souverix.cli.global_options import Format
 from souverix.cli.output.describe import format_message
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Abridged, Minor
@@ -41,6 +42,7 @@ from souverix.cli.results import (
     build_status_cell,
     enum_cell,
     flags_cell,
+    format_due_time,
     labels,
     present,
     present_details,
@@ -64,9 +66,13 @@ from souverix.trust.documents import sha256_digest, struct_to_document
 from souverix.v1 import (
     aspect_names,
     history_pb2,
+    lifecycle_pb2,
     node_pb2,
     supply_chain_pb2,
 )
+
+#: Maximum number of components or policies on one line of the summary.
+MAX_SUMMARY_ITEMS = 4
 
 #: Display labels for the evidence behind each step of the trust chain.
 TRUST_BASIS_LABELS = {
@@ -185,7 +191,7 @@ EXPLANATION_COLUMNS: Columns = {
     "--events N",
     "Number of recent events to show in the timeline.",
     type=click.IntRange(min=0, max=1000),
-    default=20,
+    default=10,
 )
 @option("--reports", "Include the node's own reports in the timeline.")
 @option("--summary", "Show only a short status summary.")
@@ -198,7 +204,9 @@ def describe_node(
     summary: bool,
     **as_of: Any,
 ) -> None:
-    """Show a node in detail, including its desired and actual state and recent events.
+    """Show a summary of a node, followed by its desired and actual state and recent events.
+
+    With -o wide, every field of the digital twin follows.
 
     \b
     souverixctl describe node a1-gw-1
@@ -227,12 +235,9 @@ def describe_node(
         return
     if as_of_time:
         session.output.note(f"state as of {format_time(as_of_time)}")
+    _show_summary(session, node)
     if summary:
-        _show_summary(session, node)
         return
-    present_details(session, reply, node)
-    session.output.line()
-    show_table(session, NODES.columns, [node])
     session.output.line()
     session.output.table(("", "DESIRED", "ACTUAL", ""), _build_comparison_rows(node), "")
     session.output.line(f"last known good: {_format_last_known_good(node)}")
@@ -262,30 +267,70 @@ def describe_node(
     if events:
         show_recent_changes(session, node, events, as_of_time)
         _show_timeline(session, timeline)
+    if session.output.format is Format.WIDE:
+        session.output.line()
+        present_details(session, reply, node)
+    else:
+        session.output.note("use -o wide to also see every field of the node")
 
 
 def _show_summary(session: Session, node: node_pb2.Node) -> None:
-    """Shows a node's status, one topic per line."""
-    actual = node.actual_state
+    """Shows whether a node is well, whether it runs what it should, and who decides that. One line per topic."""
+    last_known = (
+        f"(as of {age(node, 'last_known_time')} ago)" if node.HasField("last_known_time") else ""
+    )
+    incident, next_contact = (
+        node.reconnect_incident,
+        format_due_time(node.connectivity, "return_eta"),
+    )
+    has_incident = incident.kind and not incident.HasField("resolve_time")
+    # A topic without cells is omitted. A topic whose cells are all empty is unknown.
     cells_by_topic: dict[str, list[Cell]] = {
-        "node": [node.id, flags_cell(node)],
+        "node": [node.id, node.spec.display_name, flags_cell(node)],
         "domain": [node.domain],
         "labels": [labels(node) or "none"],
         "connectivity": [format_connectivity_mode(node)],
         "last seen": [format_last_seen(node)],
-        "lifecycle": [enum_cell(node.lifecycle, "phase")],
-        "health": [format_health(node), actual.runtime.health_reason],
-        "version": [_format_comparisons(_compare_versions(node))],
-        "configuration": [_format_comparisons(_compare_configurations(node))],
+        "next contact": [next_contact] if next_contact else [],
+        "incident": [enum_cell(incident, "kind"), incident.evidence] if has_incident else [],
+        "lifecycle": [enum_cell(node.lifecycle, "phase"), _explain_phase(node.lifecycle)],
+        "health": [format_health(node), node.actual_state.runtime.health_reason],
+        "version": [_format_comparisons(_compare_versions(node)), last_known],
+        "configuration": [_format_comparisons(_compare_configurations(node)), last_known],
         "drift": [format_drift(node)],
+        "desired by": [_format_sources(node)],
+        "master-of-record": [node.authority.master_of_record],
         "trust score": [format_trust_score(node)],
         "as of": [f"{age(node, 'as_of_time')} ago" if node.HasField("as_of_time") else ""],
     }
     width = max(map(len, cells_by_topic)) + 1
     for topic, cells in cells_by_topic.items():
-        session.output.line(
-            f"{topic}:".ljust(width), *([value for value in cells if value] or ["unknown"])
-        )
+        if cells:
+            session.output.line(
+                f"{topic}:".ljust(width), *([value for value in cells if value] or ["unknown"])
+            )
+
+
+def _explain_phase(lifecycle: lifecycle_pb2.LifecycleState) -> str:
+    return "" if lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE else lifecycle.reason
+
+
+def _format_sources(node: node_pb2.Node) -> str:
+    """Lists the declarations that decide the node's desired state."""
+    sources = [
+        "the node's own desired state"
+        if source == node.name
+        else f"policy {options.short_name(source)}"
+        for source in sorted(set(node.effective_desired_state.decided_by.values()))
+    ]
+    return _join_for_summary(sources) or "no policy"
+
+
+def _join_for_summary(items: list[str]) -> str:
+    omitted_count = len(items) - MAX_SUMMARY_ITEMS
+    return ", ".join(items[:MAX_SUMMARY_ITEMS]) + (
+        f" and {omitted_count} more" if omitted_count > 0 else ""
+    )
 
 
 def _compare_versions(node: node_pb2.Node) -> list[_ComponentComparison]:
@@ -317,12 +362,15 @@ def _pair_by_component(
 
 
 def _format_comparisons(comparisons: list[_ComponentComparison]) -> str:
+    """Formats a summary line. Differences come first, so that they are the last to be omitted."""
     parts = [
         f"{name} {actual or 'not reported'}"
         + (f" (desired: {desired})" if desired not in ("", actual) else "")
-        for name, desired, actual in comparisons
+        for name, desired, actual in sorted(
+            comparisons, key=lambda pair: pair.desired in ("", pair.actual)
+        )
     ]
-    return ", ".join(parts) or "not reported"
+    return _join_for_summary(parts) or "not reported"
 
 
 def _format_last_known_good(node: node_pb2.Node) -> str:
