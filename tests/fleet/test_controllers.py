@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 CONNECTED = ["sqlite", "r1", "file lock"]
 UNKNOWN = ["unknown"] * 3
@@ -113,3 +116,16 @@ def test_export_to_a_grandchild_names_its_parent(fleet: Fleet) -> None:
             "bundle export --to", name, "--out", fleet.directory, code=ExitCode.NOT_FOUND
         ).err
         assert "only with its parent, region-control" in error
+
+
+def test_the_root_follows_a_failover_of_a_grandchild(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share_logs_between_replicas(monkeypatch)
+    zone = fleet.add_controller("edge", fleet.add_controller("region", level="regional"))
+    with fail_over_to_standby(zone):
+        fleet.advance(seconds=PROPAGATION_TIME_S)
+        assert rows(fleet.root)[zone.id][1:4] == CONNECTED
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert rows(fleet.root)[zone.id][1:4] == rows(zone)[zone.id][1:4] != CONNECTED
