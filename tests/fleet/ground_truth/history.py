@@ -20,6 +20,8 @@ PAUSES_S = (0, 0, 3, 12, NODE_DETECTION_DELAY_S + 5)
 def run_history(world: World, seed: int) -> None:
     """Runs one history, printing its steps. Raises `FalseClaim`."""
     rng, start_s = random.Random(seed), time.time()
+    if seed % 4:
+        world.carry_bundle("region")  # Otherwise, the island's node is not known upstream yet.
     for _ in range(STEP_COUNT):
         action, arguments = _choose_step(world, rng)
         print(f"{time.time() - start_s:5.0f} s: {action.__name__}", *arguments)

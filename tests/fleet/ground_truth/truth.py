@@ -32,6 +32,8 @@ class Truth:
         self._node_changes: dict[str, list[tuple[float, NodeState]]] = defaultdict(list)
         #: The horizon of each controller, by its domain.
         self.horizons: dict[str, Horizon] = defaultdict(dict)
+        #: For each domain, the children whose controllers it has revoked. What they say from then on is not evidence.
+        self.revoked_children: dict[str, set[str]] = defaultdict(set)
 
     def record_node(self, node_id: str, state: NodeState) -> None:
         """Records a node's state from now on."""
@@ -53,7 +55,8 @@ class Truth:
         """Records that information with the given horizon has reached the controller of the domain `receiver`."""
         known = self.horizons[receiver]
         for domain, time_s in horizon.items():
-            known[domain] = max(known.get(domain, 0.0), time_s)
+            if domain not in self.revoked_children[receiver]:
+                known[domain] = max(known.get(domain, 0.0), time_s)
 
     def record_network(self, sources: Iterable[str], links: list[tuple[str, str]]) -> None:
         """Records that the present state of the domains `sources` can spread over `links`, in both directions."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import grpc
 import pytest
 
+from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
 from tests.fleet.applications import Application, Applications
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
@@ -44,6 +45,7 @@ class Backup(NamedTuple):
 
     file: Path
     horizon: Horizon
+    revoked_children: set[str]
 
 
 class World:
@@ -53,8 +55,6 @@ class World:
         self.fleet, self.truth = fleet, Truth()
         self.bundles: list[Bundle] = []
         self.backups: dict[str, Backup] = {}
-        #: The domains whose controller was revoked and has not been rebuilt.
-        self.revoked: set[str] = set()
         self.nodes: dict[str, Host] = {}
         self._applications: dict[str, Application] = {}
         self._last_version = 1
@@ -70,7 +70,7 @@ class World:
         fleet.root.ctl("set domain global --drift-correction correct --yes")
         fleet.root.ctl("create policy global/app --version app=1 --yes")
         self.advance(JOIN_TIME_S)
-        self._carry_bundle("island")
+        self.carry_bundle("island")
         applications = Applications(patch)
         for node_id, domain in FIRST_HOMES.items():
             self._applications[node_id] = Application(on_install=self.record_truth)
@@ -93,7 +93,7 @@ class World:
             self.truth.record_node(node_id, state)
         running = {domain for domain, host in self.controllers.items() if host.is_running}
         links = [link for link in PARENTS.items() if _get_reached(self.controllers[link[0]])]
-        self.truth.record_network(running - self.revoked, links)
+        self.truth.record_network(running, links)
 
     def advance(self, seconds: float) -> None:
         """Runs the fleet for a period of virtual time."""
@@ -158,11 +158,18 @@ class World:
         self.fleet.root.ctl(f"set placement {node_id} --domain {domain}", code=None)
 
     def rejoin(self, node_id: str) -> None:
-        """Points a moved node's agent at the controller that the root lists for the node."""
+        """Enrolls a node again if the root lists it at another controller, or if a rebuild has lost its twin."""
         node = self.nodes[node_id]
+        assert isinstance(home := node.upstream, Controller)
         twin = self.fleet.root.ctl(f"get node {node_id} -o json", code=None)
-        home = None if twin.code else self.controllers[twin.json["node"]["domain"]]
-        if home is None or home is node.upstream or not home.is_running:
+        if not twin.code:
+            home = self.controllers[twin.json["node"]["domain"]]
+        if not home.is_running:
+            return
+        if (
+            home is node.upstream
+            and home.ctl("get node", node_id, code=None).code != ExitCode.NOT_FOUND
+        ):
             return
         token = home.ctl(f"create token {home.name} --node {node_id} -o json", code=None)
         if token.code:
@@ -199,7 +206,7 @@ class World:
         self.truth.record_transfer(bundle.horizon, bundle.receiver)
         self.controllers[bundle.receiver].ctl("bundle import", *bundle.files, code=None)
 
-    def _carry_bundle(self, receiver: str) -> None:
+    def carry_bundle(self, receiver: str) -> None:
         self.export_bundle(receiver)
         self.import_bundle(-1)
         self.advance(JOIN_TIME_S)
@@ -216,18 +223,21 @@ class World:
         file = self.fleet.directory / f"{domain}-{time.time_ns()}.age"
         if not self.controllers[domain].ctl("backup create --out", file, code=None).code:
             self.record_truth()
-            self.backups[domain] = Backup(file, dict(self.truth.horizons[domain]))
+            self.backups[domain] = Backup(
+                file, dict(self.truth.horizons[domain]), set(self.truth.revoked_children[domain])
+            )
 
     def restore(self, domain: str) -> None:
         backup = self.backups[domain]
         self.controllers[domain].restore(backup.file)
         self.truth.horizons[domain] = dict(backup.horizon)
+        self.truth.revoked_children[domain] &= backup.revoked_children
 
     def revoke(self, domain: str) -> None:
         command = f"federation revoke-controller {domain}-control --reason stolen"
         if not self.controllers[PARENTS[domain]].ctl(command, code=None).code:
             self.record_truth()
-            self.revoked.add(domain)
+            self.truth.revoked_children[PARENTS[domain]].add(domain)
 
     def rebuild(self, domain: str) -> None:
         """Replaces a controller's host with an empty one, and joins it again under the same name."""
@@ -246,7 +256,8 @@ class World:
         else:
             controller.install("join", token.json["fullToken"])
         self.truth.horizons[domain] = dict(self.truth.horizons[parent])
-        self.revoked.discard(domain)
+        self.truth.revoked_children[parent].discard(domain)
+        self.truth.revoked_children[domain].clear()
         self.backups.pop(domain, None)
         controller.start()
 
@@ -279,8 +290,8 @@ class World:
             for domain in _list_flagged_domains(controller, "controller-revoked"):
                 if PARENTS[domain] == controller.name:
                     self.rebuild(domain)
-        self._carry_bundle("island")
-        self._carry_bundle("region")
+        self.carry_bundle("island")
+        self.carry_bundle("region")
         for node_id in self.nodes:
             self.rejoin(node_id)
 
