@@ -204,7 +204,9 @@ class World:
     def import_bundle(self, index: int) -> None:
         bundle = self.bundles[index]
         self.truth.record_transfer(bundle.horizon, bundle.receiver)
-        self.controllers[bundle.receiver].ctl("bundle import", *bundle.files, code=None)
+        output = self.controllers[bundle.receiver].ctl("bundle import", *bundle.files, code=None)
+        if output.code:
+            print("rejected:", output.err.strip())
 
     def carry_bundle(self, receiver: str) -> None:
         self.export_bundle(receiver)
