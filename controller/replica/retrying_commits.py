@@ -103,17 +103,24 @@ async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
         try:
             await task(journal)
             return
-        except LogUnavailable as error:
-            _log.warning("leader task paused: event log unavailable", extra={"error": str(error)})
+        except* LogUnavailable as errors:
+            _log.warning(
+                "leader task paused: event log unavailable",
+                extra={"error": str(errors.exceptions[0])},
+            )
             await asyncio.sleep(RETRY_S)
-        except SigningKeyNotActive as error:
-            if error.metadata.get("why") != KEY_UNKNOWN:
+        except* SigningKeyNotActive as errors:
+            if errors.subgroup(_is_key_permanently_inactive):
                 raise
             # While the log is being repopulated, an old key's grant arrives before the current key's grant.
             _log.error(
                 "writes blocked: the signing key is not active", extra={"reason": KEY_UNKNOWN}
             )
             await asyncio.sleep(KEY_RETRY_S)
+
+
+def _is_key_permanently_inactive(error: Exception) -> bool:
+    return isinstance(error, SigningKeyNotActive) and error.metadata.get("why") != KEY_UNKNOWN
 
 
 async def recommit_rotations(journal: Journal, successors: Sequence[KeyPair]) -> bool:

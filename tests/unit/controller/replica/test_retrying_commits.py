@@ -18,7 +18,16 @@ async def test_a_task_waits_only_for_a_key_whose_grant_can_still_arrive(
     monkeypatch.setattr(retrying_commits, "KEY_RETRY_S", 0)
     task = mock.AsyncMock(side_effect=map(signing_blocked_error, (KEY_UNKNOWN, KEY_SUPERSEDED)))
 
-    with pytest.raises(SigningKeyNotActive) as caught:
+    with pytest.RaisesGroup(SigningKeyNotActive) as caught:
         await retrying_commits.run_with_retries(task, mock.Mock())
 
-    assert caught.value.metadata["why"] == KEY_SUPERSEDED
+    assert caught.value.exceptions[0].metadata["why"] == KEY_SUPERSEDED
+
+
+async def test_a_task_is_also_restarted_if_the_error_comes_from_its_task_group() -> None:
+    error = ExceptionGroup("task group", [signing_blocked_error(KEY_UNKNOWN)])
+    task = mock.AsyncMock(side_effect=[error, None])
+
+    await retrying_commits.run_with_retries(task, mock.Mock())
+
+    assert task.await_count == 2
