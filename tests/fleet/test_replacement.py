@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from souverix.node.main import main as souverix_node
 from souverix.v1 import controller_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replacement import destroy, parent_of, rebuild, replacement_token
 from tests.fleet.replication import (
     assert_log_verifies,
     audit_entries,
@@ -19,29 +20,6 @@ from tests.fleet.replication import (
 )
 from tests.fleet.runtime import run_command
 from tests.process.secret_search import files_with
-
-
-def parent_of(zone: Controller) -> Controller:
-    assert isinstance(zone.upstream, Controller)
-    return zone.upstream
-
-
-def replacement_token(zone: Controller) -> str:
-    return parent_of(zone).create_token("--child", zone.name, "--replace", "--reason", "flood")
-
-
-def destroy(zone: Controller) -> None:
-    zone.stop()
-    shutil.rmtree(zone.directory)
-
-
-def rebuild(fleet: Fleet, zone: Controller) -> str:
-    """Rebuilds a zone on an empty host with the same address. Returns what `join` printed."""
-    destroy(zone)
-    output = zone.install("join", replacement_token(zone)).err
-    zone.start()
-    fleet.advance(seconds=10)
-    return output
 
 
 def assert_in_sync(zone: Controller, *expected_policies: str) -> None:
@@ -201,6 +179,26 @@ def test_an_air_gapped_zone_is_rebuilt_with_files(fleet: Fleet) -> None:
     for controller in (root, island):
         assert policies(controller, "island").keys() == {"before", "after"}
         assert_log_verifies(controller)
+
+
+def test_an_air_gapped_zone_is_rebuilt_from_a_rebuilt_region(fleet: Fleet) -> None:
+    """The region's new log, and so its bundle, can have the zone's old events before the grant of their key."""
+    region = fleet.add_controller("region", level="regional")
+    island = fleet.add_air_gapped_controller("island", region)
+    region.send_bundle(island)
+    create_policy(island, "island/before")
+    island.send_bundle(region)
+    fleet.advance(seconds=5)
+    rebuild(fleet, region)
+    destroy(island)
+    shutil.rmtree(fleet.credentials_of(island.admin))
+    island.join_by_files(replacement_token(island))
+    island.start()
+
+    region.send_bundle(island, "--full")
+
+    fleet.advance(seconds=5)
+    assert policies(island, "island").keys() == {"before"}
 
 
 def test_an_encrypted_token_survives_a_signing_key_rotation(fleet: Fleet) -> None:

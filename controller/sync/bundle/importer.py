@@ -124,6 +124,7 @@ _ROOT_CHAIN_ERRORS = {
 class _RunResult(NamedTuple):
     """The receipt for an event run, and the number of new events in it."""
 
+    stream: StreamId
     receipt: Receipt
     new_events: int
 
@@ -158,6 +159,8 @@ class BundleImporter:
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
         #: The stream forks that the exporter (a child) must discard.
         self._rejected_forks: dict[StreamId, bundle_pb2.RejectedVersion] = {}
+        #: This controller's own streams whose signing key was unknown when the current pass reached them.
+        self._streams_awaiting_keys: set[StreamId] = set()
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -208,7 +211,7 @@ class BundleImporter:
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
-                await self._apply(reader, contents, scope, checker.second_pass(), result)
+                await self._apply(reader, contents, scope, checker, result)
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._stat_payloads(manifest))
@@ -408,6 +411,30 @@ class BundleImporter:
         reader: BundleReader,
         contents: _Contents,
         scope: LinkScope,
+        checker: BundleChecker,
+        result: controller_pb2.ImportResult,
+    ) -> None:
+        """Appends the volume's events to the log. Raises `ServiceError` if some of them cannot be appended.
+
+        A restored or rebuilt controller accepts its own earlier events only after the grant of their key. That grant
+        can come later in the exporter's log, so the volume is read again for as long as a pass brings new keys.
+        """
+        state = self._replica.state
+        while True:
+            self._streams_awaiting_keys.clear()
+            key_count = state.keys.count_keys(state.controller)
+            await self._apply_once(reader, contents, scope, checker.second_pass(), result)
+            if not self._streams_awaiting_keys:
+                return
+            if state.keys.count_keys(state.controller) == key_count:
+                raise _build_interrupted_error()
+            contents = reader.contents(self._private_key)
+
+    async def _apply_once(
+        self,
+        reader: BundleReader,
+        contents: _Contents,
+        scope: LinkScope,
         second_pass: SecondPassVerifier,
         result: controller_pb2.ImportResult,
     ) -> None:
@@ -461,7 +488,11 @@ class BundleImporter:
 
         def receive(proposal: Proposal) -> list[_RunResult]:
             return [
-                _RunResult(receive_on_link(proposal, scope, run, verification), new_events)
+                _RunResult(
+                    stream_from_message(run.stream),
+                    receive_on_link(proposal, scope, run, verification),
+                    new_events,
+                )
                 for run, verification, new_events in verified_runs
             ]
 
@@ -478,15 +509,14 @@ class BundleImporter:
         await asyncio.wait({in_flight[0]})
         results = in_flight.popleft().result().value
         _add_counts(results, result)
-        blocking_receipts = (Receipt.GAP, Receipt.NO_SPACE, Receipt.KEY_AWAITED)
-        if any(run_result.receipt in blocking_receipts for run_result in results):
-            raise ServiceError(
-                grpc.StatusCode.ABORTED,
-                "BUNDLE_INTERRUPTED",
-                "the import stopped because some events depend on an event that could not be "
-                "applied; the events imported so far are kept. Resolve the unapplied batches, then "
-                "import the volume again",
-            )
+        for stream, receipt, _ in results:
+            if receipt is Receipt.KEY_AWAITED:
+                self._streams_awaiting_keys.add(stream)
+            elif (
+                receipt in (Receipt.GAP, Receipt.NO_SPACE)
+                and stream not in self._streams_awaiting_keys
+            ):
+                raise _build_interrupted_error()
 
     async def _store_blobs(self, content: bundle_pb2.Content, scope: LinkScope) -> None:
         """Stores blobs ahead of the events that reference them. Skips domains that this controller does not accept."""
@@ -535,6 +565,16 @@ class BundleImporter:
         )
 
 
+def _build_interrupted_error() -> ServiceError:
+    return ServiceError(
+        grpc.StatusCode.ABORTED,
+        "BUNDLE_INTERRUPTED",
+        "the import stopped because some events depend on an event that could not be "
+        "applied; the events imported so far are kept. Resolve the unapplied batches, then "
+        "import the volume again",
+    )
+
+
 async def _drain_proposals(
     in_flight: Iterable[_ProposalTask], result: controller_pb2.ImportResult
 ) -> None:
@@ -546,7 +586,7 @@ async def _drain_proposals(
 
 
 def _add_counts(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
-    for receipt, new_events in results:
+    for _, receipt, new_events in results:
         if receipt is Receipt.ACCEPTED:
             result.events_applied += new_events
         elif receipt is Receipt.DUPLICATE:
