@@ -10,9 +10,9 @@ import pytest
 from controller.eventlog.errors import LogUnavailable
 from controller.eventlog.sqlite_log import SqliteLog
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replacement import rebuild
 from tests.fleet.runtime import Host
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
-from tests.fleet.test_replacement import rebuild
 from tests.memory_channel import current_machine
 
 
@@ -115,6 +115,7 @@ def test_a_revoked_controller_is_reported_and_not_current_until_it_is_rebuilt(
     assert "controller revoked" in fleet.root.ctl("get domains").out
     [item] = fleet.root.attention("CONTROLLER_REVOKED")
     assert "stolen" in item.cause
+    assert "--replace" in item.next_step
     assert not fleet.root.attention("CONTROLLER_DISCONNECTED")
 
     rebuild(fleet, zone)

@@ -180,7 +180,7 @@ class World:
         node.configure({"controllers": [home.address], "enrollment": [home.enrollment_address]})
         files = ("--config", node.settings_file, "--state-dir", node.data_dir)
         output = run_command(
-            souverix_node, ("join", token.json["fullToken"], "--replace", *files), None
+            souverix_node, ("join", token.json["fullToken"], "--replace", "--wait=5", *files), None
         )
         if output.code:
             node.settings_file.write_text(old_settings)
@@ -286,14 +286,14 @@ class World:
             self._do_operator_work()
 
     def _do_operator_work(self) -> None:
-        """Does what the attention queue asks for, carries bundles, and completes node moves."""
+        """Carries bundles, does what the attention queue asks for, and completes node moves."""
+        self.carry_bundle("island")
+        self.carry_bundle("region")
         for controller in (self.fleet.root, self.controllers["region"]):
             self._confirm_membership_if_asked(controller)
             for domain in _list_flagged_domains(controller, "controller-revoked"):
                 if PARENTS[domain] == controller.name:
                     self.rebuild(domain)
-        self.carry_bundle("island")
-        self.carry_bundle("region")
         for node_id in self.nodes:
             self.rejoin(node_id)
 

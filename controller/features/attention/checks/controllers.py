@@ -126,6 +126,13 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
     write = state.winner(Key(domain, subject, aspects.STREAM_SEALED))
     if write is None:
         return CheckResult()
+    remedy = "it is replaced"
+    next_step = (
+        f"souverixctl create token {record.parent} --child {domain} --replace --reason revoked"
+    )
+    if next(state.keys.unrevoked_keys(domain, state.authority), None):
+        remedy = "its replacement, which has a new key, has synced over the network or by bundle"
+        next_step = "souverixctl get peers"
     condition = Condition(
         CONTROLLER_REVOKED,
         domain,
@@ -133,8 +140,8 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
         Severity.HIGH,
         hlc_to_ms(write.stamp),
         f"{record.controller} was revoked by {write.principal} ({write.body().reason}). The nodes in "
-        f"{domain} are unmanaged and their state is unknown until a replacement controller has synced",
-        f"souverixctl create token {record.parent} --child {domain} --replace --reason revoked",
+        f"{domain} are unknown until {remedy}",
+        next_step,
         nodes=_count_nodes(context, domain),
     )
     return CheckResult((condition,), context.now_ms + SUCCESSOR_CHECK_INTERVAL_MS)
