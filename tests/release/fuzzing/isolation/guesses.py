@@ -142,10 +142,10 @@ def _fill(made: Any, field: Any, chance: random.Random, name: str, level: int) -
 
 def changed_token(token: str, domain: str, chance: random.Random) -> str:
     """Returns a page token or a resume token that names another domain, and maybe other positions."""
-    # A resume token with a damaged anchor would be rejected before its position is used.
-    position, dot, anchor = token.partition(".")
+    # A resume token with a damaged suffix would be rejected before its position is used.
+    position, *suffixes = re.split("(?=[.~])", token)
     text = base64.urlsafe_b64decode(position + "=" * (-len(position) % 4)).decode("latin-1")
     text = text.replace("zone-a", domain)
     if chance.random() < 0.7:
         text = re.sub(r"\d+(?=\])", lambda _: str(chance.randrange(8)), text)
-    return base64.urlsafe_b64encode(text.encode("latin-1")).decode().rstrip("=") + dot + anchor
+    return base64.urlsafe_b64encode(text.encode("latin-1")).decode().rstrip("=") + "".join(suffixes)
