@@ -34,6 +34,9 @@ SECTOR_BYTES = 512
 POOLED_TYPES = frozenset({"zfs", "btrfs", "bcachefs"})
 """File systems whose source is the name of a pool, not a device."""
 
+IMAGE_TYPES = frozenset({"squashfs", "iso9660", "erofs", "overlay"})
+"""File systems that can be read-only by construction, whatever their mount options say."""
+
 PCI_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel", "0x1a03": "ASPEED"}
 
 PROGRAM_ROOT = Path(__file__).resolve().parents[3]
@@ -232,15 +235,23 @@ class LinuxHost:
     def _filesystems(self) -> list[observation_pb2.Filesystem]:
         """Lists each writable local file system once, at its shortest mount point. Includes a container's overlay root.
 
-        A read-only file system cannot fill up, and images such as composefs and squashfs never have free space.
+        A read-only file system cannot fill up, and images such as composefs and squashfs never have free space. A file
+        system that the kernel made read-only after an error stays listed. It is recognized by its read-write mount.
         """
-        mounts = filter(None, map(_parse_mount, self._read_lines("proc/self/mountinfo")))
+        mounts = self._read_mounts("self")
+        # ProtectSystem=strict makes most of the agent's own mounts read-only, so those of init also count.
+        sources_mounted_writable = {
+            mount.source
+            for mount in (*mounts, *self._read_mounts("1"))
+            if not mount.is_mount_read_only and mount.fs_type not in IMAGE_TYPES
+        }
         # A mount hides earlier mounts at the same path.
         visible_mounts = {mount.mount_point: mount for mount in mounts}
         by_source: dict[str, observation_pb2.Filesystem] = {}
-        for source, mount_point, fs_type, is_read_only in visible_mounts.values():
+        for source, mount_point, fs_type, is_read_only, _ in visible_mounts.values():
             is_local = source.startswith("/dev/") or fs_type in POOLED_TYPES
-            if is_read_only or not (is_local or mount_point == "/"):
+            is_read_only_by_design = is_read_only and source not in sources_mounted_writable
+            if is_read_only_by_design or not (is_local or mount_point == "/"):
                 continue
             existing_mount = by_source.get(source)
             if existing_mount is not None and len(existing_mount.mount_point) <= len(mount_point):
@@ -249,6 +260,9 @@ class LinuxHost:
             if filesystem is not None:
                 by_source[source] = filesystem
         return sorted(by_source.values(), key=lambda filesystem: filesystem.mount_point)
+
+    def _read_mounts(self, process: str) -> list[_Mount]:
+        return list(filter(None, map(_parse_mount, self._read_lines(f"proc/{process}/mountinfo"))))
 
     def _stat_filesystem(
         self, source: str, mount_point: str, fs_type: str
@@ -341,15 +355,21 @@ class _Mount(NamedTuple):
     #: Describes the file system, not this mount of it. The agent's systemd unit sets ProtectSystem=strict, so the agent
     #: sees read-only mounts of file systems that other processes write to.
     is_read_only: bool
+    is_mount_read_only: bool
 
 
 def _parse_mount(line: str) -> _Mount | None:
     """Parses a line in the format of proc_pid_mountinfo(5). Returns None if the line is malformed."""
     mount_fields, _, superblock_fields = line.partition(" - ")
     match mount_fields.split(" "), superblock_fields.split(" "):
-        case [_, _, _, _, mount_point, *_], [fs_type, source, options, *_]:
-            is_read_only = options.partition(",")[0] == "ro"
-            return _Mount(_unescape(source), _unescape(mount_point), fs_type, is_read_only)
+        case [_, _, _, _, mount_point, mount_options, *_], [fs_type, source, options, *_]:
+            return _Mount(
+                _unescape(source),
+                _unescape(mount_point),
+                fs_type,
+                is_read_only=options.partition(",")[0] == "ro",
+                is_mount_read_only=mount_options.partition(",")[0] == "ro",
+            )
     return None
 
 

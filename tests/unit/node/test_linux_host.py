@@ -138,6 +138,28 @@ def test_only_writable_file_systems_can_be_nearly_full(
     assert health == (node_pb2.RUNTIME_HEALTH_DEGRADED, "file system nearly full: /var")
 
 
+@pytest.mark.parametrize("is_confined", [False, True])
+def test_a_file_system_that_an_error_made_read_only_is_still_checked(
+    root: Path, is_confined: bool
+) -> None:
+    for directory in ("data", "image"):
+        (root / directory).mkdir()
+    mounts = (
+        "1 0 0:2 / / rw - overlay overlay ro\n"
+        "2 1 7:0 / /image rw - squashfs /dev/loop0 ro\n"
+        "3 1 254:4 / /data rw,relatime - ext4 /dev/vdb ro,errors=remount-ro"
+    )
+    if is_confined:
+        write(root, "proc/1/mountinfo", mounts)
+        mounts = mounts.replace(" rw", " ro")
+    write(root, "proc/self/mountinfo", mounts)
+
+    with no_free_space():
+        health = evaluate_health(LinuxHost(root).inventory())
+
+    assert health == (node_pb2.RUNTIME_HEALTH_DEGRADED, "file system nearly full: /data")
+
+
 def test_accelerators_are_named_by_the_driver_or_by_the_bus(root: Path) -> None:
     write(root, "proc/driver/nvidia/gpus/0000:01:00.0/information", "Model: \t NVIDIA A2\nIRQ: 1\n")
     write(root, "sys/class/drm/card0/device/vendor", "0x10de\n")
