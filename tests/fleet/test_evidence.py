@@ -9,6 +9,7 @@ import pytest
 
 from controller.eventlog.errors import LogUnavailable
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.replica.replica import Replica
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import rebuild
 from tests.fleet.runtime import Host
@@ -122,6 +123,25 @@ def test_a_revoked_controller_is_reported_and_not_current_until_it_is_rebuilt(
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert is_live(fleet.root)
     assert not fleet.root.attention("CONTROLLER_REVOKED")
+
+
+def test_a_revoked_region_is_no_evidence_for_its_zones(
+    fleet: Fleet, region: Controller, zone: Controller, node: Host
+) -> None:
+    # A stolen controller keeps its session open, and does not admit that its events are rejected.
+    with mock.patch.object(Replica, "is_stalled", new=False):
+        fleet.root.ctl("federation revoke-controller region-control --reason stolen")
+        zone.stop()
+        stop_s = time.time()
+        fleet.advance(seconds=40)
+        assert not is_live(fleet.root)
+        assert fleet.root.node("n1").as_of_time.seconds <= stop_s
+        assert "revoked" in fleet.root.ctl("--current get nodes --domain zone", code=None).err
+
+    zone.start()
+    rebuild(fleet, region)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    assert is_live(fleet.root)
 
 
 def test_an_open_link_is_no_evidence_while_reports_are_throttled(

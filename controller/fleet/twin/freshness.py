@@ -6,7 +6,7 @@ A domain's *as-of time* is the time up to which this replica knows the domain's 
 - A remote domain is known up to the time at which its controller wrote its newest event (`progress.py`), or up to the
   last time that all links to that controller were up and in sync. An idle domain is therefore as fresh as a busy one.
 - An open link says nothing about a controller whose reports are not being recorded or applied, for example because it
-  was revoked. Its domains count as unreachable, even on that controller itself.
+  was revoked. Its domains count as unreachable, even on that controller itself, and so do the domains behind it.
 
 This replica observes the first link on a route directly. For each further link, it relies on the record written by the
 controller at the nearer end (`hops.py`), which reports a failure only after a delay.
@@ -124,6 +124,7 @@ class Freshness:
         self._state = state
         self.own_domain = own_domain
         self.now_ms = now_ms
+        self._revoked: dict[str, bool] = {}
         self._last_write_ms: dict[str, int] = {}
         self._as_of_by_domain: dict[str, int | None] = {}
         self._restricted_data: dict[str, list[data_policy_pb2.RestrictedData]] = {}
@@ -205,13 +206,17 @@ class Freshness:
             return "has reports that could not be applied"
         if controller == self._state.controller and self._live_view and self._live_view.is_stalled:
             return "has a controller that cannot record reports"
+        # A link's failure would go unnoticed if the records from its nearer end are rejected.
+        for hop in self._hops_to(domain)[1:]:
+            if self._is_revoked(hop.near):
+                return "syncs through a revoked controller"
+            if (hop.domain, hop.near) in self._blocked_reporters:
+                return "syncs through a controller whose events could not be applied"
         return ""
 
     def is_controller_revoked(self, domain: str) -> bool:
         """Returns whether the controller that serves a domain is revoked. Always False in a point-in-time query."""
-        return self._historical_state is None and is_revoked(
-            self._state, self._serving_controller(domain)
-        )
+        return self._historical_state is None and self._is_revoked(self._serving_controller(domain))
 
     def is_between_syncs(self, domain: str) -> bool:
         """Returns whether a domain's controller is unreachable only because links are closed until their next sync."""
@@ -342,6 +347,11 @@ class Freshness:
             if (since_ms := self.get_link_down_since_ms(hop, hops[position:])) is not None
         ]
         return min(since_times_ms, default=None)
+
+    def _is_revoked(self, controller: str) -> bool:
+        if controller not in self._revoked:
+            self._revoked[controller] = is_revoked(self._state, controller)
+        return self._revoked[controller]
 
     def _explain_disconnection(self, domain: str) -> str:
         return "is between scheduled syncs" if self.schedules(domain) else "cannot be reached"
