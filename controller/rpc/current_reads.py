@@ -184,14 +184,28 @@ class ReadFreshnessChecker:
                     {"next_step": "retry shortly, or allow stale reads"},
                 )
 
+    def _find_input_domains(
+        self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
+    ) -> set[str]:
+        """Returns the domains that a response can describe, including those that the request only implies."""
+        state, own_domain = self._replica.state, self._replica.config.controller.domain
+        inputs = READ_INPUTS[method]
+        domains = requested_domains(scope, request, state, own_domain, can_read)
+        if scope is ScopeRule.ANYWHERE and (inputs.inherited_policies or inputs.descendants):
+            # The request's domain has not been authorized, and an error would reveal that it is unreachable.
+            domain = getattr(request, "domain", "")
+            domains = {domain if domain and can_read(domain) else own_domain}
+        if inputs.descendants and not _omits_summary(request):
+            subtrees = map(state.authority.list_subtree, domains)
+            domains |= set(filter(can_read, set().union(*subtrees)))
+        return domains
+
     def _check_domains(
         self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
     ) -> None:
         """Rejects the read if data from a requested domain, or policies inherited from an ancestor, may be stale."""
         state, freshness = self._replica.state, get_current_freshness(self._replica)
-        requested = requested_domains(
-            scope, request, state, self._replica.config.controller.domain, can_read
-        )
+        requested = self._find_input_domains(method, request, scope, can_read)
         unreachable = sorted(freshness.unreachable_domains(sorted(requested)))
         for domain in unreachable:
             if stall := freshness.explain_stall(domain):
@@ -310,8 +324,11 @@ def _uses_node_index(method: str, request: Any) -> bool:
         return False
     if getattr(request, "node_filter", ""):
         return True
-    is_summary = not _has_domain_view(request) or request.view == domain_pb2.DOMAIN_VIEW_SUMMARY
-    return is_summary and READ_INPUTS[method].node_index
+    return READ_INPUTS[method].node_index and not _omits_summary(request)
+
+
+def _omits_summary(request: Any) -> bool:
+    return _has_domain_view(request) and request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
 
 
 def _has_domain_view(request: Any) -> bool:

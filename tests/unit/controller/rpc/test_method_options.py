@@ -23,10 +23,24 @@ def test_every_read_declares_its_inputs() -> None:
     assert list_methods_with(options_pb2.reads) == set(READS)
 
 
-def test_reads_of_inherited_policies_have_a_domain_whose_ancestors_can_be_checked() -> None:
-    for name, inputs in methods.READ_INPUTS.items():
-        if inputs.inherited_policies:
-            assert methods.METHODS[name].scope is not ScopeRule.ANYWHERE, name
+def test_only_reads_of_local_data_have_neither_a_domain_nor_inputs() -> None:
+    unchecked = {
+        name.rpartition("/")[2]
+        for name in methods.READ_METHODS
+        if name.startswith("/souverix.v1.")
+        and methods.METHODS[name].scope in (ScopeRule.ANYWHERE, ScopeRule.OWN)
+        and not methods.READ_INPUTS[name].ListFields()
+    }
+    about_this_controller = {"GetSite", "GetStatus", "ListFeeds", "ListPeers", "ListReplicas"}
+    by_digest = {
+        "DownloadBlob",
+        "DownloadPayload",
+        "DownloadPayloadPaced",
+        "FindDelta",
+        "GetPayload",
+        "GetPayloadOwners",
+    }
+    assert unchecked == about_this_controller | by_digest
 
 
 def test_every_custom_write_declares_its_audit_verb() -> None:
