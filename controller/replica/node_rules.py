@@ -66,6 +66,8 @@ def get_current_freshness(replica: Replica) -> Freshness:
         live_view,
         log_age_ms=int(log_freshness.age_s * 1000),
         is_log_stale=log_freshness.is_stale,
+        # A standby's signing key says nothing about the leader's, but they share the log.
+        is_stalled=replica.is_stalled if replica.is_leader else replica.is_log_nearly_full,
     )
 
 

@@ -234,27 +234,25 @@ class Replica:
 
     def live_view(self, now_s: float) -> LiveView | None:
         """Returns the live connection state at monotonic time `now_s`, or None on a standby, which has no links."""
-        return (
-            LiveView(self.connectivity, self._forwarder, now_s, self.is_stalled)
-            if self.is_leader
-            else None
-        )
+        return LiveView(self.connectivity, self._forwarder, now_s) if self.is_leader else None
 
     @property
     def is_stalled(self) -> bool:
         """Whether this replica cannot record the state of its nodes, so that the recorded state is only last known."""
-        delayed_since_s, usage = (
-            self._journal.delayed_since_s if self._journal else None,
-            self.log_storage,
-        )
+        delayed_since_s = self._journal.delayed_since_s if self._journal else None
         return (
             bool(self.signing_blocked)
             or (
                 delayed_since_s is not None
                 and time.monotonic() - delayed_since_s > MAX_WRITE_DELAY_S
             )
-            or (usage is not None and are_reports_paused(usage))
+            or self.is_log_nearly_full
         )
+
+    @property
+    def is_log_nearly_full(self) -> bool:
+        """Whether the log is so full that node reports are paused."""
+        return self.log_storage is not None and are_reports_paused(self.log_storage)
 
     def is_lease_valid(self) -> bool:
         """Returns whether the leader lease is still valid according to the local clock."""

@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from controller.eventlog.archive.archived_log import LogStorage
 from controller.eventlog.errors import LogUnavailable
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.replica.replica import Replica
@@ -177,6 +178,18 @@ def test_an_open_link_is_no_evidence_while_the_zone_cannot_write(
     node.start()
     fleet.advance(seconds=30)
     assert is_live(fleet.root)
+
+
+def test_a_standby_knows_that_a_full_log_pauses_reports(
+    fleet: Fleet, zone: Controller, node: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share_logs_between_replicas(monkeypatch)
+    with fail_over_to_standby(zone) as standby, mock.patch.object(zone, "address", standby):
+        fleet.advance(seconds=5)
+        assert is_live(zone)
+        with mock.patch.object(LogStorage, "used_fraction", 0.99):
+            assert not is_live(zone)
+            assert not can_read_current(zone)
 
 
 def test_data_is_as_old_as_the_bundle_that_carried_it(fleet: Fleet, region: Controller) -> None:

@@ -78,8 +78,6 @@ class LiveView:
     table: ConnectivityTable
     reach: PeerReachability
     now_s: float
-    #: Whether the replica is unable to record the state of its nodes.
-    is_stalled: bool = False
 
 
 #: Allowance for a link failure record to reach this controller after the failure is detected.
@@ -100,6 +98,7 @@ class Freshness:
         historical_state: The state for a point-in-time query. Only recorded link states are then used.
         log_age_ms: The time since this replica last confirmed that it had the complete log.
         is_log_stale: Whether `log_age_ms` is so large that every domain must be treated as unreachable.
+        is_stalled: Whether this controller is unable to record the state of its nodes.
     """
 
     def __init__(
@@ -112,9 +111,11 @@ class Freshness:
         historical_state: StateView | None = None,
         log_age_ms: int = 0,
         is_log_stale: bool = False,
+        is_stalled: bool = False,
     ) -> None:
         self._historical_state = historical_state
         self._is_log_stale = is_log_stale
+        self._is_stalled = is_stalled
         #: The time up to which this replica's copy of the log is known to be complete.
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
@@ -204,7 +205,7 @@ class Freshness:
             return "has a revoked controller"
         if (domain, controller) in self._blocked_reporters:
             return "has reports that could not be applied"
-        if controller == self._state.controller and self._live_view and self._live_view.is_stalled:
+        if controller == self._state.controller and self._is_stalled:
             return "has a controller that cannot record reports"
         # A link's failure would go unnoticed if the records from its nearer end are rejected.
         for hop in self._hops_to(domain)[1:]:
