@@ -287,6 +287,8 @@ async def test_upstream_rollout_continues_within_its_slots(tmp_path: Path) -> No
     async with pair_in(tmp_path) as pair:
         top, here = pair.top, pair.here
         await pair.declare()
+        # A controller corrects the LIVE records that it finds when it starts to serve a domain.
+        await here.clock.advance(seconds=3)
         for node in ("n1", "n2"):
             await here.create_node(node, ZONE)
             for aspect, body in (
