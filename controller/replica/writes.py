@@ -30,7 +30,7 @@ from federation.errors import (
     RequestIdReused,
 )
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, B, Key
+from federation.events.identifiers import Aspect, B, Key, StreamId
 from federation.events.merge import compute_conflict_id
 from federation.events.names import format_event_name
 from federation.rules.authority import WriteDecision, WriteRoute
@@ -151,6 +151,7 @@ class _Decision(NamedTuple):
     repeated: bool = False
     unconfirmed: bool = False
     positions: tuple[EventPosition, ...] = ()
+    first_event: str = ""
     closed_conflicts: tuple[receipt_pb2.ClosedConflict, ...] = ()
 
 
@@ -326,7 +327,10 @@ class Writer:
                 record.reason = "UNCONFIRMED"
             audit_drafts(proposal, savepoint, record, call.domain)
         return _Decision(
-            unconfirmed=unconfirmed, positions=positions, closed_conflicts=closed_conflicts
+            unconfirmed=unconfirmed,
+            positions=positions,
+            first_event=format_first_event_name(drafts),
+            closed_conflicts=closed_conflicts,
         )
 
     def _route(self, call: WriteCall, journal: Journal) -> WriteDecision:
@@ -373,7 +377,10 @@ class Writer:
         if outcome is None:
             return _Decision(repeated=True), None
         positions = self._state.get_positions(outcome.stream, outcome.offset)
-        return _Decision(repeated=True, positions=positions), outcome.offset
+        first_event = format_event_name(outcome.stream, outcome.sequence)
+        return _Decision(
+            repeated=True, positions=positions, first_event=first_event
+        ), outcome.offset
 
     async def _wait_durable(self, call: WriteCall, positions: Sequence[EventPosition]) -> None:
         """Waits until the write has replicated to the domain `call.durable_at`, or the timeout expires."""
@@ -407,6 +414,7 @@ class Writer:
         receipt.repeated_request = decision.repeated
         if decision.positions:
             receipt.controller, receipt.incarnation = decision.positions[0][0].origin
+            receipt.event = decision.first_event
             fill_positions(receipt, decision.positions)
             receipt.durable_at.append(self._own_domain)
             receipt.durable_at.extend(
@@ -429,16 +437,16 @@ def _build_closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConfl
     )
 
 
+def format_first_event_name(drafts: Sequence[tuple[StreamId, Write]]) -> str:
+    """Returns the name of the first of a write's proposed events, or "" if it has none."""
+    return next((format_event_name(stream, write.sequence) for stream, write in drafts), "")
+
+
 def fill_positions(receipt: receipt_pb2.WriteReceipt, positions: Sequence[EventPosition]) -> None:
     """Adds event positions to a receipt. All streams must originate from the receipt's controller."""
     for stream, sequence in positions:
         lane: Any = int(stream.lane)
-        receipt.positions.add(
-            domain=stream.domain,
-            lane=lane,
-            sequence=sequence,
-            event=format_event_name(stream, sequence),
-        )
+        receipt.positions.add(domain=stream.domain, lane=lane, sequence=sequence)
 
 
 def item_request_id(batch_id: str, node_id: str) -> str:

@@ -10,7 +10,7 @@ import pytest
 from grpc import RpcError, StatusCode
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.v1 import controller_pb2, event_log_pb2, signing_key_pb2
+from souverix.v1 import controller_pb2, event_log_pb2, node_pb2, policy_pb2, signing_key_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, ROOT, Controller, Fleet
 from tests.fleet.replication import create_policy, restore_snapshot, take_snapshot, update_policy
 from tests.fleet.snapshots import read_snapshot
@@ -187,3 +187,25 @@ def test_events_dropped_by_a_fork_repair_are_void(fleet: Fleet) -> None:
         ("forked", APPLIED, ""),
         ("forked", VOID, "FORK_REPAIR"),
     ]
+
+
+def test_a_receipt_names_the_event_with_the_written_value_even_after_a_retry(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/sip --config app:port=1 --yes")
+    request = policy_pb2.UpdatePolicyRequest(
+        policy={"name": "domains/global/policies/sip", "spec": {"priority": 7}}, request_id="update"
+    )
+    for _attempt in range(2):
+        receipt = Stub(fleet.root.channel()).UpdatePolicy(request).receipt
+        assert "priority: 7" in fleet.root.ctl("get event-log", receipt.event).out
+
+
+def test_each_receipt_of_a_batch_names_an_event_of_its_own_node(fleet: Fleet) -> None:
+    fleet.add_controller("zone")
+    api = Stub(fleet.root.channel())
+    request = node_pb2.BatchCreateNodesRequest(request_id="batch")
+    for node_id in ("n1", "n2"):
+        request.items.add(node_id=node_id, domain="zone")
+    for _attempt in range(2):
+        names = [result.receipt.event for result in api.BatchCreateNodes(request).results]
+        replies = [api.GetLogEvent(controller_pb2.GetLogEventRequest(name=name)) for name in names]
+        assert [reply.event.resource for reply in replies] == ["nodes/n1", "nodes/n2"]

@@ -27,6 +27,7 @@ from controller.replica.retrying_commits import split_submissions
 from controller.replica.writes import (
     WriteContext,
     fill_positions,
+    format_first_event_name,
     item_request_id,
     require_same_request,
 )
@@ -35,6 +36,7 @@ from controller.rpc.request_fields import check_enums
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from federation.errors import FederationError, InvalidField, InvalidWrite
+from federation.events.names import format_event_name
 from federation.state.requests import request_digest
 from souverix.v1 import node_pb2, receipt_pb2
 
@@ -150,6 +152,7 @@ class NodeBatches(ServicePart):
             )
         method = method_for_request(request)
         errors: dict[str, FederationError] = {}
+        first_events: dict[str, str] = {}
         retried_ids: dict[str, str] = {}
 
         def decide(context: WriteContext) -> None:
@@ -169,6 +172,8 @@ class NodeBatches(ServicePart):
                         _decide_item(
                             change, context._replace(request_id=request_id, request_digest=digest)
                         )
+                        drafts = context.proposal.drafts_since(savepoint)
+                        first_events[change.subject] = format_first_event_name(drafts)
                     else:
                         require_same_request(earlier_digest, batch.request_id, digest)
                         retried_ids[change.subject] = request_id
@@ -214,6 +219,8 @@ class NodeBatches(ServicePart):
                 result.receipt.CopyFrom(
                     self._get_earlier_receipt(caller, retried_ids[change.subject])
                 )
+            elif result.receipt.event and change.subject in first_events:
+                result.receipt.event = first_events[change.subject]
 
     def _get_earlier_receipt(self, caller: Caller, request_id: str) -> receipt_pb2.WriteReceipt:
         """Returns the receipt for an item that was already written by an earlier batch with the same request ID."""
@@ -223,6 +230,7 @@ class NodeBatches(ServicePart):
         if outcome is not None:
             receipt.domain = outcome.stream.domain
             receipt.controller, receipt.incarnation = outcome.stream.origin
+            receipt.event = format_event_name(outcome.stream, outcome.sequence)
             fill_positions(receipt, state.get_positions(outcome.stream, outcome.offset))
             receipt.commit_offset = outcome.offset
             receipt.durable_at.append(self._replica.config.controller.domain)

@@ -40,7 +40,7 @@ async def create_resources(api: Auditor) -> dict[str, str]:
         "Domain": "domains/global",
         "Rollout": "domains/global/policies/x",
         "Outage": "domains/zone",
-        "LogEvent": issued.receipt.positions[0].event,
+        "LogEvent": issued.receipt.event,
         "SupplyPolicy": "domains/global/supply-policy",
         "AttestationPolicy": "domains/global/attestation-policy",
     }
