@@ -111,3 +111,23 @@ def test_pruned_write_of_a_former_writer_does_not_hide_later_history(fleet: Flee
 
     assert [event.record.document["zone"] for event in reply.events] == ["z2", "z1", "z0"]
     assert reply.HasField("incomplete_until_time")
+
+
+def test_history_shows_that_a_move_disconnected_the_node(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    for domain in ("north", "south"):
+        fleet.add_controller(domain)
+        fleet.advance(seconds=70)
+        fleet.root.ctl("set placement n1 --domain", domain)
+
+    table = fleet.root.ctl("get history n1 --type connectivity").out
+
+    _, connected, moved = table.splitlines()
+    assert connected.split()[:3] == ["2m", "-", "LIVE"]
+    assert moved.split()[:4] == ["1m", "LIVE", "AUTONOMOUS", "moved"]
+    assert "has not connected to north" in moved
+
+
+def test_history_tables_are_separated(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    assert "\n\nSINCE" in fleet.root.ctl("get history n1").out

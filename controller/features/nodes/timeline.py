@@ -124,12 +124,20 @@ def _derive_drift_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
 def find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B]) -> Write[B] | None:
     """Returns an aspect's new winning write, or None if it is unchanged or was merely copied by a move."""
     write = new.winning_write(aspect)
-    if new.location is None or write is None or write.event().HasField("moved_from"):
+    if new.location is None or write is None:
         return None
+    if write.event().HasField("moved_from"):
+        return write if aspect == LINK_STATE and _has_mode_changed(old, new) else None
     previous_write = old.state_view.winner(
         Key(new.location.placement.domain, write.subject, aspect)
     )
     return None if previous_write is not None and previous_write.dot == write.dot else write
+
+
+def _has_mode_changed(old: HistoricalNode, new: HistoricalNode) -> bool:
+    """Returns whether the connectivity mode is known to have changed, as it does in a move to another controller."""
+    old_link, new_link = old.value(LINK_STATE), new.value(LINK_STATE)
+    return old_link is not None and new_link is not None and old_link.mode != new_link.mode
 
 
 def _build_transition_event(node: HistoricalNode, write: Write[Any], field: str) -> TimelineEvent:
@@ -180,7 +188,13 @@ def _derive_connectivity_events(
     old: HistoricalNode, new: HistoricalNode
 ) -> Iterator[TimelineEvent]:
     if (write := find_new_write(old, new, LINK_STATE)) is not None:
-        yield _build_transition_event(new, write, "mode")
+        event = _build_transition_event(new, write, "mode")
+        if write.event().HasField("moved_from"):
+            # A copy keeps the timestamp of the original write, which can be much older than the move.
+            event.event_time.CopyFrom(
+                timestamp(min(write.body().since.ToMilliseconds(), new.since_ms))
+            )
+        yield event
 
 
 def _derive_attestation_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:

@@ -175,7 +175,7 @@ async def test_histories_are_shown_oldest_first(
     both = (await ctl("get", "history", "n1", "--server", address)).out
     for shown in ("connection_lost", "45ms", "limit 10 s", "user:alice", "1/4", "GRACEFUL"):
         assert shown in both
-    assert both.splitlines()[3].split()[:3] == ["10m", "-", "LIVE"]
+    assert both.splitlines()[4].split()[:3] == ["10m", "-", "LIVE"]
     assert (
         await ctl("get", "history", "n1", "--type", "connectivity", "--server", address)
     ).exit_code == 0

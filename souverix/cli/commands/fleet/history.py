@@ -207,7 +207,9 @@ def get_history(
     reply = session.connection.fetch_all(request, limit)
 
     def show() -> None:
-        for history_type in types:
+        for index, history_type in enumerate(types):
+            if index and not session.output.rows_only:
+                session.output.line()
             _show_history_table(session, history_type, reply.events)
 
     present(session, reply, show)
