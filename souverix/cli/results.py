@@ -13,6 +13,7 @@ from rich.text import Text
 
 from souverix.cli.output import describe
 from souverix.cli.output.output import Cell, escape_unprintable, styled
+from souverix.cli.output.table import EMPTY_CELL
 from souverix.cli.output.times import format_age, format_time
 from souverix.cli.session import Session
 from souverix.formatting import enum_field_name, format_count
@@ -54,7 +55,7 @@ def build_status_cell(text: str) -> Text:
 
 def reported_status_cell(node: Node, status: Text) -> Cell:
     """Returns a cell with a status from a node's report: `status` if it is current, or else like "was OK 5m ago"."""
-    if status.plain in ("", "UNKNOWN") or not node.HasField("last_known_time"):
+    if status.plain in (EMPTY_CELL, "UNKNOWN") or not node.HasField("last_known_time"):
         return status
     return f"was {status.plain} {age(node, 'last_known_time')} ago"
 

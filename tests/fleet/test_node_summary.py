@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from souverix.cli.commands.fleet.nodes import format_health
+from souverix.v1.node_pb2 import Node
 from tests.fleet.fleet import Fleet
 
 
@@ -38,3 +40,13 @@ def test_summary_labels_last_known_values_with_their_age(fleet: Fleet) -> None:
 
     for topic in ("connectivity", "health", "version", "configuration", "drift"):
         assert "5m" in summary[topic], topic
+
+
+def test_a_node_that_never_reported_is_not_said_to_match(fleet: Fleet) -> None:
+    fleet.root.ctl("create node edge-7")
+    assert "no differences" not in fleet.root.ctl("describe node edge-7").err
+
+
+def test_a_value_that_was_never_reported_has_no_age() -> None:
+    node = Node(last_known_time={"seconds": 1})
+    assert str(format_health(node)) == "-"

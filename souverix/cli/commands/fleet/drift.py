@@ -265,7 +265,9 @@ def delete_waiver(session: Session, **option_values: Any) -> None:
 
 def show_differences(session: Session, drift: drift_pb2.Drift) -> None:
     """Prints a node's drifting fields, and the reasons why any declared changes have not been assigned to it yet."""
-    session.output.table(FIELD_COLUMNS, build_field_rows(drift), "no differences")
+    is_unknown = drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
+    empty_note = "drift is unknown" if is_unknown else "no differences"
+    session.output.table(FIELD_COLUMNS, build_field_rows(drift), empty_note)
     if drift.delays:
         session.output.line()
         show_table(session, DELAY_COLUMNS, drift.delays)
