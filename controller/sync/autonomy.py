@@ -36,8 +36,9 @@ def is_autonomy_restricted(
     freshness = get_current_freshness(replica)
     hop = Hop(config.controller.id, parent, record.domain)
     ledger_entry = BundleLedger(config.controller.data_dir / BUNDLES_DIRECTORY).peer(parent)
+    is_unreachable = freshness.unreachable_since_ms(record.parent) is not None
     last_contact_ms = max(
-        freshness.unreachable_since_ms(record.parent) or 0,
+        (freshness.as_of_ms(record.parent) or 0) if is_unreachable else 0,
         recorded_link(replica.state, hop).last_heard_time.ToMilliseconds(),
         # Use the creation time rather than the import time, because an old bundle can be imported repeatedly.
         ledger_entry.imported_create_time.ToMilliseconds() if ledger_entry is not None else 0,

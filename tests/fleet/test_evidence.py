@@ -11,6 +11,7 @@ from controller.eventlog.archive.archived_log import LogStorage
 from controller.eventlog.errors import LogUnavailable
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.replica.replica import Replica
+from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import rebuild
 from tests.fleet.runtime import Host
@@ -223,3 +224,30 @@ def test_a_bundle_does_not_make_a_zone_that_never_connected_current(
     zone.send_bundle(region)
     fleet.advance(seconds=3)
     assert not is_live(fleet.root)
+
+
+def test_a_domain_that_never_synced_is_unreachable_since_its_creation(
+    fleet: Fleet, region: Controller, node: Host
+) -> None:
+    root = fleet.root
+    fleet.add_air_gapped_controller("new", region)
+    fleet.advance(seconds=70)
+    root.ctl("set placement n1 --domain new")
+
+    domain = root.ctl("get domain new -o json").json["domain"]
+    assert domain["unreachableSinceTime"] == domain["createTime"]
+    assert "asOfTime" not in domain
+    assert "1970-" not in root.ctl("get graph --depth 4 -o json").out
+    assert "unknown 1m (was AUTONOMOUS)" in root.ctl("get nodes").out
+    page = console_page(fleet, "/domains/new").text
+    assert "This domain has never synced" in page
+    assert ">never synced<" in page
+
+
+def test_the_domain_tree_shows_a_revoked_controller(
+    fleet: Fleet, region: Controller, zone: Controller
+) -> None:
+    region.ctl("federation revoke-controller zone-control --reason stolen")
+    fleet.advance(seconds=5)
+    assert "controller revoked" in fleet.root.ctl("federation status").out
+    assert ">controller revoked<" in console_page(fleet, "/domains/region").text

@@ -90,11 +90,12 @@ class LagRecorder:
             domain, behind_ms = domain_by_controller[controller], 0
             if freshness.as_of_ms(domain) is None and debts.get(controller) is None:
                 continue  # A remote link that never came up has no failure record, and would count as in sync.
-            since_ms = freshness.unreachable_since_ms(domain)
-            if since_ms is None:
+            if freshness.unreachable_since_ms(domain) is None:
                 self._connected.add(controller)
             else:
-                since_ms = max(since_ms, self._in_sync_s.get(controller, 0) * 1000)
+                since_ms = max(
+                    freshness.as_of_ms(domain) or 0, self._in_sync_s.get(controller, 0) * 1000
+                )
                 behind_ms = freshness.now_ms - since_ms
                 is_offline = (
                     is_grace_over

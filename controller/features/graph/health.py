@@ -226,5 +226,5 @@ def fill_health(message: graph_pb2.EdgeHealth, condition: HealthCondition) -> No
     """Copies a condition into an `EdgeHealth` message."""
     message.state = graph_pb2.EdgeHealthState.Name(condition.health)  # type: ignore[assignment]
     message.reason = condition.reason
-    if condition.since_ms is not None:
+    if condition.since_ms:  # Zero for a link that has never been up.
         message.unreachable_since_time.CopyFrom(timestamp(condition.since_ms))

@@ -43,6 +43,7 @@ from controller.fleet.twin.hops import (
     recorded_link,
 )
 from controller.fleet.twin.progress import find_last_write_ms, is_revoked
+from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
@@ -119,7 +120,7 @@ class Freshness:
         #: The time up to which this replica's copy of the log is known to be complete.
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
-        self._unreachable_since: dict[str, int | None] = {}
+        self._stale_since_ms: dict[str, int | None] = {}
         self._schedules: dict[str, Sequence[Schedule]] = {}
         self._routes: dict[str, list[Hop]] = {}
         self._state = state
@@ -162,10 +163,14 @@ class Freshness:
     def unreachable_since_ms(self, domain: str) -> int | None:
         """Returns when a domain's controller became unreachable, or None if it is reachable or its status is
         unknown.
+
+        A controller that has never synced has been unreachable for as long as both its domain and this controller's
+        domain have existed.
         """
-        if domain not in self._unreachable_since:
-            self._unreachable_since[domain] = self._compute_unreachable_since_ms(domain)
-        return self._unreachable_since[domain]
+        since_ms = self._get_stale_since_ms(domain)
+        if since_ms != 0:
+            return since_ms
+        return min(self.now_ms, max(map(self._get_create_ms, (domain, self.own_domain))))
 
     def unreachable_domains(self, domains: Sequence[str]) -> dict[str, int]:
         """Maps each unreachable domain in `domains` to the time at which it became unreachable."""
@@ -336,8 +341,18 @@ class Freshness:
             return None if recorded_link(state_view, hop).state else 0
         return max(0, since_ms - report_delay_ms)
 
-    def _compute_unreachable_since_ms(self, domain: str) -> int | None:
-        """Returns the earliest time at which a domain's data stopped arriving, or None if it still arrives."""
+    def _get_create_ms(self, domain: str) -> int:
+        """Returns when a domain was created, or 0 if its record has not arrived."""
+        existence = EXISTENCE.read(self._state, domain, f"domains/{domain}")
+        return existence.time.ToMilliseconds() if existence is not None else 0
+
+    def _get_stale_since_ms(self, domain: str) -> int | None:
+        """Returns when a domain's data stopped arriving, 0 if it never arrived, or None if it still arrives."""
+        if domain not in self._stale_since_ms:
+            self._stale_since_ms[domain] = self._compute_stale_since_ms(domain)
+        return self._stale_since_ms[domain]
+
+    def _compute_stale_since_ms(self, domain: str) -> int | None:
         since_times_ms = [self.known_ms] if self._is_log_stale else []
         if self.explain_stall(domain):
             since_times_ms.append(self._get_last_report_ms(self._serving_controller(domain)))
@@ -409,8 +424,8 @@ class Freshness:
 
     def _compute_as_of_ms(self, domain: str) -> int | None:
         controller = self._serving_controller(domain)
-        if (unreachable_since_ms := self.unreachable_since_ms(domain)) is not None:
-            return unreachable_since_ms or None
+        if (stale_since_ms := self._get_stale_since_ms(domain)) is not None:
+            return stale_since_ms or None
         if domain == self.own_domain or controller == self._state.controller:
             return self.known_ms
         hops = self._hops_to(domain)

@@ -185,7 +185,9 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
         state.append((f"as of {age(domain, 'as_of_time')} ago", ""))
     else:
         state.append(("nothing received yet", "yellow"))
-    if domain.HasField("next_sync_time"):
+    if domain.controller_revoked:
+        state.append(("controller revoked", "red"))
+    elif domain.HasField("next_sync_time"):
         state.append((f"next sync {format_due_time(domain, 'next_sync_time')}", ""))
     elif domain.HasField("unreachable_since_time"):
         state.append((f"unreachable for {age(domain, 'unreachable_since_time')}", "yellow"))
