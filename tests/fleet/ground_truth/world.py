@@ -58,6 +58,7 @@ class World:
         self.nodes: dict[str, Host] = {}
         self._applications: dict[str, Application] = {}
         self._last_version = 1
+        self._last_import_error = ""
         share_logs_between_replicas(patch)
         region = fleet.add_controller("region", level="regional")
         self.controllers = {
@@ -205,6 +206,7 @@ class World:
         bundle = self.bundles[index]
         self.truth.record_transfer(bundle.horizon, bundle.receiver)
         output = self.controllers[bundle.receiver].ctl("bundle import", *bundle.files, code=None)
+        self._last_import_error = output.err
         if output.code:
             print("rejected:", output.err.strip())
 
@@ -288,6 +290,13 @@ class World:
     def _do_operator_work(self) -> None:
         """Carries bundles, does what the attention queue asks for, and completes node moves."""
         self.carry_bundle("island")
+        if (
+            "BUNDLE_KEY_UNKNOWN" in self._last_import_error
+            and self.controllers["island"].ctl("get domain island", code=None).code
+        ):
+            # Before its first bundle, the island knows only the key that its parent had when it joined.
+            self.rebuild("island")
+            self.carry_bundle("island")
         self.carry_bundle("region")
         for controller in (self.fleet.root, self.controllers["region"]):
             self._confirm_membership_if_asked(controller)

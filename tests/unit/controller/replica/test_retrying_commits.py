@@ -21,7 +21,9 @@ async def test_a_task_waits_only_for_a_key_whose_grant_can_still_arrive(
     with pytest.RaisesGroup(SigningKeyNotActive) as caught:
         await retrying_commits.run_with_retries(task, mock.Mock())
 
-    assert caught.value.exceptions[0].metadata["why"] == KEY_SUPERSEDED
+    [error] = caught.value.exceptions
+    assert isinstance(error, SigningKeyNotActive)
+    assert error.metadata["why"] == KEY_SUPERSEDED
 
 
 async def test_a_task_is_also_restarted_if_the_error_comes_from_its_task_group() -> None:
