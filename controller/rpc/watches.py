@@ -54,6 +54,10 @@ BOOKMARK_INTERVAL_S = 10.0
 #: Polling interval for changes that are not caused by a commit.
 POLL_INTERVAL_S = 1.0
 
+#: A poll over hundreds of domains is repeated less often, so that a watch spends about this share of its time polling.
+POLL_TIME_SHARE = 0.005
+MAX_POLL_INTERVAL_S = 10.0
+
 #: Number of items to examine before yielding to the event loop. A node takes about half a millisecond.
 ITEMS_PER_SLICE = 32
 
@@ -118,7 +122,7 @@ class Watch(Generic[R]):
         replica: The replica to watch.
         view: The contents of the watch.
         request: The query, to which resume tokens are bound.
-        poll: Called every second, and returns the items that may have changed without a commit.
+        poll: Called periodically, and returns the items that may have changed without a commit.
         prepare: Receives each batch of items before they are shown, so that the view can build them together.
         shared_inputs: The records that affect several items.
         include_computed: Whether to follow the node values that are recomputed after a commit, such as drift.
@@ -204,10 +208,13 @@ class Watch(Generic[R]):
             async for event in self._build_events(self._backlog.take(ITEMS_PER_SLICE), token):
                 yield event
             if self._poll is not None and now() >= next_poll_s:
-                async for event in self._build_events(await self._poll(), token):
+                poll_start_s = now()
+                polled_items = await self._poll()
+                pause_s = min((now() - poll_start_s) / POLL_TIME_SHARE, MAX_POLL_INTERVAL_S)
+                async for event in self._build_events(polled_items, token):
                     yield event
                     next_bookmark_s = now()  # A bookmark marks the end of the polled changes.
-                next_poll_s = now() + POLL_INTERVAL_S
+                next_poll_s = now() + max(POLL_INTERVAL_S, pause_s)
             if now() >= next_bookmark_s:
                 next_bookmark_s = now() + BOOKMARK_INTERVAL_S
                 yield self._build_bookmark()
