@@ -164,6 +164,8 @@ class Replica:
         #: Detects a restore of the log. Read the log's head through it.
         self.continuity = ContinuityGuard(config, log, self.state)
         #: Tracks how far this replica may lag behind the log.
+        #: When a leader was last known to record the state of its nodes, in milliseconds since the epoch; 0 if unknown.
+        self.nodes_observed_ms = 0
         self.freshness = LogFreshness(
             self.continuity.read_head, self.state, self.changes, lambda: self.is_leader
         )

@@ -181,6 +181,19 @@ def test_an_open_link_is_no_evidence_while_the_zone_cannot_write(
     assert is_live(fleet.root)
 
 
+def test_other_events_do_not_make_paused_reports_look_newer(
+    fleet: Fleet, region: Controller, zone: Controller, node: Host
+) -> None:
+    other_node, pause_s = fleet.add_node("n2", zone), time.time()
+    full_in_zone = property(lambda _: 0.99 if current_machine.get() is zone else 0.1)
+    with mock.patch.object(LogStorage, "used_fraction", full_in_zone):
+        fleet.advance(seconds=60)
+        other_node.stop()
+        fleet.advance(seconds=5)
+        for controller in (zone, region, fleet.root):
+            assert controller.node("n1").last_known_time.seconds == pytest.approx(pause_s, abs=10)
+
+
 def test_a_standby_knows_that_a_full_log_pauses_reports(
     fleet: Fleet, zone: Controller, node: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:

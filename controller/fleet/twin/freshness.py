@@ -99,7 +99,7 @@ class Freshness:
         historical_state: The state for a point-in-time query. Only recorded link states are then used.
         log_age_ms: The time since this replica last confirmed that it had the complete log.
         is_log_stale: Whether `log_age_ms` is so large that every domain must be treated as unreachable.
-        is_stalled: Whether this controller is unable to record the state of its nodes.
+        stalled_since_ms: Since when this controller has been unable to record the state of its nodes, if it is.
     """
 
     def __init__(
@@ -112,11 +112,11 @@ class Freshness:
         historical_state: StateView | None = None,
         log_age_ms: int = 0,
         is_log_stale: bool = False,
-        is_stalled: bool = False,
+        stalled_since_ms: int | None = None,
     ) -> None:
         self._historical_state = historical_state
         self._is_log_stale = is_log_stale
-        self._is_stalled = is_stalled
+        self._stalled_since_ms = stalled_since_ms
         #: The time up to which this replica's copy of the log is known to be complete.
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
@@ -210,7 +210,7 @@ class Freshness:
             return "has a revoked controller"
         if (domain, controller) in self._blocked_reporters:
             return "has reports that could not be applied"
-        if controller == self._state.controller and self._is_stalled:
+        if controller == self._state.controller and self._stalled_since_ms is not None:
             return "has a controller that cannot record reports"
         # A link's failure would go unnoticed if the records from its nearer end are rejected.
         for hop in self._hops_to(domain)[1:]:
@@ -311,9 +311,11 @@ class Freshness:
             since_ms = self._get_reported_down_since_ms(hop, int(report_delay_s * 1000))
         if since_ms is None:
             return None
-        # Events can still arrive, for example in a bundle.
+        # Events can still arrive, for example in a bundle. Those of a stalled peer arrive without its reports.
         controller = (hop, *remaining_hops)[-1].far
         if recorded_link(state_view, hop).reason == SYNC_STALLED:
+            if since_ms and not remaining_hops:
+                return since_ms
             return max(since_ms, self._get_last_report_ms(controller))
         return max(since_ms, self._get_last_write_ms(controller))
 
@@ -357,6 +359,8 @@ class Freshness:
         if self.explain_stall(domain):
             since_times_ms.append(self._get_last_report_ms(self._serving_controller(domain)))
         hops = self._hops_to(domain)
+        if self._stalled_since_ms is not None and not hops:
+            since_times_ms.append(self._stalled_since_ms)
         since_times_ms += [
             since_ms
             for position, hop in enumerate(hops, 1)
