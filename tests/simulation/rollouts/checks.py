@@ -17,7 +17,7 @@ from controller.fleet.assignment.states import BROKEN_PHASES
 from controller.fleet.assignment.states import StepPhase as StepState
 from controller.fleet.revisions.history import Revision, read_policy_history
 from controller.fleet.rollouts.runs import DomainRun
-from controller.fleet.state_view import exists
+from controller.fleet.state_view import committed_state, exists
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
@@ -220,10 +220,13 @@ class Checks:
         require(not revision.is_paused, "I29", f"{described}, which is paused")
         if last.state in BROKEN_PHASES or revision.skips_waves:
             return
-        lead = read_run_record(
-            new.facts, DomainRun(policy.owner, policy.owner, policy.subject), policy.owner
+        # The same commit can replace the owner's record that admitted this step with one for a newer revision.
+        run = DomainRun(policy.owner, policy.owner, policy.subject)
+        leads = (
+            read_run_record(view, run, policy.owner)
+            for view in (new.facts, committed_state(new.facts))
         )
-        lead = lead if lead.target == revision.id else RolloutRun()
+        lead = next((lead for lead in leads if lead.target == revision.id), RolloutRun())
         if self._is_canary(name, lead, start, new):
             return
         is_update = step.id != last.id
