@@ -185,7 +185,9 @@ class ConnectivityRecorder:
             await asyncio.sleep(SWEEP_PAUSE_S)
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        self._has_tree_changed |= applied.authority_changed
+        if applied.authority_changed:
+            self._has_tree_changed = True
+            self._wake_event.set()
         state, own_origin = self._replica.state, self._replica.identity.origin
         for key in applied.select_keys(LINK_STATE, PLACEMENT):
             if key.domain not in self._served_domains:
@@ -248,7 +250,7 @@ class ConnectivityRecorder:
                 # Sleep until the token bucket refills; there is no event to wait for.
                 while not self._commit_limiter.take(now_s := time.monotonic()):  # noqa: ASYNC110
                     await asyncio.sleep(self._commit_limiter.wait_s(now_s))
-            if now_s >= end_s or self._unverified_nodes:
+            if now_s >= end_s or self._unverified_nodes or self._has_tree_changed:
                 return
             if len(self._queue) >= STORM_NODES:
                 # Finding due changes scans the whole queue, so poll instead of waking up for every new change.

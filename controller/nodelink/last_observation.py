@@ -14,6 +14,7 @@ import math
 import os
 import time
 
+from controller.replica.leader_hint import LeaderHint, get_candidate_name
 from controller.replica.replica import Replica
 
 FILE_NAME = "nodes-observed"
@@ -27,6 +28,8 @@ class LastObservation:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
+        # Not the replica's own hint, whose cache would then hide a new leader from clients.
+        self._leader_hint = LeaderHint(replica.log, get_candidate_name(replica.config))
         self._path = replica.config.controller.data_dir / FILE_NAME
         #: The monotonic time from which this replica's own records are confirmed. Infinite unless it records them.
         self.observing_from_s = math.inf
@@ -62,7 +65,7 @@ class LastObservation:
             return False
         if replica.is_leader:
             return time.monotonic() >= self.observing_from_s
-        return bool(await replica.leader_hint.leader())
+        return bool(await self._leader_hint.leader())
 
     def _touch(self, time_s: float) -> None:
         self._path.touch(mode=0o600)
