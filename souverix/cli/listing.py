@@ -251,7 +251,7 @@ def print_changes(session: Session, replies: Iterable[Any], columns: Columns) ->
                 destination = f" to {reply.moved_to_domain}" if reply.moved_to_domain else ""
                 output.note(f"{reply.deleted}: {cause}{destination}")
             if reply.bookmark and event == "existing":
-                output.note("end of current state; watching for changes")
+                output.note("watching for changes")
                 event = "changed"
     finally:
         write_rows(rows)

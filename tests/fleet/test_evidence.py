@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from unittest import mock
 
@@ -120,6 +121,10 @@ def test_a_revoked_controller_is_reported_and_not_current_until_it_is_rebuilt(
     assert "stolen" in item.cause
     assert "--replace" in item.next_step
     assert not fleet.root.attention("CONTROLLER_DISCONNECTED")
+    assert (
+        "CONNECTIVITY_MODE_DISCONNECTED"
+        in fleet.root.ctl("get domain zone -o json").json["domain"]["controllerMode"]
+    )
 
     rebuild(fleet, zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
@@ -192,6 +197,15 @@ def test_other_events_do_not_make_paused_reports_look_newer(
         fleet.advance(seconds=5)
         for controller in (zone, region, fleet.root):
             assert controller.node("n1").last_known_time.seconds == pytest.approx(pause_s, abs=10)
+
+
+def test_the_heat_map_does_not_rule_out_drift_on_unknown_nodes(
+    fleet: Fleet, zone: Controller, node: Host
+) -> None:
+    fleet.add_node("n2", zone).stop()
+    fleet.advance(seconds=5)
+    page = console_page(fleet, "/domains/zone").text
+    assert set(re.findall(r'"heat note">([^<]*)', page)) == {"none known"}
 
 
 def test_a_standby_knows_that_a_full_log_pauses_reports(

@@ -80,13 +80,15 @@ def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.Conne
     """Returns the connectivity mode of a domain's controller, as seen from this controller.
 
     An unreachable controller keeps operating independently, so it is AUTONOMOUS, or EDGE_CACHED between scheduled
-    syncs.
+    syncs. A revoked controller cannot operate, so it is DISCONNECTED.
     """
     reachable = freshness.is_reachable(domain)
     if reachable is None:
         return connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
     if reachable:
         return connectivity_pb2.CONNECTIVITY_MODE_LIVE
+    if freshness.is_controller_revoked(domain):
+        return connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
     if freshness.schedules(domain):
         return connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
     return connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
