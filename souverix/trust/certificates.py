@@ -306,7 +306,8 @@ def _translate_errors() -> Iterator[None]:
         yield
     except CertificateError as error:
         reason, template = _REJECTIONS[error.problem]
-        raise CertificateRejected(reason, template.format(error)) from error
+        # `is_transient` classifies a startup failure by its root cause, which must be this rejection.
+        raise CertificateRejected(reason, template.format(error)) from None
 
 
 def _check_length(certificates: Sequence[x509.Certificate]) -> None:

@@ -30,9 +30,9 @@ NOT_YET_THERE = ["203.0.113.7", "controller.invalid"]
 #: Runs a program for which every certificate is checked at the beginning of 1970.
 IN_1970 = """
 import datetime, importlib, sys
-from souverix.trust import certificates
-check_time, then = certificates.check_time, datetime.datetime.fromtimestamp(0, datetime.UTC)
-certificates.check_time = lambda certificate, at: check_time(certificate, then)
+from souverix.pkix import paths
+check_validity, then = paths.check_validity, datetime.datetime.fromtimestamp(0, datetime.UTC)
+paths.check_validity = lambda certificate, at: check_validity(certificate, then)
 importlib.import_module(sys.argv.pop(1)).main()
 """
 
