@@ -109,7 +109,9 @@ def test_the_bash_script_is_valid_bash() -> None:
 async def test_interrupted_watch_exits_quietly(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    entry = audit_pb2.WatchAuditEntriesResponse(changed=audit_pb2.AuditEntry(controller="c1"))
+    entry = audit_pb2.WatchAuditEntriesResponse(
+        changed=audit_pb2.AuditEntry(record={"principal": "user:c1"})
+    )
     bookmark = audit_pb2.WatchAuditEntriesResponse(bookmark=True)
     controller.on(audit_pb2.WatchAuditEntriesRequest, [bookmark, entry, Silence()])
     process = await asyncio.create_subprocess_exec(

@@ -15,7 +15,7 @@ from tests.process.hostile_input.played_child import Forger, HostileChild
 from tools.lab.clients import Clients, lane_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
-from tools.lab.waiting import DEADLINE_S
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT = "region-a"
 HOSTILE = "edge-zone-h1"
@@ -85,7 +85,12 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
         ):
             zone.create_policy("edge-zone-a1", "standing", "v1")
             root.wait_for_policy("edge-zone-a1", "standing", "v1")
-            yield Attacked(federation, root, zone)
+            attacked = Attacked(federation, root, zone)
+            wait_until(
+                lambda: sum(lane == "state" for _, _, lane in attacked.positions()) == 2,
+                "both ends to record their link's first sync",
+            )
+            yield attacked
 
 
 @pytest.fixture(autouse=True)
