@@ -371,7 +371,8 @@ def encode_event(
         header.report_source, header.report_sequence, header.report_paid_until_ms = report
     if moved_from is not None:
         header.moved_from.CopyFrom(moved_from)
-    value: bytes = body.SerializeToString()
+    # The default order of map entries differs between processes, which would make simulations irreproducible.
+    value: bytes = body.SerializeToString(deterministic=True)
     return b"".join(
         (header.SerializeToString(), BODY_TAGS[aspect], _encode_varint(len(value)), value)
     )
@@ -387,7 +388,7 @@ def with_context(
     event.own_seen = 0
     _set_context(event, origin, context)
     event.resolves.extend(dot_to_message(dot) for dot in resolves)
-    return event.SerializeToString()
+    return event.SerializeToString(deterministic=True)
 
 
 def with_audit_timestamp(write: Write, audit_stamp: int) -> Write:
