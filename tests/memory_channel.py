@@ -261,8 +261,8 @@ class MemoryServer(grpc.aio.Server):
 class MemoryLink:
     """A second address of a server, which a test can cut."""
 
-    def __init__(self, target: str) -> None:
-        self.address = f"127.0.0.1:{next(PORTS)}"
+    def __init__(self, target: str, address: str = "") -> None:
+        self.address = address or f"127.0.0.1:{next(PORTS)}"
         self.target = target
         self._calls: list[Context] = []
         self.heal()
@@ -294,13 +294,6 @@ def _listener_at(
     if caller is not None and server.machine in caller.unreachable:
         raise ConnectionError("No route to host")
     return server, server.listeners[address]
-
-
-def add_listener_address(address: str, new_address: str) -> None:
-    """Makes a running server also answer at another address, as if it had taken over a virtual IP address."""
-    server, _ = _listener_at(address, None)
-    server.listeners[new_address] = server.listeners[address]
-    _servers[new_address] = server
 
 
 def served_certificate(address: str) -> bytes:

@@ -16,7 +16,7 @@ import pytest
 
 from controller.eventlog.sqlite_log import SqliteLog
 from tests.fleet.fleet import LOOPBACK, Controller
-from tests.memory_channel import PORTS, add_listener_address
+from tests.memory_channel import PORTS, MemoryLink
 
 
 def share_logs_between_replicas(patch: pytest.MonkeyPatch) -> None:
@@ -57,4 +57,4 @@ def fail_over_to_standby(controller: Controller) -> Iterator[str]:
         controller.configure({"listen": settings["listen"]})
         yield listeners["address"]
     for key, address in listeners.items():
-        add_listener_address(address, settings["listen"][key])
+        MemoryLink(address, settings["listen"][key])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
 from tests.fleet.applications import Application, Applications
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
-from tests.fleet.ground_truth.claims import ClaimChecker
+from tests.fleet.ground_truth.claims import ClaimChecker, FalseClaim
 from tests.fleet.ground_truth.truth import Horizon, NodeState, Truth
 from tests.fleet.runtime import Host, run_command
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
@@ -28,8 +29,9 @@ from tools.lab.stubs import Stub
 PARENTS = {"region": "global", "zone-a": "region", "zone-b": "global", "island": "region"}
 FIRST_HOMES = {"n1": "zone-a", "n2": "zone-b", "n3": "island", "n4": "region"}
 
-#: How long a repaired fleet may take to come to rest: the longest reconnect backoff, several times over.
-SETTLE_TIMEOUT_S = 180
+#: The pauses in which a repaired fleet must come to rest. After a long outage, an agent backs off for up to 15 minutes
+#: before it asks for a rebuilt controller's CA.
+SETTLE_PAUSES_S = (15, 15, 15, 30, 60, 120, 240, 480)
 
 
 class Bundle(NamedTuple):
@@ -274,18 +276,14 @@ class World:
                 self.heal(name)
             if not host.is_running:
                 host.start()
-        deadline_s = time.time() + SETTLE_TIMEOUT_S
-        while True:
-            self.advance(15)
+        for pause_s in SETTLE_PAUSES_S:
+            self.advance(pause_s)
             self.check_claims()
-            try:
+            with suppress(FalseClaim, grpc.RpcError):
                 self._check_nothing_is_unknown()
-            except (AssertionError, grpc.RpcError):
-                if time.time() > deadline_s:
-                    raise
-            else:
                 return
             self._do_operator_work()
+        self._check_nothing_is_unknown()
 
     def _do_operator_work(self) -> None:
         """Carries bundles, does what the attention queue asks for, and completes node moves."""
@@ -300,15 +298,15 @@ class World:
         self.carry_bundle("region")
         for controller in (self.fleet.root, self.controllers["region"]):
             self._confirm_membership_if_asked(controller)
-            for domain in _list_flagged_domains(controller, "controller-revoked"):
-                if PARENTS[domain] == controller.name:
+            for domain in _list_flagged_domains(controller, "--replace"):
+                if PARENTS.get(domain) == controller.name:
                     self.rebuild(domain)
         for node_id in self.nodes:
             self.rejoin(node_id)
 
     def _confirm_membership_if_asked(self, controller: Controller) -> None:
         self.advance(JOIN_TIME_S)
-        if controller.name in _list_flagged_domains(controller, "recovery-mode"):
+        if controller.name in _list_flagged_domains(controller, "confirm-membership"):
             controller.ctl("federation confirm-membership --reason reviewed --yes", code=None)
 
     def _check_nothing_is_unknown(self) -> None:
@@ -328,10 +326,11 @@ class World:
         return str(self._last_version)
 
 
-def _list_flagged_domains(controller: Controller, kind: str) -> list[str]:
-    """Returns the domains that have an attention item of a kind."""
-    listed = controller.ctl(f"get attention --kind {kind} -o json", code=None)
-    return [] if listed.code else [item["domain"] for item in listed.json.get("items", [])]
+def _list_flagged_domains(controller: Controller, next_step: str) -> list[str]:
+    """Returns the domains that have an attention item whose suggested command contains `next_step`."""
+    listed = controller.ctl("get attention -o json", code=None)
+    items = [] if listed.code else listed.json.get("items", [])
+    return [item["domain"] for item in items if next_step in item["nextStep"]]
 
 
 def _get_reached(host: Host) -> str:
