@@ -15,18 +15,26 @@ from pathlib import Path
 import pytest
 
 from controller.eventlog.sqlite_log import SqliteLog
+from souverix.settings.addresses import advertised_address
 from tests.fleet.fleet import LOOPBACK, Controller
 from tests.memory_channel import PORTS, MemoryLink
 
+#: The virtual address that a standby advertises for each of its listeners. Ports are never reused.
+_virtual_addresses: dict[str, str] = {}
+
 
 def share_logs_between_replicas(patch: pytest.MonkeyPatch) -> None:
-    """Makes the replica with the data directory `zone@r2` use the log in `zone`."""
+    """Makes the replica with the data directory `zone@r2` use the log in `zone`, and advertise the virtual address."""
 
     def open_shared_log(path: Path, fresh_identity: str) -> SqliteLog:
         first_data_dir = path.parent.with_name(path.parent.name.partition("@")[0])
         return SqliteLog(first_data_dir / path.name, fresh_identity)
 
     patch.setattr("controller.replica.configured_log.SqliteLog", open_shared_log)
+    patch.setattr(
+        "controller.config.sections.advertised_address",
+        lambda address, host: advertised_address(_virtual_addresses.get(address, address), host),
+    )
 
 
 @contextmanager
@@ -46,6 +54,9 @@ def fail_over_to_standby(controller: Controller) -> Iterator[str]:
             shutil.copytree(leader_dir / name, data_dir / name)
     shutil.copy(leader_dir / "format", data_dir)
     listeners = {key: f"{LOOPBACK}:{next(PORTS)}" for key in ("address", "enrollment_address")}
+    _virtual_addresses.update(
+        {address: settings["listen"][key] for key, address in listeners.items()}
+    )
     controller.configure(
         {
             "controller.replica": replica,

@@ -48,7 +48,7 @@ BUGS = {
         4,
     ),
     "dated-by-arrival": PlantedBug(
-        {"controller.fleet.twin.freshness.find_last_write_ms": find_last_arrival_ms}, "age", 7
+        {"controller.fleet.twin.freshness.find_last_write_ms": find_last_arrival_ms}, "age", 8
     ),
     "open-link-is-evidence": PlantedBug(
         {
@@ -65,7 +65,7 @@ BUGS = {
             )
         },
         "LIVE|healthy|version",
-        0,
+        6,
     ),
 }
 
