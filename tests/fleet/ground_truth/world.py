@@ -301,6 +301,12 @@ class World:
             for domain in _list_flagged_domains(controller, "--replace"):
                 if PARENTS.get(domain) == controller.name:
                     self.rebuild(domain)
+        for controller in self.controllers.values():
+            # For example, a node was enrolled at its new controller before its move had arrived there.
+            for item in _list_attention_items(controller, "describe conflict"):
+                if item["domain"] == controller.name:
+                    conflict = item["nextStep"].split()[-1]
+                    controller.ctl("set conflict", conflict, "--winner=global-control", code=None)
         for node_id in self.nodes:
             self.rejoin(node_id)
 
@@ -326,11 +332,15 @@ class World:
         return str(self._last_version)
 
 
-def _list_flagged_domains(controller: Controller, next_step: str) -> list[str]:
-    """Returns the domains that have an attention item whose suggested command contains `next_step`."""
+def _list_attention_items(controller: Controller, next_step: str) -> list[dict[str, str]]:
+    """Returns the attention items whose suggested command contains `next_step`."""
     listed = controller.ctl("get attention -o json", code=None)
     items = [] if listed.code else listed.json.get("items", [])
-    return [item["domain"] for item in items if next_step in item["nextStep"]]
+    return [item for item in items if next_step in item["nextStep"]]
+
+
+def _list_flagged_domains(controller: Controller, next_step: str) -> list[str]:
+    return [item["domain"] for item in _list_attention_items(controller, next_step)]
 
 
 def _get_reached(host: Host) -> str:
