@@ -36,9 +36,8 @@ class LastObservation:
 
     async def run(self) -> None:
         """Keeps the time up to date until cancelled."""
-        self._replica.nodes_observed_ms = int(
-            max(0.0, time.time() - await self.read_age_s()) * 1000
-        )
+        age_s = await self.read_age_s()
+        self._replica.record_node_observation(max(0.0, time.time() - age_s))
         await self._replica.wait_until_replayed()
         while True:
             if await self._are_nodes_observed():
@@ -47,7 +46,7 @@ class LastObservation:
 
     async def update(self) -> None:
         """Records that the nodes are observed now. On an unwritable disk, the next leader grants no grace period."""
-        self._replica.nodes_observed_ms = int(time.time() * 1000)
+        self._replica.record_node_observation(time.time())
         with contextlib.suppress(OSError):
             await asyncio.to_thread(self._touch, time.time())
 

@@ -256,6 +256,10 @@ class Replica:
         """Whether the log is so full that node reports are paused."""
         return self.log_storage is not None and are_reports_paused(self.log_storage)
 
+    def record_node_observation(self, time_s: float) -> None:
+        """Records when a leader last kept the state of its nodes up to date, in seconds since the epoch."""
+        self.nodes_observed_ms = int(time_s * 1000)
+
     def is_lease_valid(self) -> bool:
         """Returns whether the leader lease is still valid according to the local clock."""
         return self._lease is not None and self._lease.valid

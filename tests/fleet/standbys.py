@@ -33,7 +33,7 @@ def share_logs_between_replicas(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("controller.replica.configured_log.SqliteLog", open_shared_log)
     patch.setattr(
         "controller.config.sections.advertised_address",
-        lambda address, host: advertised_address(_virtual_addresses.get(address, address), host),
+        lambda address, host: advertised_address(_virtual_addresses.get(address) or address, host),
     )
 
 
