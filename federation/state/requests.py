@@ -121,9 +121,15 @@ class IdempotencyCache:
 
 
 def request_digest(method: str, request: Message) -> bytes:
-    """Returns a digest of a request's method and content that is independent of field order on the wire."""
+    """Returns a digest of a request's method and content that is independent of field order on the wire.
+
+    A `request_fingerprint` stands for the content, because a retried read-modify-write reads a newer etag and value.
+    """
     content = type(request)()
-    content.CopyFrom(request)
+    if fingerprint := getattr(request, "request_fingerprint", ""):
+        content.CopyFrom(type(request)(request_fingerprint=fingerprint))
+    else:
+        content.CopyFrom(request)
     for name in IGNORED_FIELDS:
         if name in content.DESCRIPTOR.fields_by_name:
             content.ClearField(name)

@@ -125,6 +125,11 @@ class ComponentEdits:
     def __bool__(self) -> bool:
         return bool(self._edits)
 
+    @property
+    def file_contents(self) -> list[bytes]:
+        """The serialized documents from --config-file, in which secrets are encrypted."""
+        return [document.SerializeToString(deterministic=True) for document in self._files.values()]
+
     def apply_to(
         self,
         spec: policy_pb2.PolicySpec | node_pb2.DesiredState,

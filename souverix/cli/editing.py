@@ -11,7 +11,7 @@ import click
 from souverix.cli import options, verbs
 from souverix.cli.documents import parse_into, read_document
 from souverix.cli.output.json_yaml import write_yaml
-from souverix.cli.requests import retry_on_etag_mismatch
+from souverix.cli.requests import retry_on_etag_mismatch, with_fingerprint
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client.errors import ETAG_MISMATCH, ApiError, BadInput
@@ -155,6 +155,7 @@ def write_labels(
         changes: New label values by key. None removes a label.
         option_values: The command's options. Without --etag, the write is retried after a concurrent change.
     """
+    option_values = with_fingerprint(option_values, name, changes)
 
     def write() -> Any:
         _, current_resource = kind.fetch(session, name)

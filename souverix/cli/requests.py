@@ -6,6 +6,7 @@ Options are matched to fields by name, with `__` for nesting: `constraints__min_
 
 from __future__ import annotations
 
+import hashlib
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
@@ -27,6 +28,9 @@ Reply = TypeVar("Reply")
 MAX_ATTEMPTS = 5
 ATTEMPT_INTERVAL_S = 0.2
 
+#: The options that may differ between a write and its retry.
+_RETRY_OPTIONS = ("request_id", "validate_only", "durable_at", "yes")
+
 
 def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
     """Copies option values into a request, sends the request, and returns the reply. Raises BadInput or ApiError."""
@@ -44,6 +48,19 @@ def retry_on_etag_mismatch(write: Callable[[], Reply]) -> Reply:
                 raise
         time.sleep(ATTEMPT_INTERVAL_S)
     return write()
+
+
+def with_fingerprint(option_values: Mapping[str, Any], *inputs: object) -> dict[str, Any]:
+    """Adds a `request_fingerprint` to the options of a read-modify-write, so that a rerun is recognized as a retry.
+
+    `inputs` are the resource name and all other user input that is not in `option_values`. Each must have a stable
+    `repr`. A write with secrets gets no fingerprint, because its stored digest could confirm a guessed secret.
+    """
+    if option_values.get("secrets"):
+        return dict(option_values)
+    content = sorted(item for item in option_values.items() if item[0] not in _RETRY_OPTIONS)
+    fingerprint = hashlib.sha256(repr((inputs, content)).encode()).hexdigest()
+    return {**option_values, "request_fingerprint": fingerprint}
 
 
 def apply_options(message: Any, option_values: Mapping[str, Any]) -> list[str]:

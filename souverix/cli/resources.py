@@ -34,6 +34,7 @@ from souverix.cli.requests import (
     send,
     unset,
     unset_option,
+    with_fingerprint,
 )
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
@@ -409,6 +410,8 @@ class Resource:
                 etag = etag or from_file.etag
             updated_resource.etag = etag or ""
             edits = ComponentEdits(option_values, encrypt)
+            if edits and not file:
+                option_values = with_fingerprint(option_values, name, etag, edits.file_contents)
 
             def write() -> Any:
                 if edits and not file:

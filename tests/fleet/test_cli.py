@@ -361,3 +361,48 @@ def test_an_unsigned_artifact_states_whether_it_can_be_deployed(fleet: Fleet) ->
     assert (
         "global rejects unverified versions" in ctl(f"create artifact global/app-2 {options} 2").out
     )
+
+
+@pytest.mark.parametrize(
+    ("command", "change", "later_change"),
+    [
+        ("set policy global/sip", "--config app:port=2", "--config app:port=3"),
+        ("set policy global/sip", "--unset-config app:port", "--config app:port=3"),
+        ("set desired-state n1", "--config app:port=2", "--config app:ttl=3"),
+        ("label node n1", "site=a", "rack=b"),
+    ],
+)
+def test_a_read_modify_write_is_retried_with_its_request_id(
+    fleet: Fleet, command: str, change: str, later_change: str
+) -> None:
+    root = fleet.root
+    root.ctl("create policy global/sip --config app:port=1 --yes")
+    root.ctl("create node n1 --domain global")
+
+    def write() -> dict[str, object]:
+        return dict(root.ctl(f"{command} {change} --request-id once -o json").json["receipt"])
+
+    repeated = write() | {"repeatedRequest": True}
+    assert write() == repeated
+    root.ctl(f"{command} {later_change}")
+    assert write() == repeated
+    reused = root.ctl(f"{command} {later_change} --request-id once", code=None)
+    assert "already used for a different request" in reused.err
+
+
+def test_a_request_id_is_not_reused_for_another_resource_or_file_content(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    root, file = fleet.root, tmp_path / "app.yaml"
+    root.ctl("create node n1 --domain global")
+    root.ctl("create node n2 --domain global")
+
+    def write(node: str, content: str) -> str:
+        file.write_text(content)
+        command = f"set desired-state {node} --request-id once --config-file app={file}"
+        return root.ctl(command, code=None).err
+
+    write("n1", "port: 1")
+    assert "was already applied" in write("n1", "port: 1")
+    assert "different request" in write("n1", "port: 2")
+    assert "different request" in write("n2", "port: 1")

@@ -20,6 +20,7 @@ from souverix.cli.requests import (
     apply_options,
     retry_on_etag_mismatch,
     send,
+    with_fingerprint,
 )
 from souverix.cli.results import present_write
 from souverix.cli.session import Session
@@ -99,6 +100,8 @@ def set_desired_state(
     souverixctl set desired-state a1-gw-1 --replace   # remove all overrides
     """
     edits = ComponentEdits(option_values, build_node_encryptor(session, name))
+    if edits and not replace:
+        option_values = with_fingerprint(option_values, name, etag, edits.file_contents)
 
     def write() -> node_pb2.UpdateNodeResponse:
         request = node_pb2.UpdateNodeRequest()

@@ -19,7 +19,7 @@ from souverix.cli.commands.supply.artifacts import POLICIES
 from souverix.cli.commands.supply.payloads import compute_file_digest
 from souverix.cli.commands.trust.ca_files import read_passphrase_file
 from souverix.cli.commands.trust.key_files import load_private_key
-from souverix.cli.requests import retry_on_etag_mismatch
+from souverix.cli.requests import retry_on_etag_mismatch, with_fingerprint
 from souverix.cli.results import present_write
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
@@ -237,6 +237,7 @@ def publish_pins(session: Session, file: Path, domain: str, **option_values: Any
     """
     document, (_, pins) = _parse_file(file, lambda data: (data, read_succession(data)))
     name = options.full_name(POLICIES.names, domain, POLICIES.list_command)
+    option_values = with_fingerprint(option_values, name, document)
 
     def add_succession() -> Any:
         _, policy = POLICIES.fetch(session, name)
