@@ -23,6 +23,7 @@ from controller.auth.methods import METHODS, OPEN_SERVICES, READ_INPUTS
 from controller.auth.scope import ScopeRule, affected_domains, find_listed_node_domain
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
+from controller.fleet.commands.messages import get_command_subject, list_command_ids
 from controller.fleet.state_view import get_subject_domains
 from controller.readmodel.fields import resolve_field
 from controller.readmodel.node_summary import BACKLOG
@@ -198,6 +199,13 @@ class ReadFreshnessChecker:
         if inputs.descendants and not _omits_summary(request):
             subtrees = map(state.authority.list_subtree, domains)
             domains |= set(filter(can_read, set().union(*subtrees)))
+        if inputs.command_targets:
+            domains |= {
+                domain
+                for _, command_id in list_command_ids(state, domains.__contains__)
+                for domain in get_subject_domains(state, get_command_subject(command_id))
+                if can_read(domain)
+            }
         return domains
 
     def _check_domains(

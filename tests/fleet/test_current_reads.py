@@ -6,7 +6,17 @@ from typing import Any
 
 from grpc import RpcError, StatusCode
 
-from souverix.v1 import access_pb2, attention_pb2, controller_pb2, domain_pb2, graph_pb2
+from souverix.v1 import (
+    access_pb2,
+    attention_pb2,
+    command_pb2,
+    controller_pb2,
+    domain_pb2,
+    graph_pb2,
+    job_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
 from tests.fleet.fleet import Controller, Fleet
 from tools.lab.stubs import Stub
 
@@ -82,3 +92,31 @@ def test_reads_check_the_domains_that_their_request_does_not_name(fleet: Fleet) 
     assert select_current(root, local) == local
     # An error would reveal the outage to a user who may not read the zone.
     assert select_current(root, [access, controllers], lab_viewer) == [access, controllers]
+
+
+def test_lists_check_every_domain_that_their_items_describe(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("create domain lab --parent global --kind cluster")
+    fleet.add_node("n1", zone)
+    fleet.add_node("n2")
+    root.ctl("command ping n1 n2")
+    root.ctl("create job global/restart --action 'restart app' --yes")
+    fleet.advance(seconds=5)
+    at_zone = [policy_pb2.ListPoliciesRequest(domain="zone")]
+    at_root = [
+        command_pb2.ListCommandsRequest(domain="global"),
+        job_pb2.GetJobRequest(name="domains/global/jobs/restart"),
+        job_pb2.ListJobsRequest(domain="global"),
+        rollout_pb2.ListRolloutsRequest(domain="global"),
+    ]
+    assert select_current(root, at_root) + select_current(zone, at_zone) == at_root + at_zone
+
+    fleet.partition(zone)
+    fleet.advance(seconds=60)
+
+    assert select_current(root, at_root) + select_current(zone, at_zone) == []
+    unrelated = [
+        command_pb2.ListCommandsRequest(domain="lab"),
+        job_pb2.ListJobsRequest(domain="lab"),
+    ]
+    assert select_current(root, unrelated) == unrelated
