@@ -60,8 +60,6 @@ def get_current_freshness(replica: Replica) -> Freshness:
     live_view = replica.live_view(time.monotonic())
     log_freshness = replica.freshness
     now_ms = time.time_ns() // 1_000_000
-    # A standby's signing key says nothing about the leader's, but they share the log.
-    is_stalled = replica.is_stalled if replica.is_leader else replica.is_log_nearly_full
     return Freshness(
         replica.state,
         own_domain,
@@ -69,7 +67,7 @@ def get_current_freshness(replica: Replica) -> Freshness:
         live_view,
         log_age_ms=int(log_freshness.age_s * 1000),
         is_log_stale=log_freshness.is_stale,
-        stalled_since_ms=(replica.nodes_observed_ms or now_ms) if is_stalled else None,
+        stalled_since_ms=(replica.nodes_observed_ms or now_ms) if replica.is_stalled else None,
     )
 
 

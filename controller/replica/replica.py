@@ -163,9 +163,10 @@ class Replica:
         self.leader_hint = LeaderHint(log, get_candidate_name(config))
         #: Detects a restore of the log. Read the log's head through it.
         self.continuity = ContinuityGuard(config, log, self.state)
-        #: Tracks how far this replica may lag behind the log.
         #: When a leader was last known to record the state of its nodes, in milliseconds since the epoch; 0 if unknown.
         self.nodes_observed_ms = 0
+        self._is_leader_stalled = False
+        #: Tracks how far this replica may lag behind the log.
         self.freshness = LogFreshness(
             self.continuity.read_head, self.state, self.changes, lambda: self.is_leader
         )
@@ -240,21 +241,22 @@ class Replica:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether this replica cannot record the state of its nodes, so that the recorded state is only last known."""
+        """Whether the leader cannot record the state of its nodes, so that the recorded state is only last known.
+
+        A standby sees a full log by itself, and learns of other causes from the leader.
+        """
+        if self.log_storage is not None and are_reports_paused(self.log_storage):
+            return True
+        if not self.is_leader:
+            return self._is_leader_stalled
         delayed_since_s = self._journal.delayed_since_s if self._journal else None
-        return (
-            bool(self.signing_blocked)
-            or (
-                delayed_since_s is not None
-                and time.monotonic() - delayed_since_s > MAX_WRITE_DELAY_S
-            )
-            or self.is_log_nearly_full
+        return bool(self.signing_blocked) or (
+            delayed_since_s is not None and time.monotonic() - delayed_since_s > MAX_WRITE_DELAY_S
         )
 
-    @property
-    def is_log_nearly_full(self) -> bool:
-        """Whether the log is so full that node reports are paused."""
-        return self.log_storage is not None and are_reports_paused(self.log_storage)
+    def record_leader_status(self, *, is_stalled: bool) -> None:
+        """Records the `is_stalled` value that the leader has reported to this standby."""
+        self._is_leader_stalled = is_stalled
 
     def record_node_observation(self, time_s: float) -> None:
         """Records when a leader last kept the state of its nodes up to date, in seconds since the epoch."""

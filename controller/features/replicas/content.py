@@ -70,6 +70,8 @@ class ContentMethods(ServicePart):
         )
         reply = await self._additions[request.store].poll(request)
         reply.feed_stamp = self._feeds.own_stamp
+        if self._replica.is_leader:
+            reply.is_leader_stalled = self._replica.is_stalled
         return reply
 
     async def download_index(

@@ -213,6 +213,8 @@ class ContentReplicator:
             while index_task is not None or self._loaded_credentials() is credentials:
                 reply = await stub.GetAdditions(request, timeout=MESSAGE_TIMEOUT_S)
                 self._feeds.record_replica_stamp(request.source, reply.feed_stamp)
+                if reply.HasField("is_leader_stalled"):
+                    self._replica.record_leader_status(is_stalled=reply.is_leader_stalled)
                 if reply.has_gap or (index_task is None and not request.has_index):
                     await cancel_and_wait(*filter(None, [index_task]))
                     request.has_index = False
