@@ -366,7 +366,8 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> N
 
     @eventually
     def _() -> None:
-        described = site.ctl("describe", "node", node.id).out
+        # The number of drift changes depends on timing, so the first update may not be among the last ten events.
+        described = site.ctl("describe", "node", node.id, "--events", "100").out
         assert "last known good: app 2.0, modem 1.0" in described
         assert "app from 1.0 to 2.0" in described
 
