@@ -113,7 +113,7 @@ def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
     """Parses the cursor in a page token. Raises `InvalidWrite` if it is malformed or does not match `order`."""
     try:
         cursor = json.loads(encoded)
-    except ValueError:
+    except (ValueError, RecursionError):
         cursor = None
     keys = [key.field for key in order if key.field.type is not FieldType.ID]
     if (

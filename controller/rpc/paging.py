@@ -172,7 +172,7 @@ def decode_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
                 case [version, str(query), position] if version == TOKEN_VERSION:
                     if isinstance(position, kind):
                         return query, position
-        except (binascii.Error, ValueError) as error:
+        except (binascii.Error, ValueError, RecursionError) as error:
             raise build_invalid_token_error(field) from error
     raise build_invalid_token_error(field)
 

@@ -132,3 +132,8 @@ def test_invalid_orders_are_rejected(text: str, told: str) -> None:
 def test_cursor_from_another_order_is_rejected(told: str) -> None:
     with pytest.raises(InvalidWrite, match="page_token"):
         read_cursor(told, parse_order("score"))
+
+
+def test_deeply_nested_cursor_is_rejected() -> None:
+    with pytest.raises(InvalidWrite, match="page_token"):
+        read_cursor("[" * 3000, parse_order("score"))

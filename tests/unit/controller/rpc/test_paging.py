@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import base64
+
 import pytest
 
 from controller.rpc.paging import (
@@ -14,6 +16,12 @@ from souverix.v1 import node_pb2, policy_pb2
 
 #: What gRPC clients take unless told otherwise.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
+
+
+def test_deeply_nested_token_is_rejected() -> None:
+    token = base64.urlsafe_b64encode(b"[" * 3000).decode()
+    with pytest.raises(InvalidWrite, match="page_token"):
+        parse_page(node_pb2.ListNodesRequest(page_token=token))
 
 
 def test_page_size_has_a_default_and_a_maximum() -> None:
