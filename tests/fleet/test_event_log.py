@@ -209,3 +209,11 @@ def test_each_receipt_of_a_batch_names_an_event_of_its_own_node(fleet: Fleet) ->
         names = [result.receipt.event for result in api.BatchCreateNodes(request).results]
         replies = [api.GetLogEvent(controller_pb2.GetLogEventRequest(name=name)) for name in names]
         assert [reply.event.resource for reply in replies] == ["nodes/n1", "nodes/n2"]
+
+
+def test_resource_filter_accepts_the_name_of_a_singleton_policy(fleet: Fleet) -> None:
+    reply = fleet.root.ctl("set attestation-policy global --pin files -o json").json
+
+    events = read_log(fleet.root, resource=reply["policy"]["name"])
+
+    assert [event.type for event in events] == ["attestation_policy"]

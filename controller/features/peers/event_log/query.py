@@ -13,9 +13,16 @@ from controller.fleet.twin.fields import check_id
 from controller.replica.replica import Replica
 from controller.rpc.scopes import domain_filter
 from federation.errors import InvalidField
+from federation.events.aspects import ATTESTATION_POLICY, SUPPLY_POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
 from souverix.v1 import controller_pb2, event_log_pb2
+
+#: The event types of the resources that exist once per domain. Their events have the domain as their subject.
+_SINGLETON_ASPECTS: dict[str, str] = {
+    "attestation-policy": ATTESTATION_POLICY,
+    "supply-policy": SUPPLY_POLICY,
+}
 
 
 def get_required_role(stream: StreamId) -> Role:
@@ -40,7 +47,7 @@ class LogQuery:
         self._caller = caller
         self._covers_domain = domain_filter(replica, request)
         self._writer = request.writer and check_id(request.writer, "writer")
-        self._resource_domain, self._subject = _parse_resource(request.resource)
+        self._resource_domain, self._subject, self._aspect = _parse_resource(request.resource)
         self.start_ms = request.start_time.ToMilliseconds()
         self._end_ms = math.inf if end_ms is None else end_ms
         if self._end_ms <= self.start_ms:
@@ -67,16 +74,23 @@ class LogQuery:
             # Retention keeps current values, so a resource without one in this lane has lost no events here.
             aspects = self._replica.state.table.peek(entry.stream.domain, self._subject)
             return any(aspect.lane is entry.stream.lane for aspect in aspects)
-        return write is not None and f"{write.subject}/".startswith(f"{self._subject}/")
+        return (
+            write is not None
+            and self._aspect in ("", write.aspect)
+            and f"{write.subject}/".startswith(f"{self._subject}/")
+        )
 
 
-def _parse_resource(name: str) -> tuple[str, str]:
-    """Splits a resource name into its domain and subject. The domain is empty if the name does not include one."""
+def _parse_resource(name: str) -> tuple[str, str, str]:
+    """Returns a resource's domain, subject and event type. The domain and type are empty if the name implies none."""
     match name.split("/", 2):
-        case ["domains", domain, subject] if "/" in subject:
-            return domain, subject
+        case ["domains", domain, singleton] if domain and singleton in _SINGLETON_ASPECTS:
+            return domain, f"domains/{domain}", _SINGLETON_ASPECTS[singleton]
+        case ["domains", domain, subject]:
+            if "/" in subject and all(name.split("/")):
+                return domain, subject, ""
         case _ if not name or audit_resource_name("any", name) == name:
-            return "", name
+            return "", name, ""
     raise InvalidField(
         "resource",
         "must be a full name, such as nodes/ID, commands/ID or domains/DOMAIN/policies/ID",

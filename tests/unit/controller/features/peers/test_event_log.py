@@ -226,7 +226,15 @@ async def test_bad_name_is_rejected(root: Controller, name: str, error: type[Exc
 
 @pytest.mark.parametrize(
     ("field", "value"),
-    [("resource", "zone/radio"), ("writer", "No ID"), ("end_time", {}), ("page_token", "x")],
+    [
+        ("resource", "zone/radio"),
+        ("resource", "domains/zone/policies"),
+        ("resource", "domains/zone/policies/"),
+        ("resource", "domains//policies/radio"),
+        ("writer", "No ID"),
+        ("end_time", {}),
+        ("page_token", "x"),
+    ],
 )
 async def test_bad_filter_is_rejected(root: Controller, field: str, value: object) -> None:
     with pytest.raises(InvalidWrite, match=field):
