@@ -66,7 +66,7 @@ def collect_assignments(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Returns the (key, value) pairs of a repeated option as a mapping. Raises `BadInput` if a key has two values."""
     values: dict[str, Any] = {}
     for key, value in pairs:
-        if key in values and values[key] != value:
+        if key in values and repr(values[key]) != repr(value):  # In Python, 1 == True.
             raise BadInput(f"{key} is specified more than once", "remove the duplicate")
         values[key] = value
     return values
@@ -94,7 +94,15 @@ def edit_configuration(
         key, text = split_assignment(assignment)
         values.append((key, read_flag_value(text, f"the value of {key}")))
     values += [(key, encrypt(text, tuple(key.split(".")))) for key, text in secrets]
+    assigned_keys: list[str] = []
     for key, value in collect_assignments(values).items():
+        for earlier_key in assigned_keys:
+            if earlier_key.startswith(f"{key}."):
+                raise BadInput(
+                    f"setting {key} would discard the value of {earlier_key}",
+                    f"set {key} first, or remove one of the two options",
+                )
+        assigned_keys.append(key)
         parent_struct = struct
         *parents, field_name = key.split(".")
         for parent in parents:

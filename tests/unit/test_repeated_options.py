@@ -57,3 +57,10 @@ def test_named_values_reject_a_repeated_name() -> None:
     assert "rack is specified more than once" in parse_error(
         PROGRAMS["souverix-fleetsim"], arguments
     )
+
+
+def test_none_cannot_be_combined_with_other_values() -> None:
+    command = dict(walk(PROGRAMS["souverixctl"], ""))[" set domain"]
+    arguments = ["zone", "--restrict-data=none", "--restrict-data=none"]
+    assert not parse_error(command, arguments)
+    assert "cannot be combined" in parse_error(command, [*arguments, "--restrict-data=blobs"])

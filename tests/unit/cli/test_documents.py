@@ -51,6 +51,19 @@ def test_assignments_preserve_other_fields_of_the_existing_document() -> None:
     assert MessageToDict(document) == {"stir": {"mode": "enforce", "level": 3.0}}
 
 
+@pytest.mark.parametrize(
+    "assignments", [["a=1", "a=true"], ["a=[0]", "a=[false]"], ["a.b.c=1", "a=2"]]
+)
+def test_an_assignment_cannot_discard_an_earlier_assignment(assignments: list[str]) -> None:
+    with pytest.raises(BadInput):
+        edited(assignments)
+
+
+def test_an_assignment_can_extend_or_repeat_an_earlier_assignment() -> None:
+    document = edited(["ab.c=1", 'a={"b": 1}', "a.c=2", "a.c=2"])
+    assert MessageToDict(document) == {"ab": {"c": 1.0}, "a": {"b": 1.0, "c": 2.0}}
+
+
 def test_a_date_in_a_file_stays_a_string(tmp_path: Path) -> None:
     document = read_configuration(written(tmp_path / "c.yaml", "new: 2026-02-27\n"))
     assert MessageToDict(document) == {"new": "2026-02-27"}

@@ -119,7 +119,10 @@ def _make_list_callback(
 
     def parse_all(context: click.Context, option: click.Parameter, texts: Sequence[str]) -> Any:
         # An empty list clears the field. An empty tuple means that the option was not given.
-        return [] if tuple(texts) in (("none",), ("",)) else tuple(map(parse, texts))
+        clearing_texts = [text for text in texts if text in ("none", "")]
+        if 0 < len(clearing_texts) < len(texts):
+            raise click.BadParameter(f"{clearing_texts[0]!r} cannot be combined with other values")
+        return [] if clearing_texts else tuple(map(parse, texts))
 
     return parse_all
 
