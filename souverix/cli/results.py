@@ -53,6 +53,16 @@ def build_status_cell(text: str) -> Text:
     return styled(text, _STYLE_BY_STATUS.get(text, ""))
 
 
+def compared_status_cell(node: Node, status: Text) -> Cell:
+    """Returns a cell with a node's drift or compliance: `status` if it is current, or like "IN_SPEC (report 5m old)".
+
+    The last report is compared with the current desired state, so the node may never have had this status.
+    """
+    if status.plain in (EMPTY_CELL, "UNKNOWN") or not node.HasField("last_known_time"):
+        return status
+    return f"{status.plain} (report {age(node, 'last_known_time')} old)"
+
+
 def reported_status_cell(node: Node, status: Text) -> Cell:
     """Returns a cell with a status from a node's report: `status` if it is current, or else like "was OK 5m ago"."""
     if status.plain in (EMPTY_CELL, "UNKNOWN") or not node.HasField("last_known_time"):

@@ -47,11 +47,11 @@ def read_message(node: node_pb2.Node) -> Status:
 
 
 def read_cells(*cells: str) -> Status:
-    """Parses a health cell and a drift cell, such as "OK" or "was in spec 2m ago"."""
+    """Parses a health cell and a drift cell, such as "OK" or "in spec (report 2m old)"."""
     states, ages = [], set()
     for cell in cells:
         text = " ".join(re.sub(r"<[^>]*>|\(\d+\)", "", cell).split())
-        last_known = re.fullmatch(r"was (.+) (\d+m) ago", text)
+        last_known = re.fullmatch(r"(?:was )?(.+?) (?:\(report )?(\d+m) (?:ago|old\))", text)
         state, age = last_known.groups() if last_known else (text or "unknown", "")
         states.append(state.upper().replace(" ", "_"))
         ages.add(age)
@@ -156,8 +156,8 @@ def test_good_status_is_last_known_during_an_outage(fleet: Fleet, site: Site, ou
     assert site.read_summary().compliance.unknown_node_count == 1
     assert "UNKNOWN 1 (1 last known OK" in site.root.ctl("get overview zone -o csv").out
     assert "last known healthy" in console_page(fleet, "/domains/zone").text
-    assert "was IN_SPEC 2m ago" in site.root.ctl("get drift zone").out
-    assert "was COMPLIANT 2m ago" in site.root.ctl("get compliance zone").out
+    assert "IN_SPEC (report 2m old)" in site.root.ctl("get drift zone").out
+    assert "COMPLIANT (report 2m old)" in site.root.ctl("get compliance zone").out
     assert site.root.node_ids("last_known_time:*") == ["n1"]
     assert site.root.node_ids("health = OK", for_change=True) == ["n1"]
 
@@ -175,10 +175,10 @@ def test_describe_labels_every_last_known_status(fleet: Fleet, site: Site) -> No
 
     text = site.root.ctl("describe node n1 --events 0").out
 
-    assert "was IN_SPEC 2m ago" in text
-    assert "compliance: was 100% 2m ago" in text
+    assert "IN_SPEC (report 2m old)" in text
+    assert "compliance: 100% (report 2m old)" in text
     # Indented lines are the raw message, which includes `last_known_time`.
-    assert re.findall(r"(?m)^\S.*(?<!was )\b(?:OK|IN_SPEC)\b.*", text) == []
+    assert re.findall(r"(?m)^\S.*(?<!was )\b(?:OK|IN_SPEC)\b(?! \(report).*", text) == []
 
 
 def test_a_node_is_last_known_between_scheduled_connections(fleet: Fleet, site: Site) -> None:
@@ -246,3 +246,25 @@ def test_a_dead_node_is_no_evidence_for_advice_or_the_graph(fleet: Fleet, site: 
     site.node.stop()
     fleet.advance(seconds=10)
     assert read_claims() == ("UNKNOWN", False)
+
+
+def test_last_known_drift_is_not_presented_as_a_past_state(fleet: Fleet) -> None:
+    root = fleet.root
+    node = fleet.add_node("n1", root, settings={"software_version": "1.0.0"})
+    root.ctl("set node n1 --tag lab")
+    root.ctl("create policy global/lab --node-tag lab --version app=9.0.0 --yes")
+    fleet.advance(seconds=30)
+    node.stop()
+    fleet.advance(seconds=OUTAGE_S)
+    assert enum_field_name(root.node("n1").drift, "state") == "DRIFTING"
+
+    root.ctl("set node n1 --unset tag")
+    fleet.advance(seconds=1)
+
+    for command in ("get nodes -o wide", "get drift global", "describe node n1"):
+        text = root.ctl(command).out
+        assert "was IN_SPEC" not in text
+        assert "IN_SPEC (report 2m old)" in text
+    for path in ("/nodes/n1", "/domains/global/nodes"):
+        text = re.sub(r"<[^>]*>", "", console_page(fleet, path).text)
+        assert "in spec (report 2m old)" in text

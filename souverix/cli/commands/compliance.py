@@ -15,9 +15,9 @@ from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import Minor
 from souverix.cli.results import (
     Columns,
+    compared_status_cell,
     enum_cell,
     print_data_age,
-    reported_status_cell,
     show_table,
 )
 from souverix.cli.session import Session
@@ -46,7 +46,7 @@ def format_compliance(node: node_pb2.Node) -> str:
     if policy.violations:
         score = f"{_format_percent(policy.compliance_score)}, {format_count(policy.violations, 'violation')}"
     if score:
-        return str(reported_status_cell(node, styled(score)))
+        return str(compared_status_cell(node, styled(score)))
     return enum_field_name(compliance, "state").lower().replace("_", " ")
 
 
@@ -63,7 +63,7 @@ DOMAIN_COLUMNS: Columns = {
 NODE_COLUMNS: Columns = {
     "NODE": "id",
     "DOMAIN": "domain",
-    "COMPLIANCE": lambda node: reported_status_cell(
+    "COMPLIANCE": lambda node: compared_status_cell(
         node, enum_cell(node.drift.compliance, "state")
     ),
     "SCORE": lambda node: _format_score(node.drift.compliance),

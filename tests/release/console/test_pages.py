@@ -113,11 +113,9 @@ def test_the_worst_nodes_come_first(stage: Stage) -> None:
 def test_data_from_an_unreachable_node_shows_its_age(stage: Stage, node: str) -> None:
     for page in (f"/domains/{TOP}/nodes?filter=id={node}", f"/nodes/{node}"):
         shown = stage.person(ADMIN).read(page)
-        assert (
-            len(re.findall(r"was (ok|degraded|in spec|out of date|drifting) [<\d ]+m ago", shown))
-            >= 2
-        )
-        assert not re.search(r"(?<!was) (ok|in spec) ", shown)
+        assert re.search(r"was (ok|degraded) [<\d ]+m ago", shown)
+        assert re.search(r"(in spec|out of date|drifting) \(report [<\d ]+m old\)", shown)
+        assert not re.search(r"(?<!was) (ok|in spec) (?!\(report)", shown)
 
 
 def test_node_card_shows_only_rollouts_that_select_the_node(stage: Stage) -> None:

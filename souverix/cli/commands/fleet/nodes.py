@@ -31,6 +31,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import (
     Columns,
     age,
+    compared_status_cell,
     enum_cell,
     flags_cell,
     format_due_time,
@@ -101,12 +102,12 @@ def format_trust_score(node: node_pb2.Node) -> str:
 
 def format_drift(node: node_pb2.Node) -> Cell:
     """Formats the drift state, with its age if it is a last known value."""
-    return reported_status_cell(node, enum_cell(node.drift, "state"))
+    return compared_status_cell(node, enum_cell(node.drift, "state"))
 
 
 def _format_drift_with_score(node: node_pb2.Node) -> Cell:
     score = f" ({node.drift.score:g})" if node.drift.score else ""
-    return reported_status_cell(node, enum_cell(node.drift, "state").append(score))
+    return compared_status_cell(node, enum_cell(node.drift, "state").append(score))
 
 
 def _format_desired_versions(node: node_pb2.Node) -> str:
