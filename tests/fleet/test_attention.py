@@ -115,3 +115,21 @@ def test_the_cli_lists_watches_and_marks_items(fleet: Fleet) -> None:
         root.ctl(
             f"set attention {unknown} --state acknowledged --reason seen", code=ExitCode.NOT_FOUND
         )
+
+
+def test_a_disconnected_controller_counts_only_its_current_nodes(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    for node in ("stays", "moved", "moved-later"):
+        root.ctl(f"create node {node} --domain zone")
+    root.ctl("set placement moved --domain global")
+    fleet.advance(seconds=5)
+
+    fleet.partition(zone)
+    fleet.advance(seconds=70)
+    assert [item.node_count for item in root.attention("CONTROLLER_DISCONNECTED")] == [2]
+
+    root.ctl("federation transfer-authority zone --reason outage --force --to", root.id)
+    fleet.advance(seconds=5)
+    root.ctl("set placement moved-later --domain global")
+    fleet.advance(seconds=70)
+    assert [item.node_count for item in root.attention("CONTROLLER_DISCONNECTED")] == [1]

@@ -16,7 +16,7 @@ from controller.fleet.log_rollback import (
     format_dropped_event,
     rollback_record_key,
 )
-from controller.fleet.state_view import committed_state, get_authority_table
+from controller.fleet.state_view import committed_state, find_node_placement, get_authority_table
 from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
@@ -38,6 +38,9 @@ CONTROLLER_DISCONNECTED = AttentionKind(
     group_title="{count} controllers in {domain} are disconnected",
     group_next_step="get peers",
 )
+
+#: How often to recount a disconnected controller's nodes. Domain checks do not rerun when a node moves.
+RECOUNT_INTERVAL_MS = 60_000
 
 
 @domain_check(aspects.PEER_LINK)
@@ -75,14 +78,25 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
         "souverixctl federation status",
         nodes=0 if is_upstream else _count_nodes(context, domain),
     )
-    return CheckResult((condition,))
+    recount_ms = None if is_upstream else context.now_ms + RECOUNT_INTERVAL_MS
+    return CheckResult((condition,), recount_ms)
 
 
 def _count_nodes(context: CheckContext, domain: str) -> int:
+    """Counts the nodes in a domain's subtree. A node that has moved still has records in its former domains."""
     state = committed_state(context.state_view)
+
+    def is_home(subdomain: str, subject: str) -> bool:
+        # Most nodes have never moved, and reading all their records would block the event loop.
+        if len(state.domains_of_subject.get(subject, ())) <= 1:
+            return True
+        placement = find_node_placement(context.state_view, subject, lived_in=subdomain)
+        return placement is not None and placement.domain == subdomain
+
     return sum(
-        len(state.table.subjects.get((subdomain, "nodes"), ()))
+        is_home(subdomain, subject)
         for subdomain in state.authority.list_subtree(domain)
+        for subject in state.table.subjects.get((subdomain, "nodes"), ())
     )
 
 
