@@ -129,3 +129,14 @@ def test_the_root_follows_a_failover_of_a_grandchild(
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     assert rows(fleet.root)[zone.id][1:4] == rows(zone)[zone.id][1:4] != CONNECTED
+
+
+def test_a_controller_has_no_mode_until_it_has_synced(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_air_gapped_controller("zone")
+    fleet.advance(seconds=PROPAGATION_TIME_S)
+    assert "controllerMode" not in root.ctl("get domain zone -o json").json["domain"]
+    assert "AUTONOMOUS" not in root.ctl("get overview zone").out
+
+    root.send_bundle(zone)
+    zone.send_bundle(root)
+    assert "AUTONOMOUS" in root.ctl("get overview zone").out

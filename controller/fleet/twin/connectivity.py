@@ -80,7 +80,8 @@ def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.Conne
     """Returns the connectivity mode of a domain's controller, as seen from this controller.
 
     An unreachable controller keeps operating independently, so it is AUTONOMOUS, or EDGE_CACHED between scheduled
-    syncs. A revoked controller cannot operate, so it is DISCONNECTED.
+    syncs. A revoked controller cannot operate, so it is DISCONNECTED. The mode of a controller that has never synced is
+    unknown, because nothing shows that it runs.
     """
     reachable = freshness.is_reachable(domain)
     if reachable is None:
@@ -89,6 +90,8 @@ def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.Conne
         return connectivity_pb2.CONNECTIVITY_MODE_LIVE
     if freshness.is_controller_revoked(domain):
         return connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
+    if freshness.as_of_ms(domain) is None:
+        return connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
     if freshness.schedules(domain):
         return connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
     return connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
