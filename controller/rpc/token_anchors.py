@@ -1,4 +1,4 @@
-"""Ties watch resume tokens to the log's history, so that a restore invalidates them.
+"""Ties resume tokens and the event log's page tokens to the log's history, so that a restore invalidates them.
 
 A restored log reuses offsets. If a client has seen commits up to 120, and a log that was restored to 100 grows to 130,
 resuming at 120 would skip 20 new commits and keep 20 lost ones. Every token therefore ends with an anchor: a suffix
@@ -49,26 +49,36 @@ class TokenAnchors:
         `LogError`.
         """
         if request.resume_token:
-            request.resume_token = await self._verify(request.resume_token)
+            token = await self.remove(request.resume_token, "resume_token")
+            if token is None:
+                raise build_token_expired_error(
+                    "the event log was restored or replaced, or resume_token is too old"
+                )
+            request.resume_token = token
         async with aclosing(handler(request, caller)) as responses:
             async for response in responses:
                 token_message = response if hasattr(response, "resume_token") else response.bookmark
                 if token_message.resume_token:
-                    token_message.resume_token += f".{self._get_current_anchor()}"
+                    token_message.resume_token = self.add(token_message.resume_token)
                 yield response
 
-    async def _verify(self, token: str) -> str:
-        """Checks that a resume token belongs to this log's history, and returns the token without its anchor suffix."""
+    def add(self, token: str) -> str:
+        """Returns a token with the log's current anchor."""
+        return f"{token}.{self._get_current_anchor()}"
+
+    async def remove(self, token: str, field: str) -> str | None:
+        """Returns a token without its anchor, or None if the anchor does not belong to this log's history.
+
+        Raises `InvalidField` for the request's `field` if the token is malformed, or `LogError`.
+        """
         match = _ANCHORED_TOKEN.fullmatch(token)
         if match is None:
-            raise build_invalid_token_error("resume_token")
+            raise build_invalid_token_error(field)
         position, anchor, next_offset = match.groups()
         if anchor != self._get_current_anchor() and anchor != await self._find_anchor(
             int(next_offset)
         ):
-            raise build_token_expired_error(
-                "the event log was restored or replaced, or resume_token is too old"
-            )
+            return None
         return position
 
     def _get_current_anchor(self) -> str:

@@ -217,3 +217,18 @@ def test_resource_filter_accepts_the_name_of_a_singleton_policy(fleet: Fleet) ->
     events = read_log(fleet.root, resource=reply["policy"]["name"])
 
     assert [event.type for event in events] == ["attestation_policy"]
+
+
+def test_a_page_token_does_not_continue_in_a_restored_log(fleet: Fleet) -> None:
+    root, backup = fleet.root, fleet.root.back_up()
+    create_policy(root, "global/lost")
+    request = controller_pb2.ListLogEventsRequest(page_size=1)
+    request.page_token = root.api.ListLogEvents(request).next_page_token
+
+    root.restore(backup)
+    fleet.advance(seconds=5)
+    for number in range(5):
+        create_policy(root, f"global/new-{number}")
+
+    with pytest.raises(RpcError, match="was restored"):
+        root.api.ListLogEvents(request)

@@ -21,6 +21,7 @@ from controller.rpc.paging import (
     query_digest,
 )
 from controller.rpc.services import ServicePart
+from controller.rpc.token_anchors import TokenAnchors
 from controller.rpc.watches import (
     BOOKMARK_INTERVAL_S,
     MAX_WATCH_AGE_S,
@@ -28,7 +29,7 @@ from controller.rpc.watches import (
     resume_position,
 )
 from controller.scheduling.sliced_scan import iter_in_slices
-from federation.errors import NotFound
+from federation.errors import InvalidField, NotFound
 from federation.events.names import parse_event_name
 from souverix.v1 import controller_pb2
 
@@ -68,12 +69,20 @@ class EventLogMethods(ServicePart):
         self, request: controller_pb2.ListLogEventsRequest, caller: Caller
     ) -> controller_pb2.ListLogEventsResponse:
         """Returns a page of events, most recently stored first. Raises `InvalidWrite`."""
+        anchors = TokenAnchors(self._replica)
+        if request.page_token:
+            token = await anchors.remove(request.page_token, "page_token")
+            if token is None:
+                raise InvalidField(
+                    "page_token", "is too old, or the log was restored; retry without the token"
+                )
+            request.page_token = token
         page, end_ms = parse_page(request), optional_ms(request, "end_time")
         query = LogQuery(self._replica, request, caller, end_ms)
         scan = LogScan(self._replica, await self._find_page_start(page.after, end_ms))
         response = controller_pb2.ListLogEventsResponse()
         if await _fill_page(response, scan, query, page.size):
-            response.next_page_token = page.token(scan.cursor.encode())
+            response.next_page_token = anchors.add(page.token(scan.cursor.encode()))
         return response
 
     async def watch_log_events(
