@@ -59,6 +59,9 @@ NODES_PER_SLICE = 1_000
 
 _MODES: frozenset[int] = frozenset(Mode)
 
+#: The modes in which a node's last report counts as current.
+_CONNECTED_MODES: frozenset[int] = frozenset((Mode.LIVE, Mode.DELAYED))
+
 #: Burst limit for transition commits. High enough to record every step when only one or two nodes reconnect.
 COMMITS_BURST = 10
 
@@ -80,7 +83,7 @@ class ConnectivityRecorder:
         self._replica = replica
         self._links = links
         self._table = replica.connectivity
-        self._queue = ChangeQueue()
+        self._queue = ChangeQueue(self._ends_recorded_connection)
         self._commit_limiter = TokenBucket(COMMITS_PER_S, COMMITS_BURST, time.monotonic())
         self._wake_event = asyncio.Event()
         #: The nodes whose record was written elsewhere, and has not been compared with their link yet.
@@ -270,6 +273,15 @@ class ConnectivityRecorder:
         self._queue.add(change, path)
         self._wake_event.set()
 
+    def _ends_recorded_connection(self, change: ModeChange) -> bool:
+        """Returns whether the node is recorded as connected, but is no longer connected after `change`."""
+        if change.mode in _CONNECTED_MODES:
+            return False
+        state, subject = self._replica.state, f"nodes/{change.node}"
+        placement = find_node_placement(state, subject)
+        recorded_link = LINK_STATE.read(state, placement.domain, subject) if placement else None
+        return recorded_link is not None and recorded_link.mode in _CONNECTED_MODES
+
     def _detect_path_change(self, link: Link, now_s: float) -> ModeChange | None:
         """Returns a `ModeChange` with an unchanged mode if the node switched relays or its agent restarted, otherwise
         None.
@@ -395,7 +407,7 @@ class ConnectivityRecorder:
                 due_in_s = (recorded_link.return_time.ToMilliseconds() - wall_clock_ms()) / 1000
                 expected_s = now_s + min(due_in_s, interval_s)
         last_seen_s = now_s - _age_s(last_seen)
-        if int(recorded_link.mode) in (Mode.LIVE, Mode.DELAYED):
+        if recorded_link.mode in _CONNECTED_MODES:
             last_seen_s = max(last_seen_s, heard_s)
         self._table.restore(
             node,

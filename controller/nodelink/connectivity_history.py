@@ -3,10 +3,14 @@
 A flapping link can change mode many times per second, and every record is replicated. Each node therefore has a token
 bucket. While the bucket is empty, only the latest change is retained. That change is recorded when a token becomes
 available, if it still differs from the recorded mode.
+
+The loss of a recorded connection is never delayed, because a dead node would be shown as LIVE in the meantime. Each
+such record follows the rate-limited record of a connection, so the exemption at most doubles the rate.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 from typing import NamedTuple
 
@@ -17,7 +21,7 @@ from controller.scheduling.token_bucket import TokenBucket
 #: Burst limit for one node's transitions.
 TRANSITIONS_BURST = 6
 
-#: Sustained rate limit for one node's transitions: 2,880 per day.
+#: Sustained rate limit for one node's transitions: 2,880 per day, plus the losses of recorded connections.
 TRANSITIONS_PER_S = 1 / 30
 
 #: Number of token buckets at which idle buckets are evicted. The threshold grows to twice the number of active nodes.
@@ -40,10 +44,17 @@ class PendingChange(NamedTuple):
 
 
 class ChangeQueue:
-    """Queues the latest unrecorded transition of each node. Times are monotonic seconds."""
+    """Queues the latest unrecorded transition of each node. Times are monotonic seconds.
 
-    def __init__(self) -> None:
+    `ends_recorded_connection` tells whether a change is exempt from the rate limit. It is called at most once per
+    change, in `pop_due`, so the caller must have committed the previous result of `pop_due` by then.
+    """
+
+    def __init__(self, ends_recorded_connection: Callable[[ModeChange], bool]) -> None:
+        self._ends_recorded_connection = ends_recorded_connection
         self._pending: dict[str, PendingChange] = {}
+        #: The nodes whose pending change is known not to be exempt from the rate limit.
+        self._limited_nodes: set[str] = set()
         self._limiters: dict[str, TokenBucket] = {}
         #: Number of token buckets that triggers eviction. It grows with the active nodes to amortize the cost of the
         #: scan.
@@ -57,6 +68,7 @@ class ChangeQueue:
         earlier_change = self._pending.get(change.node)
         coalesced_count = earlier_change.coalesced + 1 if earlier_change is not None else 0
         self._pending[change.node] = PendingChange(change, coalesced_count, path)
+        self._limited_nodes.discard(change.node)
 
     def pop_due(self, now_s: float, limit: int) -> list[PendingChange]:
         """Removes and returns at most `limit` transitions that are due."""
@@ -64,9 +76,11 @@ class ChangeQueue:
             node
             for node in self._pending
             if self._compute_remaining_delay_s(node, now_s) <= 0
-            and self._get_limiter(node, now_s).take(now_s)
+            and (self._get_limiter(node, now_s).take(now_s) or self._is_exempt(node))
         )
-        return [self._pending.pop(node) for node in list(islice(due_nodes, limit))]
+        nodes = list(islice(due_nodes, limit))
+        self._limited_nodes.difference_update(nodes)
+        return [self._pending.pop(node) for node in nodes]
 
     def wait_s(self, now_s: float) -> float | None:
         """Returns the seconds until the next transition is due, or None if the queue is empty."""
@@ -82,6 +96,15 @@ class ChangeQueue:
     def clear(self) -> None:
         """Drops all pending transitions. Modes are determined again in the next leadership term."""
         self._pending.clear()
+        self._limited_nodes.clear()
+
+    def _is_exempt(self, node: str) -> bool:
+        if node in self._limited_nodes:
+            return False
+        if self._ends_recorded_connection(self._pending[node].change):
+            return True
+        self._limited_nodes.add(node)
+        return False
 
     def _compute_remaining_delay_s(self, node: str, now_s: float) -> float:
         """Returns how much longer to delay a transient change that is likely to be superseded."""

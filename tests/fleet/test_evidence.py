@@ -11,6 +11,7 @@ import pytest
 from controller.eventlog.archive.archived_log import LogStorage
 from controller.eventlog.errors import LogUnavailable
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.nodelink.connectivity_history import TRANSITIONS_BURST, TRANSITIONS_PER_S
 from controller.replica.replica import Replica
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -278,3 +279,19 @@ def test_the_domain_tree_shows_a_revoked_controller(
     fleet.advance(seconds=5)
     assert "controller revoked" in fleet.root.ctl("federation status").out
     assert ">controller revoked<" in console_page(fleet, "/domains/region").text
+
+
+def test_a_flapping_node_is_not_live_once_it_stops(fleet: Fleet) -> None:
+    node = fleet.add_node("n1")
+    for _ in range(TRANSITIONS_BURST):
+        node.stop()
+        fleet.advance(seconds=2)
+        node.start()
+        fleet.advance(seconds=2)
+    fleet.advance(seconds=1 / TRANSITIONS_PER_S / 2)
+    assert is_live(fleet.root)
+
+    node.stop()
+    fleet.advance(seconds=2)
+
+    assert not is_live(fleet.root)

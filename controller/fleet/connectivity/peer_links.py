@@ -19,7 +19,8 @@ from controller.scheduling.token_bucket import TokenBucket
 from souverix.formatting import format_exact_duration
 from souverix.state_machine import Transition, Transitions
 
-#: Burst and sustained rate at which one link's transitions are recorded. Node transitions have the same limits.
+#: Burst and sustained rate at which one link's transitions are recorded. Node transitions have the same limits. The
+#: end of the state UP is exempt, because a delay would show stale data as current. That at most doubles the rate.
 RECORDS_BURST = 6
 RECORDS_PER_S = 1 / 30
 
@@ -197,7 +198,9 @@ class PeerLinks:
             )
         evidence, detail = _evaluate_contact(link, contact, limit_s, now_s)
         transition = TRANSITIONS.get((link.state, evidence)) if evidence is not None else None
-        if transition is None or link.last_contact_s is None or not link.rate_limiter.take(now_s):
+        if transition is None or link.last_contact_s is None:
+            return None
+        if not link.rate_limiter.take(now_s) and link.state is not PeerLinkState.UP:
             return None
         # When a link comes back up, report the last contact before the outage, because the state of the controllers
         # behind the peer is not known yet.

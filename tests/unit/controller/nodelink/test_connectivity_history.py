@@ -36,6 +36,11 @@ DAY_S = 86_400
 TIMING = LinkTiming(0, 1.0, 250.0, 2.0)
 
 
+def create_queue() -> ChangeQueue:
+    """Returns a queue in which no change is exempt from the rate limit."""
+    return ChangeQueue(lambda _: False)
+
+
 def change(number: int, node: str = "n1") -> ModeChange:
     before, mode = Mode.LIVE, Mode.AUTONOMOUS
     if number % 2 == 0:
@@ -67,7 +72,7 @@ def test_a_token_bucket_allows_a_burst_and_then_its_rate() -> None:
 
 
 def test_first_transitions_of_a_node_are_due_immediately() -> None:
-    queue = ChangeQueue()
+    queue = create_queue()
     for number in range(TRANSITIONS_BURST):
         queue.add(change(number))
         assert [t.change.evidence for t in queue.pop_due(100.0, 10)] == [f"change {number}"]
@@ -75,7 +80,7 @@ def test_first_transitions_of_a_node_are_due_immediately() -> None:
 
 
 def test_flapping_is_rate_limited_and_the_last_change_is_always_recorded() -> None:
-    queue = ChangeQueue()
+    queue = create_queue()
     recorded: list[PendingChange] = []
     for tenth in range(DAY_S * 10 // 100):
         now_s = tenth / 10
@@ -89,8 +94,27 @@ def test_flapping_is_rate_limited_and_the_last_change_is_always_recorded() -> No
     assert sum(t.coalesced for t in recorded) + len(recorded) == tenth + 1
 
 
+def test_an_exempt_change_skips_the_rate_limit_and_each_change_is_examined_once() -> None:
+    examined: list[float] = []
+
+    def is_disconnect(mode_change: ModeChange) -> bool:
+        examined.append(mode_change.at_s)
+        return mode_change.mode is Mode.AUTONOMOUS
+
+    queue = ChangeQueue(is_disconnect)
+    for number in range(TRANSITIONS_BURST):
+        queue.add(change(number))
+        assert queue.pop_due(100.0, 10)
+
+    queue.add(change(10))
+    assert queue.pop_due(100.0, 10) == queue.pop_due(101.0, 10) == []
+    queue.add(change(11))
+    assert [pending.change.at_s for pending in queue.pop_due(101.0, 10)] == [11]
+    assert examined == [10, 11]
+
+
 def test_flapping_node_does_not_delay_other_nodes() -> None:
-    queue = ChangeQueue()
+    queue = create_queue()
     for number in range(TRANSITIONS_BURST * 2):
         queue.add(change(number))
         queue.pop_due(100.0, 10)
@@ -99,7 +123,7 @@ def test_flapping_node_does_not_delay_other_nodes() -> None:
 
 
 def test_batch_size_limit_is_respected() -> None:
-    queue = ChangeQueue()
+    queue = create_queue()
     for number in range(5):
         queue.add(change(0, f"n{number}"))
     assert len(queue.pop_due(100.0, 3)) == 3
@@ -136,7 +160,7 @@ def test_fleet_wide_change_needs_few_checks_per_node(
 
     monkeypatch.setattr(connectivity_history, "MAX_TRACKED_NODES", 10)
     monkeypatch.setattr(connectivity_history, "TokenBucket", CountedBucket)
-    queue = ChangeQueue()
+    queue = create_queue()
     for number in range(1000):
         queue.add(change(1, f"n{number}"))
     assert len(queue.pop_due(100.0, 1000)) == 1000
@@ -171,7 +195,7 @@ def test_removing_a_link_is_idempotent_and_spares_its_successor() -> None:
 
 
 def test_only_long_replays_are_recorded_during_a_reconnect_storm() -> None:
-    queue = ChangeQueue()
+    queue = create_queue()
     queue.add(replace(change(0, "alone"), mode=Mode.RETURNING))
     assert len(queue.pop_due(0.0, 100)) == 1
     for number in range(STORM_NODES + 1):
@@ -215,7 +239,7 @@ def test_timing_updates_are_sent_in_limited_batches() -> None:
 
 
 def test_node_that_changes_again_keeps_its_place_in_the_queue() -> None:
-    queue = ChangeQueue()
+    queue = create_queue()
     for node in ("n1", "n2", "n1"):
         queue.add(change(0, node))
     assert queue.pop_due(100.0, 1)[0].change.node == "n1"

@@ -154,13 +154,24 @@ def test_flapping_is_rate_limited_and_the_final_state_is_always_recorded() -> No
         now_s += 1.0
         records.append(linked(links, now_s))
     told = [record for record in records if record is not None]
-    assert len(told) <= RECORDS_BURST + now_s / 30 + 1
+    assert len(told) <= RECORDS_BURST + 2 * (now_s / 30 + 1)
     last = told[-1].state
     for _ in range(60):
         now_s += 1.0
         change = linked(links, now_s)
         last = change.state if change is not None else last
     assert last is UP
+
+
+def test_rate_limit_never_delays_the_loss_of_a_link_that_is_recorded_as_up() -> None:
+    links, now_s, state = watched(), 0.0, UP
+    for _ in range(100):
+        for _ in range(12):
+            now_s += 1.0
+            state = change.state if (change := gone(links, now_s)) else state
+        assert state is not UP
+        now_s += 1.0
+        state = change.state if (change := linked(links, now_s)) else state
 
 
 def test_periodic_link_is_recorded_once_per_sync_and_is_down_when_overdue() -> None:
