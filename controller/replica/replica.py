@@ -193,6 +193,7 @@ class Replica:
         #: The value of `signing_blocked` at the start of the leadership term. The term ends if that value changes.
         self._blocked_reason = ""
         self._blocked_changed = asyncio.Event()
+        self._key_activated = asyncio.Event()
         self._recent_commits = RecentCommits()
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._replayed = asyncio.Event()
@@ -484,6 +485,8 @@ class Replica:
         """Switches to the signing key that the log marks as active, if this replica has that key."""
         self.keys.select_active_key()
         blocked_reason = self.signing_blocked
+        if not blocked_reason:
+            self._key_activated.set()
         if blocked_reason != self._blocked_reason and blocked_reason in (
             "",
             KEY_SUPERSEDED,
@@ -615,7 +618,7 @@ class Replica:
                 extra={"reason": blocked_reason},
             )
         tasks: list[asyncio.Future[Any]] = [
-            asyncio.create_task(run_with_retries(task, journal))
+            asyncio.create_task(run_with_retries(task, journal, self._key_activated))
             for task, needs_key in self._leader_tasks.items()
             if not (needs_key and blocked_reason)
         ]

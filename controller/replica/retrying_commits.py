@@ -9,6 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -40,7 +41,7 @@ _log = logging.getLogger(__name__)
 #: Retry delay. It covers a typical brief outage without adding much load to the log.
 RETRY_S = 0.5
 
-#: Interval at which a leader task checks whether its signing key grant has arrived.
+#: Interval at which a leader task restarts while its signing key grant is missing. The task may be needed to fetch it.
 KEY_RETRY_S = 5.0
 
 #: Node reports are paused above this fraction of the log's disk limit. Nodes buffer them in the meantime.
@@ -97,11 +98,19 @@ async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
         await asyncio.sleep(NO_SPACE_RETRY_S)
 
 
-async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
-    """Runs a leader task, restarting it after log outages. The task must derive its remaining work from the log."""
+async def run_with_retries(
+    task: LeaderTask, journal: Journal, key_activated: asyncio.Event
+) -> None:
+    """Runs a leader task, restarting it after log outages. The task must derive its remaining work from the log.
+
+    A task that lacks the grant of its signing key restarts as soon as `key_activated` is set. Otherwise, the controller
+    would write new events, which make its node records look current, before it has corrected those records.
+    """
     while True:
         try:
-            await task(journal)
+            # `gather` runs each attempt as a new task. A failed task group leaves its parent task marked as cancelled,
+            # and in Python 3.11.2, every later `asyncio.timeout` in that task then raises `CancelledError`.
+            await asyncio.gather(task(journal))
             return
         except* LogUnavailable as errors:
             _log.warning(
@@ -116,7 +125,10 @@ async def run_with_retries(task: LeaderTask, journal: Journal) -> None:
             _log.error(
                 "writes blocked: the signing key is not active", extra={"reason": KEY_UNKNOWN}
             )
-            await asyncio.sleep(KEY_RETRY_S)
+            key_activated.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(KEY_RETRY_S):
+                    await key_activated.wait()
 
 
 def _is_key_permanently_inactive(error: Exception) -> bool:
