@@ -37,6 +37,7 @@ from controller.replica.retrying_commits import MAX_SUBMISSION_FACTS, commit
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
+from federation.errors import SigningKeyNotActive
 from federation.events.aspects import LINK_STATE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
@@ -176,6 +177,11 @@ class ConnectivityRecorder:
                     await self._verify_foreign_records()
                     await self._sweep()
                     await self._record_until(journal, time.monotonic() + SWEEP_INTERVAL_S)
+        except SigningKeyNotActive:
+            # The records that could not be corrected must get no grace period when this task restarts.
+            self.last_observation.observing_from_s = math.inf
+            await self.last_observation.forget()
+            raise
         finally:
             self.last_observation.observing_from_s = math.inf
             self._table.clear()

@@ -50,6 +50,11 @@ class LastObservation:
         with contextlib.suppress(OSError):
             await asyncio.to_thread(self._touch, time.time())
 
+    async def forget(self) -> None:
+        """Records that the connectivity records may never have been true, for example because they were imported."""
+        with contextlib.suppress(OSError):
+            await asyncio.to_thread(self._path.unlink)
+
     async def read_age_s(self) -> float:
         """Returns the seconds since the nodes were last observed, or infinity if that time is unknown."""
         try:

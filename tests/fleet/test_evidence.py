@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import time
 from unittest import mock
 
@@ -15,7 +16,7 @@ from controller.nodelink.connectivity_history import TRANSITIONS_BURST, TRANSITI
 from controller.replica.replica import Replica
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.replacement import rebuild
+from tests.fleet.replacement import destroy, rebuild, replacement_token
 from tests.fleet.runtime import Host
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 from tests.memory_channel import current_machine
@@ -295,3 +296,30 @@ def test_a_flapping_node_is_not_live_once_it_stops(fleet: Fleet) -> None:
     fleet.advance(seconds=2)
 
     assert not is_live(fleet.root)
+
+
+@pytest.mark.parametrize("grant_delay_s", [6, 62])
+def test_a_dead_node_is_not_current_after_a_rebuilt_island_imports_an_old_bundle(
+    fleet: Fleet, grant_delay_s: int
+) -> None:
+    """The old bundle returns a LIVE record, but not the grant of the key with which the island could correct it."""
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    node = fleet.add_node("n1", island)
+    island.send_bundle(root)
+    old_bundle, stop_s = root.export_bundle(island, "--full"), time.time()
+    destroy(island)
+    node.stop()
+    shutil.rmtree(fleet.credentials_of(island.admin))
+    island.join_by_files(replacement_token(island))
+    island.start()
+    fleet.advance(seconds=120)
+    island.ctl("bundle import", *old_bundle)
+    fleet.advance(seconds=grant_delay_s)
+
+    root.send_bundle(island, "--full")
+    fleet.advance(seconds=1)
+    island.send_bundle(root)
+
+    for controller in (island, root):
+        assert 0 < controller.node("n1").last_known_time.seconds <= stop_s
