@@ -323,3 +323,24 @@ def test_a_dead_node_is_not_current_after_a_rebuilt_island_imports_an_old_bundle
 
     for controller in (island, root):
         assert 0 < controller.node("n1").last_known_time.seconds <= stop_s
+
+
+@pytest.mark.xfail(
+    raises=AssertionError,
+    strict=True,
+    reason="a second restore of one backup reuses its incarnation, so agents reject the lower fencing token",
+)
+def test_agents_accept_a_controller_that_is_restored_twice_from_one_backup(fleet: Fleet) -> None:
+    """Ground-truth seed 6232 restores an air-gapped zone twice, with a failover in between."""
+    root = fleet.root
+    node, backup = fleet.add_node("n1"), root.back_up()
+    root.restore(backup)
+    fleet.advance(seconds=30)
+    root.restart()
+    fleet.advance(seconds=30)
+
+    root.restore(backup)
+    fleet.advance(seconds=30)
+
+    assert "stale fence" not in node.log
+    assert is_live(root)
