@@ -19,7 +19,7 @@ import sqlite3
 import threading
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -150,7 +150,7 @@ class SbomStore:
         self.added_count = 0
         self._path = path
         self._max_bytes = max_bytes
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._db = self._open()
         self._package_ids: dict[Package, int] = {}
         self._component_ids: dict[tuple[int, str, int, str, str, bool, str], int] = {}
@@ -189,8 +189,8 @@ class SbomStore:
         has reached its maximum size.
         """
         added_documents: dict[str, IndexedSbom] = {}
-        existing_documents = self.lookup(digest for digest, _ in documents)
-        with self._lock, self._db:
+        with self._transaction():
+            existing_documents = self.lookup(digest for digest, _ in documents)
             if self._size_bytes() >= self._max_bytes:
                 return existing_documents
             document_number = self._db.execute(
@@ -354,6 +354,19 @@ class SbomStore:
                 if segment_mask.any() and (segment_mask & _decode_segment(members)).any():
                     return True
         return False
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        """Holds the lock for a transaction, which commits on exit and rolls back on an exception."""
+        with self._lock:
+            try:
+                with self._db:
+                    yield
+            except BaseException:
+                # The caches may hold the IDs of rows that were rolled back.
+                self._package_ids.clear()
+                self._component_ids.clear()
+                raise
 
     def _open(self) -> sqlite3.Connection:
         """Opens the database, recreating it if it is unreadable or has a different schema version.

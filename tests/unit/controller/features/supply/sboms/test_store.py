@@ -1,8 +1,11 @@
 from __future__ import annotations
 
 import random
+import sqlite3
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,6 +55,32 @@ def test_document_is_indexed_once(store: SbomStore) -> None:
     first = store.add([("a", sbom((OPENSSL, "1")))])
     again = store.add([("a", sbom((OPENSSL, "1"))), ("a", sbom((OPENSSL, "1")))])
     assert first == again == store.lookup(["a", "b"])
+
+
+def test_document_that_threads_add_concurrently_is_indexed_once(store: SbomStore) -> None:
+    """A policy preview and the background indexer can both discover a release's SBOM."""
+    documents = [(str(number), sbom((OPENSSL, "1"))) for number in range(100)]
+
+    with ThreadPoolExecutor(4) as threads:
+        results = list(
+            threads.map(store.add, ([document] for document in documents for _ in range(4)))
+        )
+
+    assert results == [store.lookup([digest]) for digest, _ in documents for _ in range(4)]
+    assert affected(store, "*") == list(range(100))
+
+
+def test_packages_are_found_after_a_failed_transaction_is_retried(store: SbomStore) -> None:
+    documents = [("a", sbom((OPENSSL, "1")))]
+    disk_full = sqlite3.OperationalError("database or disk is full")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(store, "_insert_dependencies", Mock(side_effect=disk_full))
+        with pytest.raises(sqlite3.OperationalError):
+            store.add(documents)
+
+    store.add(documents)
+
+    assert affected(store, "*") == [0]
 
 
 def test_incomparable_versions_are_reported_separately(store: SbomStore) -> None:
