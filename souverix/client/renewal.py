@@ -186,6 +186,8 @@ class Renewer:
         from souverix.trust.renewal import sign
         from souverix.v1 import enrollment_pb2
 
+        # Renewals are rate limited, so prove that the file can be replaced before requesting a certificate.
+        write_identity(self._directory, credentials.key_pem, credentials.certificates)
         key = new_tls_key()
         csr = new_csr(key)
         request = enrollment_pb2.RenewUserCertificateRequest(

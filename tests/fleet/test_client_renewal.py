@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -129,6 +131,29 @@ def test_failed_renewal_is_logged_and_ends_the_watch_at_expiry(
     assert "WARNING" in {
         record.levelname for record in caplog.records if "renewal failed" in record.message
     }
+
+
+def test_client_requests_no_certificate_until_it_can_store_one(
+    fleet: Fleet, context: Context
+) -> None:
+    """A file that is bind-mounted into a container cannot be replaced, even in a writable directory."""
+    replace_file = os.replace
+
+    def reject_identity_file(source: Path, target: Path) -> None:
+        if Path(target) == Path(context.tls, "identity.pem"):
+            raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
+        replace_file(source, target)
+
+    watch = start_watch(fleet, context, 1.5 * LIFETIME_S)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "replace", reject_identity_file)
+        fleet.advance(seconds=0.9 * LIFETIME_S)
+    assert "certificate.renewed" not in fleet.root.ctl("get audit -o json").out
+
+    fleet.advance(seconds=0.3 * LIFETIME_S)
+    create_policy(fleet, "after")
+    fleet.advance(seconds=0.3 * LIFETIME_S)
+    assert watch.result() == ["after"]
 
 
 def test_watch_follows_a_ca_rotation_without_blocking_it(fleet: Fleet, context: Context) -> None:
