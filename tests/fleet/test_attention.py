@@ -119,13 +119,17 @@ def test_the_cli_lists_watches_and_marks_items(fleet: Fleet) -> None:
 
 def test_a_disconnected_controller_counts_only_its_current_nodes(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
-    for node in ("stays", "moved", "moved-later"):
+    for node in ("stays", "deleted", "moved", "moved-later"):
         root.ctl(f"create node {node} --domain zone")
     root.ctl("set placement moved --domain global")
+    root.ctl("delete node deleted")
     fleet.advance(seconds=5)
 
     fleet.partition(zone)
     fleet.advance(seconds=70)
+    assert [item.node_count for item in root.attention("CONTROLLER_DISCONNECTED")] == [2]
+    root.restart()
+    fleet.advance(seconds=5)
     assert [item.node_count for item in root.attention("CONTROLLER_DISCONNECTED")] == [2]
 
     root.ctl("federation transfer-authority zone --reason outage --force --to", root.id)
@@ -133,3 +137,5 @@ def test_a_disconnected_controller_counts_only_its_current_nodes(fleet: Fleet) -
     root.ctl("set placement moved-later --domain global")
     fleet.advance(seconds=70)
     assert [item.node_count for item in root.attention("CONTROLLER_DISCONNECTED")] == [1]
+    past_items = root.ctl("get attention --as-of 80s -o json").json["items"]
+    assert [item["nodeCount"] for item in past_items if "DISCONNECTED" in item["kind"]] == [2]

@@ -92,7 +92,11 @@ class AttentionFeed:
         self.weights: AttentionWeights = replica.config.attention.weights()
         self.queue = AttentionQueue(self._describe, replica.config.attention.group_threshold)
         self._evaluator = SourceEvaluator(
-            self._state, replica.histories.get_transitions, self._limits, self._domain
+            self._state,
+            replica.histories.get_transitions,
+            self._limits,
+            self._domain,
+            self._count_nodes,
         )
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         #: Sources awaiting evaluation, including the keys of `_named_sources`.
@@ -158,7 +162,11 @@ class AttentionFeed:
             self._sources.add_all(self._named_sources)
             self._sources.scan(self._evaluator.iter_resource_sources)
             self._sources.scan(self._evaluator.iter_domain_sources)
+            are_counts_partial = not self._nodes.has_caught_up
             while True:
+                if are_counts_partial and self._nodes.has_caught_up:
+                    are_counts_partial = False
+                    self._sources.scan(self._evaluator.iter_domain_sources)
                 start_s = time.monotonic()
                 self._evaluate(self._sources.pop_due(), DESCRIPTIONS_PER_SLICE)
                 if self._is_idle:
@@ -230,6 +238,11 @@ class AttentionFeed:
         return CheckResult()
 
     # Evaluation.
+
+    def _count_nodes(self, domains: Iterable[str]) -> int:
+        columns = self._nodes.columns
+        codes = columns.values["domain"].existing_codes(domains)
+        return columns.totals.aggregate_numeric(codes).nodes
 
     def _evaluate(self, sources: Iterable[str], max_described: int) -> None:
         """Runs the checks for `sources`, rebuilds the changed attention items, and notifies watchers."""

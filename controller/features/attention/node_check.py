@@ -59,7 +59,7 @@ class CheckedNode:
         supply_policy: AdmissionPolicy,
         located_node: LocatedNode,
     ) -> None:
-        self.facts, self.limits, _, self.now_ms = context
+        self.facts, self.limits, self.now_ms = context.state_view, context.limits, context.now_ms
         self.history = history
         self.analyzer = analyzer
         self.supply_policy = supply_policy
@@ -165,7 +165,7 @@ class NodeBatch:
         rows: npt.NDArray[np.int64],
         requeue_at: Callable[[npt.NDArray[np.int64], Times], None],
     ) -> None:
-        self.facts, self.limits, _, self.now_ms = context
+        self.facts, self.limits, self.now_ms = context.state_view, context.limits, context.now_ms
         self._columns = columns
         self._rows = rows
         self._requeue_at = requeue_at

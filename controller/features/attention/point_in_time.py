@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 
 from controller.features.attention.catalogue import KINDS
@@ -12,6 +13,7 @@ from controller.features.attention.items import ItemReader
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import kind_weight
 from controller.features.attention.sources import SourceEvaluator
+from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.rpc.history import compute_past_freshness, read_all_past_records
 from federation.events.clock import hlc_to_ms
@@ -30,11 +32,12 @@ async def build_historical_reader(
 ) -> ItemReader:
     """Builds a reader for the attention items that `domains` had at `time_ms`.
 
-    Raises `ServiceError` or `LogError` if the historical state cannot be loaded.
+    Node counts cover only `domains`. Raises `ServiceError` or `LogError` if the historical state cannot be loaded.
     """
     settings = replica.config.attention
     state_view, weights = await read_all_past_records(replica, domains, time_ms), settings.weights()
     freshness = compute_past_freshness(replica, state_view, time_ms)
+    node_counts = Counter[str]()
 
     def history(subject: str, aspect: Aspect) -> list[Write]:
         transitions = replica.histories.get_transitions(subject, aspect)
@@ -43,16 +46,24 @@ async def build_historical_reader(
     def describe(source: str) -> Sequence[Condition]:
         return evaluator.evaluate(source)[1].conditions
 
+    def count_nodes(counted_domains: Iterable[str]) -> int:
+        return sum(node_counts[domain] for domain in counted_domains)
+
+    def iter_node_sources() -> Iterator[str]:
+        """Also fills `node_counts`, so these sources must be evaluated before the domain checks."""
+        subjects = (replica.state.iter_subjects(domain, "nodes") for domain in domains)
+        for subject in dict.fromkeys(chain.from_iterable(subjects)):
+            if (node := find_node(state_view, subject)) is not None:
+                node_counts[node.placement.domain] += 1
+            yield subject
+
     evaluator = SourceEvaluator(
-        state_view, history, settings.limits(), replica.config.controller.domain
+        state_view, history, settings.limits(), replica.config.controller.domain, count_nodes
     )
     evaluator.start_slice(time_ms)
     queue = AttentionQueue(describe, settings.group_threshold)
-    nodes = (
-        subject for domain in domains for subject in replica.state.iter_subjects(domain, "nodes")
-    )
     all_sources = chain(
-        dict.fromkeys(nodes), evaluator.iter_resource_sources(), evaluator.iter_domain_sources()
+        iter_node_sources(), evaluator.iter_resource_sources(), evaluator.iter_domain_sources()
     )
     for count, source in enumerate(all_sources, 1):
         name, result = evaluator.evaluate(source)

@@ -15,6 +15,7 @@ from controller.features.attention.node_check import CheckedNode, HistoryReader,
 from controller.features.attention.state_check import (
     CheckContext,
     DomainCheck,
+    NodeCounter,
     SubjectCheck,
     Tracker,
 )
@@ -50,8 +51,9 @@ class SourceEvaluator:
         history: HistoryReader,
         limits: AttentionLimits,
         own_domain: str,
+        count_nodes: NodeCounter,
     ) -> None:
-        self._context = CheckContext(state_view, limits, own_domain, 0)
+        self._context = CheckContext(state_view, limits, own_domain, 0, count_nodes)
         self._history = history
         self._trackers: dict[str, Tracker] = {cls.__name__: cls(state_view) for cls in _TRACKERS}
         self.start_slice(0)

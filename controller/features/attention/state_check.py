@@ -15,6 +15,9 @@ from controller.fleet.state_view import StateView
 from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
 
+#: Returns the total number of nodes in the given domains, without reading any node.
+NodeCounter = Callable[[Iterable[str]], int]
+
 
 class CheckContext(NamedTuple):
     """The input to a check: current or historical state, as seen by the controller of `own_domain`."""
@@ -23,6 +26,7 @@ class CheckContext(NamedTuple):
     limits: AttentionLimits
     own_domain: str
     now_ms: int
+    count_nodes: NodeCounter
 
 
 #: A function that checks a subject, given its domain and name.

@@ -16,7 +16,7 @@ from controller.fleet.log_rollback import (
     format_dropped_event,
     rollback_record_key,
 )
-from controller.fleet.state_view import committed_state, find_node_placement, get_authority_table
+from controller.fleet.state_view import committed_state, get_authority_table
 from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
@@ -76,28 +76,10 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
         since_ms,
         f"{hop.near} {problem} {hop.far}: {reason}{evidence}",
         "souverixctl federation status",
-        nodes=0 if is_upstream else _count_nodes(context, domain),
+        nodes=0 if is_upstream else context.count_nodes(authority.list_subtree(domain)),
     )
     recount_ms = None if is_upstream else context.now_ms + RECOUNT_INTERVAL_MS
     return CheckResult((condition,), recount_ms)
-
-
-def _count_nodes(context: CheckContext, domain: str) -> int:
-    """Counts the nodes in a domain's subtree. A node that has moved still has records in its former domains."""
-    state = committed_state(context.state_view)
-
-    def is_home(subdomain: str, subject: str) -> bool:
-        # Most nodes have never moved, and reading all their records would block the event loop.
-        if len(state.domains_of_subject.get(subject, ())) <= 1:
-            return True
-        placement = find_node_placement(context.state_view, subject, lived_in=subdomain)
-        return placement is not None and placement.domain == subdomain
-
-    return sum(
-        is_home(subdomain, subject)
-        for subdomain in state.authority.list_subtree(domain)
-        for subject in state.table.subjects.get((subdomain, "nodes"), ())
-    )
 
 
 def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.PeerLink) -> float:
@@ -156,7 +138,7 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
         f"{record.controller} was revoked by {write.principal} ({write.body().reason}). The nodes in "
         f"{domain} are unknown until {remedy}",
         next_step,
-        nodes=_count_nodes(context, domain),
+        nodes=context.count_nodes(state.authority.list_subtree(domain)),
     )
     return CheckResult((condition,), context.now_ms + SUCCESSOR_CHECK_INTERVAL_MS)
 

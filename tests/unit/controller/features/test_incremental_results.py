@@ -173,7 +173,9 @@ def test_sync_debt(steps: Steps, acked_offset: int) -> None:
 @example([("transfer", "a")])
 def test_attention_conditions(steps: Steps) -> None:
     root = root_controller()
-    evaluator = SourceEvaluator(root.state, Mock(), AttentionLimits(), ROOT)
+    evaluator = SourceEvaluator(
+        root.state, Mock(), AttentionLimits(), ROOT, count_nodes=lambda _: 0
+    )
     results = dict(map(evaluator.evaluate, evaluator.iter_domain_sources()))
     for applied in run_steps(root, steps):
         evaluator.start_slice(NOW_MS)

@@ -29,7 +29,9 @@ def go_on(controller: MemoryController, times: int) -> None:
 
 
 def item_of(controller: MemoryController) -> Condition:
-    context = CheckContext(controller.state, AttentionLimits(), ROOT, controller.now_ms)
+    context = CheckContext(
+        controller.state, AttentionLimits(), ROOT, controller.now_ms, count_nodes=lambda _: 0
+    )
     [condition] = check_log_rollback.evaluate(context, ROOT).conditions
     return condition
 

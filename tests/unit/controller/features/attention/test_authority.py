@@ -32,7 +32,7 @@ def tree() -> tuple[MemoryController, MemoryController]:
 
 
 def context(controller: MemoryController, now_ms: int) -> CheckContext:
-    return CheckContext(controller.state, LIMITS, ROOT, now_ms)
+    return CheckContext(controller.state, LIMITS, ROOT, now_ms, count_nodes=lambda _: 0)
 
 
 def record_conflicts(controller: MemoryController) -> None:

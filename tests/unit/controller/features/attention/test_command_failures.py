@@ -29,7 +29,9 @@ def test_affected_sources_give_the_same_result_as_a_full_scan(
     changes: list[tuple[str, command_pb2.Delivery]],
 ) -> None:
     root = root_controller()
-    context = CheckContext(root.state, AttentionLimits(), ROOT, root.now_ms)
+    context = CheckContext(
+        root.state, AttentionLimits(), ROOT, root.now_ms, count_nodes=lambda _: 0
+    )
     incremental, full = CommandFailureTracker(root.state), CommandFailureTracker(root.state)
     command = f"{ROOT}/commands/c1"
     for node, delivery in changes:

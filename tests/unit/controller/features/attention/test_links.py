@@ -66,7 +66,9 @@ def record_link(near: MemoryController, far: str, domain: str, *, down: bool) ->
 
 def hop(seen_by: MemoryController, domain: str, now_ms: int | None = None) -> CheckResult:
     now_ms = seen_by.now_ms if now_ms is None else now_ms
-    context = CheckContext(seen_by.state, LIMITS, seen_by.identity.domain, now_ms)
+    context = CheckContext(
+        seen_by.state, LIMITS, seen_by.identity.domain, now_ms, count_nodes=lambda _: 0
+    )
     return check_parent_link.evaluate(context, domain)
 
 

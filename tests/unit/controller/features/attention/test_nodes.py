@@ -130,7 +130,7 @@ class Node:
         """Runs the checks. The columns must lead to the same problems."""
         now_ms = self.root.now_ms if now_ms is None else now_ms
         state = self.root.state
-        sources = SourceEvaluator(state, self._history, LIMITS, ROOT)
+        sources = SourceEvaluator(state, self._history, LIMITS, ROOT, count_nodes=lambda _: 0)
         sources.start_slice(now_ms)
         _, result = sources.evaluate(NODE)
         at, columns, undecided = find_node(state, NODE), NodeColumns(), list[str]()
@@ -184,7 +184,9 @@ def test_deleted_or_unknown_node_has_no_conditions(node: Node) -> None:
     node.link(Mode.DISCONNECTED)
     node.put(EXISTENCE, facts_pb2.Existence(exists=False))
     assert node.check() == CheckResult()
-    sources = SourceEvaluator(root_controller().state, lambda *_: [], LIMITS, ROOT)
+    sources = SourceEvaluator(
+        root_controller().state, lambda *_: [], LIMITS, ROOT, count_nodes=lambda _: 0
+    )
     assert sources.evaluate(NODE) == (NODE, CheckResult())
 
 

@@ -23,7 +23,9 @@ class Command:
 
     def __init__(self) -> None:
         self._root = root_controller()
-        self._sources = SourceEvaluator(self._root.state, lambda *_: [], AttentionLimits(), ROOT)
+        self._sources = SourceEvaluator(
+            self._root.state, lambda *_: [], AttentionLimits(), ROOT, count_nodes=lambda _: 0
+        )
 
     def deliver(self, node: str, state: command_pb2.DeliveryState, ended_ms: int = NOW_MS) -> None:
         """Records an outcome. With `ended_ms` 0, it states no time."""

@@ -25,7 +25,9 @@ def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
     assert tree.last_applied is not None
     tracker, context = (
         PolicyTracker(tree.state),
-        CheckContext(tree.state, AttentionLimits(), own_domain, tree.now_ms),
+        CheckContext(
+            tree.state, AttentionLimits(), own_domain, tree.now_ms, count_nodes=lambda _: 0
+        ),
     )
     results = (
         tracker.evaluate(context, each) for each in tracker.affected_sources(tree.last_applied)

@@ -56,7 +56,9 @@ class Fed(Follower):
         super().__init__(controller)
         self.errors: list[Any] = []
         self.feed = self.new_feed()
-        self._sources = SourceEvaluator(self.state, self.histories.get_transitions, LIMITS, ROOT)
+        self._sources = SourceEvaluator(
+            self.state, self.histories.get_transitions, LIMITS, ROOT, count_nodes=lambda _: 0
+        )
         self._plain = AttentionQueue(
             lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_threshold
         )

@@ -276,7 +276,11 @@ class Machine:
     def items(self, later_ms: int = 0) -> list[Any]:
         """Returns the kinds of attention items about its enrollment."""
         context = CheckContext(
-            self.site.state, AttentionLimits(), DOMAIN, wall_clock_ms() + later_ms
+            self.site.state,
+            AttentionLimits(),
+            DOMAIN,
+            wall_clock_ms() + later_ms,
+            count_nodes=lambda _: 0,
         )
         return [
             each.kind

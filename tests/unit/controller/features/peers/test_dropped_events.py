@@ -33,7 +33,9 @@ STREAM = StreamId(ZONE, Origin("zone", 1), Lane.CONTROL)
 
 
 def items(at: Controller, later_ms: int = 0) -> list[Condition]:
-    sources = SourceEvaluator(at.state, lambda *_: [], AttentionLimits(), at.domain)
+    sources = SourceEvaluator(
+        at.state, lambda *_: [], AttentionLimits(), at.domain, count_nodes=lambda _: 0
+    )
     sources.start_slice(time.time_ns() // 1_000_000 + later_ms)
     return [
         each
