@@ -211,12 +211,17 @@ def test_each_receipt_of_a_batch_names_an_event_of_its_own_node(fleet: Fleet) ->
         assert [reply.event.resource for reply in replies] == ["nodes/n1", "nodes/n2"]
 
 
-def test_resource_filter_accepts_the_name_of_a_singleton_policy(fleet: Fleet) -> None:
-    reply = fleet.root.ctl("set attestation-policy global --pin files -o json").json
+@pytest.mark.parametrize("kind", ["attestation", "supply"])
+def test_event_of_a_singleton_policy_names_the_policy(fleet: Fleet, kind: str) -> None:
+    name, event_type = f"domains/global/{kind}-policy", f"{kind}_policy"
+    fleet.root.ctl("set attestation-policy global --pin files")
+    fleet.root.ctl("set supply-policy global --gate enforce")
 
-    events = read_log(fleet.root, resource=reply["policy"]["name"])
+    events = read_log(fleet.root, resource=name)
+    domain_events = read_log(fleet.root, resource="domains/global")
 
-    assert [event.type for event in events] == ["attestation_policy"]
+    assert [(event.resource, event.type) for event in events] == [(name, event_type)]
+    assert {event.resource for event in domain_events} == {"domains/global"}
 
 
 def test_a_page_token_does_not_continue_in_a_restored_log(fleet: Fleet) -> None:

@@ -13,7 +13,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
 from controller.rpc.redaction import redact_secrets
 from federation.errors import InvalidWrite
-from federation.events.aspects import PLACEMENT
+from federation.events.aspects import ATTESTATION_POLICY, PLACEMENT, SUPPLY_POLICY
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write, stream_to_message
 from federation.events.identifiers import Lane
@@ -26,6 +26,12 @@ from souverix.v1 import event_log_pb2, options_pb2
 
 #: A name is much longer than its stored form, so a forged context could otherwise exceed the message size limit.
 MAX_CONTEXT_EVENTS = 256
+
+#: The last name segment of each resource that exists once per domain, by event type. Its subject is the domain.
+SINGLETON_NAMES: dict[str, str] = {
+    ATTESTATION_POLICY: "attestation-policy",
+    SUPPLY_POLICY: "supply-policy",
+}
 
 _VALUE_FIELDS = event_log_pb2.LogEventValue.DESCRIPTOR.fields_by_name
 
@@ -55,6 +61,8 @@ def build_log_event(
     if write is None:
         return event
     event.resource = audit_resource_name(stream.domain, write.subject)
+    if singleton := SINGLETON_NAMES.get(write.aspect):
+        event.resource += f"/{singleton}"
     event.type = write.aspect
     set_time(event.write_time, min(hlc_to_ms(write.stamp), MAX_SECONDS * 1000))
     event.hybrid_timestamp = write.stamp

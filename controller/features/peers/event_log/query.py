@@ -6,23 +6,20 @@ import math
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
-from controller.features.peers.event_log.messages import build_log_event, decode_entry
+from controller.features.peers.event_log.messages import (
+    SINGLETON_NAMES,
+    build_log_event,
+    decode_entry,
+)
 from controller.features.peers.event_log.scan import LogEntry
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.twin.fields import check_id
 from controller.replica.replica import Replica
 from controller.rpc.scopes import domain_filter
 from federation.errors import InvalidField
-from federation.events.aspects import ATTESTATION_POLICY, SUPPLY_POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
 from souverix.v1 import controller_pb2, event_log_pb2
-
-#: The event types of the resources that exist once per domain. Their events have the domain as their subject.
-_SINGLETON_ASPECTS: dict[str, str] = {
-    "attestation-policy": ATTESTATION_POLICY,
-    "supply-policy": SUPPLY_POLICY,
-}
 
 
 def get_required_role(stream: StreamId) -> Role:
@@ -47,7 +44,7 @@ class LogQuery:
         self._caller = caller
         self._covers_domain = domain_filter(replica, request)
         self._writer = request.writer and check_id(request.writer, "writer")
-        self._resource_domain, self._subject, self._aspect = _parse_resource(request.resource)
+        self._resource_domain, self._subject, self._singleton = _parse_resource(request.resource)
         self.start_ms = request.start_time.ToMilliseconds()
         self._end_ms = math.inf if end_ms is None else end_ms
         if self._end_ms <= self.start_ms:
@@ -76,16 +73,16 @@ class LogQuery:
             return any(aspect.lane is entry.stream.lane for aspect in aspects)
         return (
             write is not None
-            and self._aspect in ("", write.aspect)
+            and self._singleton == SINGLETON_NAMES.get(write.aspect, "")
             and f"{write.subject}/".startswith(f"{self._subject}/")
         )
 
 
 def _parse_resource(name: str) -> tuple[str, str, str]:
-    """Returns a resource's domain, subject and event type. The domain and type are empty if the name implies none."""
+    """Returns a resource's domain, subject and singleton name. A part is empty if the name does not imply it."""
     match name.split("/", 2):
-        case ["domains", domain, singleton] if domain and singleton in _SINGLETON_ASPECTS:
-            return domain, f"domains/{domain}", _SINGLETON_ASPECTS[singleton]
+        case ["domains", domain, singleton] if domain and singleton in SINGLETON_NAMES.values():
+            return domain, f"domains/{domain}", singleton
         case ["domains", domain, subject]:
             if "/" in subject and all(name.split("/")):
                 return domain, subject, ""
