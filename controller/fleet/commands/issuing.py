@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 
+from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite
 from federation.events.identifiers import is_valid_id
@@ -140,6 +141,7 @@ def _check_apply_config(config: command_pb2.ApplyConfig) -> None:
             raise InvalidWrite(
                 f"action.apply_config.components: {name[:80]!r} needs a document, a version or an updater"
             )
+        compute_configuration_hash(component.document)  # Rejects what an agent cannot hash.
     if config.policy and not is_valid_id(config.policy):
         raise InvalidWrite(f"action.apply_config.policy {config.policy[:80]!r} is not a valid ID")
     if len(config.policy_version.encode()) > MAX_VERSION_BYTES:
