@@ -325,6 +325,28 @@ def test_a_dead_node_is_not_current_after_a_rebuilt_island_imports_an_old_bundle
         assert 0 < controller.node("n1").last_known_time.seconds <= stop_s
 
 
+def test_a_rebuilt_island_confirms_nothing_before_its_first_import(fleet: Fleet) -> None:
+    """The island knows no nodes yet, but its bundle has the audit events of its administrator's requests."""
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    node = fleet.add_node("n1", island)
+    island.send_bundle(root)
+    stop_s = time.time()
+    destroy(island)
+    node.stop()
+    fleet.advance(seconds=120)
+    shutil.rmtree(fleet.credentials_of(island.admin))
+    island.join_by_files(replacement_token(island))
+    island.start()
+    fleet.advance(seconds=120)
+
+    island.send_bundle(root)
+    fleet.advance(seconds=15)
+
+    assert 0 < root.node("n1").last_known_time.seconds <= stop_s
+    assert len(root.attention("CONTROLLER_REVOKED")) == 1
+
+
 @pytest.mark.xfail(
     raises=AssertionError,
     strict=True,

@@ -2,6 +2,9 @@
 
 An event is evidence of the time at which it was written, and not of the time at which it arrived: it may have spent a
 week in a bundle, or in the backlog of another link. The arrival time only caps a writer's clock that runs ahead.
+
+An incarnation that has written only audit events is ignored. For example, a rebuilt air-gapped controller audits
+requests before its first import, when it knows none of its domain's nodes.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from federation.events.clock import hlc_to_ms
-from federation.events.identifiers import Lane
+from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
 
 
@@ -20,7 +23,7 @@ def find_last_write_ms(
 
     Events that arrived after `now_ms` are ignored. Times are in milliseconds since the epoch.
     """
-    latest_ms = 0
+    last_write_ms: dict[StreamId, int] = {}
     for stream in state.stream_directory.list_written_by(controller):
         index, sequence = state.streams[stream].index, state.streams[stream].applied
         if stream.lane not in lanes or not sequence:
@@ -30,12 +33,16 @@ def find_last_write_ms(
         # The index has one timestamp per run, and a revocation can end a stream within a run.
         if sequence := index.floor_run_end(sequence):
             write_ms = hlc_to_ms(index.run_timestamp(index.find_run(sequence)))
-            latest_ms = max(latest_ms, min(write_ms, index.commit_time_ms(sequence) or 0))
-    return latest_ms
+            last_write_ms[stream] = min(write_ms, index.commit_time_ms(sequence) or 0)
+    origins = {stream.origin for stream in last_write_ms if stream.lane is not Lane.AUDIT}
+    return max(
+        (time_ms for stream, time_ms in last_write_ms.items() if stream.origin in origins),
+        default=0,
+    )
 
 
 def is_revoked(state: FederationState, controller: str) -> bool:
-    """Returns whether a controller was revoked, and no event of its successor has been applied yet.
+    """Returns whether a controller was revoked, and no event shows yet that its successor serves the domain.
 
     A new key grant is not enough, because the revoked host may still be the one that is connected.
     """
@@ -43,4 +50,5 @@ def is_revoked(state: FederationState, controller: str) -> bool:
     return revoked_incarnation > 0 and not any(
         stream.origin.incarnation > revoked_incarnation and state.streams[stream].applied
         for stream in state.stream_directory.list_written_by(controller)
+        if stream.lane is not Lane.AUDIT
     )
