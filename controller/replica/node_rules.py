@@ -68,6 +68,7 @@ def get_current_freshness(replica: Replica) -> Freshness:
         log_age_ms=int(log_freshness.age_s * 1000),
         is_log_stale=log_freshness.is_stale,
         stalled_since_ms=(replica.nodes_observed_ms or now_ms) if replica.is_stalled else None,
+        leader_since_ms=None if live_view else replica.get_observed_since_ms(now_ms),
     )
 
 

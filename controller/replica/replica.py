@@ -83,6 +83,9 @@ _log = logging.getLogger(__name__)
 #: How long node reports may wait for the log before the replica counts as stalled. It covers an etcd leader election.
 MAX_WRITE_DELAY_S = 10.0
 
+#: A longer time without a known working leader counts as an outage. It covers three checks of `LastObservation`.
+MAX_OBSERVATION_GAP_MS = 10_000
+
 #: Page size for replay: a few hundred typical commits, or four maximum-size commits.
 REPLAY_READ_BYTES = 4 * 1024 * 1024
 
@@ -165,6 +168,7 @@ class Replica:
         self.continuity = ContinuityGuard(config, log, self.state)
         #: When a leader was last known to record the state of its nodes, in milliseconds since the epoch; 0 if unknown.
         self.nodes_observed_ms = 0
+        self._observed_since_ms = 0
         self._is_leader_stalled = False
         #: Tracks how far this replica may lag behind the log.
         self.freshness = LogFreshness(
@@ -261,7 +265,14 @@ class Replica:
 
     def record_node_observation(self, time_s: float) -> None:
         """Records when a leader last kept the state of its nodes up to date, in seconds since the epoch."""
-        self.nodes_observed_ms = int(time_s * 1000)
+        time_ms = int(time_s * 1000)
+        self._observed_since_ms = self.get_observed_since_ms(time_ms)
+        self.nodes_observed_ms = time_ms
+
+    def get_observed_since_ms(self, now_ms: int) -> int:
+        """Returns since when this replica has continuously known of a working leader, or `now_ms` if it does not."""
+        has_gap = abs(now_ms - self.nodes_observed_ms) > MAX_OBSERVATION_GAP_MS
+        return now_ms if has_gap else self._observed_since_ms
 
     def is_lease_valid(self) -> bool:
         """Returns whether the leader lease is still valid according to the local clock."""

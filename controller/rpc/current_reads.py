@@ -59,6 +59,8 @@ class StalenessCause(StrEnum):
     LINK = "link"
     #: The links to other controllers are closed until the next scheduled sync.
     SCHEDULE = "schedule"
+    #: Reports are not being recorded or applied, whatever the state of the links.
+    STALL = "stall"
 
 
 #: Timeout for confirming that the replica has read the whole log. A healthy etcd responds within milliseconds.
@@ -142,12 +144,12 @@ class ReadFreshnessChecker:
         unreachable = freshness.unreachable_domains(sorted(domains))
         if not unreachable:
             return None
-        is_scheduled_outage = all(freshness.is_between_syncs(domain) for domain in unreachable)
-        return (
-            min(unreachable.values()),
-            StalenessCause.SCHEDULE if is_scheduled_outage else StalenessCause.LINK,
-            sorted(unreachable),
-        )
+        cause = StalenessCause.LINK
+        if all(map(freshness.is_between_syncs, unreachable)):
+            cause = StalenessCause.SCHEDULE
+        elif all(map(freshness.explain_stall, unreachable)):
+            cause = StalenessCause.STALL
+        return min(unreachable.values()), cause, sorted(unreachable)
 
     async def _require_current(
         self,

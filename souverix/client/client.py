@@ -68,6 +68,7 @@ _WRITES_WITHOUT_REQUEST_ID = ("Delete", "Import", "Renew", "Request", "Rotate", 
 _STALE_CAUSES = {
     "log": "the replica cannot reach its event log",
     "schedule": "a link is waiting for its next scheduled sync",
+    "stall": "reports are not being recorded",
 }
 _LOG = logging.getLogger("souverix.client")
 

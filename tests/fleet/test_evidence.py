@@ -222,6 +222,34 @@ def test_a_standby_knows_that_a_full_log_pauses_reports(
             assert not can_read_current(zone)
 
 
+@pytest.mark.parametrize("is_partitioned", [False, True])
+def test_a_standby_does_not_trust_link_records_from_before_an_outage(
+    fleet: Fleet,
+    region: Controller,
+    zone: Controller,
+    node: Host,
+    monkeypatch: pytest.MonkeyPatch,
+    is_partitioned: bool,
+) -> None:
+    region.stop()
+    if is_partitioned:
+        fleet.partition(zone)
+    fleet.advance(seconds=120)
+    share_logs_between_replicas(monkeypatch)
+    region.start()
+
+    with fail_over_to_standby(region) as standby, mock.patch.object(region, "address", standby):
+        claims = []
+        for _ in range(10):
+            fleet.advance(seconds=3)
+            claims.append((is_live(region), can_read_current(region)))
+
+    if is_partitioned:
+        assert set(claims) == {(False, False)}
+    else:
+        assert claims[-1] == (True, True)
+
+
 def test_data_is_as_old_as_the_bundle_that_carried_it(fleet: Fleet, region: Controller) -> None:
     island = fleet.add_air_gapped_controller("island", region)
     region.send_bundle(island)
@@ -345,6 +373,35 @@ def test_a_rebuilt_island_confirms_nothing_before_its_first_import(fleet: Fleet)
 
     assert 0 < root.node("n1").last_known_time.seconds <= stop_s
     assert len(root.attention("CONTROLLER_REVOKED")) == 1
+
+
+def test_an_island_whose_key_grant_was_lost_asks_to_be_joined_again(fleet: Fleet) -> None:
+    """The parent is restored before any bundle has carried the grant, so no controller has a copy."""
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+
+    def join_again() -> None:
+        destroy(island)
+        shutil.rmtree(fleet.credentials_of(island.admin))
+        island.join_by_files(replacement_token(island))
+        island.start()
+
+    backup = root.back_up()
+    join_again()
+    root.restore(backup)
+    fleet.advance(seconds=5)
+    root.ctl("federation confirm-membership --reason reviewed --yes")
+    root.send_bundle(island, "--full")
+    fleet.advance(seconds=5)
+
+    [item] = island.attention("SIGNING_KEY_INACTIVE")
+    assert "create token global --child island --replace" in item.next_step
+    assert "reports are not being recorded (affects island)" in island.ctl("get nodes").err
+
+    join_again()
+    root.send_bundle(island, "--full")
+    fleet.advance(seconds=5)
+    assert not island.attention("SIGNING_KEY_INACTIVE")
+    island.send_bundle(root)
 
 
 @pytest.mark.xfail(

@@ -13,7 +13,8 @@ controller at the nearer end (`hops.py`), which reports a failure only after a d
 
 Invariant: an "up" record is trusted only if every earlier link has been in sync for at least that
 delay. For example, on the route global -> region -> zone, a region that has just restarted does not know yet that the
-zone is disconnected. Global treats the zone as unreachable until the region has had time to report a failure.
+zone is disconnected. Global treats the zone as unreachable until the region has had time to report a failure. A
+standby has no links of its own, and gives its leader the same time.
 
 This design is specific to Souverix.
 """
@@ -100,6 +101,7 @@ class Freshness:
         log_age_ms: The time since this replica last confirmed that it had the complete log.
         is_log_stale: Whether `log_age_ms` is so large that every domain must be treated as unreachable.
         stalled_since_ms: Since when this controller has been unable to record the state of its nodes, if it is.
+        leader_since_ms: On a standby, since when a leader is known to have been recording link failures.
     """
 
     def __init__(
@@ -113,10 +115,12 @@ class Freshness:
         log_age_ms: int = 0,
         is_log_stale: bool = False,
         stalled_since_ms: int | None = None,
+        leader_since_ms: int | None = None,
     ) -> None:
         self._historical_state = historical_state
         self._is_log_stale = is_log_stale
         self._stalled_since_ms = stalled_since_ms
+        self._leader_since_ms = leader_since_ms
         #: The time up to which this replica's copy of the log is known to be complete.
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
@@ -366,7 +370,22 @@ class Freshness:
             for position, hop in enumerate(hops, 1)
             if (since_ms := self.get_link_down_since_ms(hop, hops[position:])) is not None
         ]
+        if hops and not since_times_ms and self._may_predate_outage(hops[0]):
+            return self._get_last_write_ms(hops[-1].far)
         return min(since_times_ms, default=None)
+
+    def _may_predate_outage(self, hop: Hop) -> bool:
+        """Returns whether a standby's "up" record of a direct link may be left over from an outage or a backup.
+
+        The record is confirmed by a recent event from the peer, or once the leader has had time to correct it.
+        """
+        if self._leader_since_ms is None:
+            return False
+        delay_ms = self._report_delay_s(1) * 1000
+        return (
+            self.now_ms < self._leader_since_ms + delay_ms
+            and self._get_last_write_ms(hop.far) < self._leader_since_ms - delay_ms
+        )
 
     def _is_revoked(self, controller: str) -> bool:
         if controller not in self._revoked:

@@ -87,6 +87,7 @@ NEXT_STEPS = {
     "stream quarantined": _AUDIT,
     # These problems must be fixed on the controller's host, so the console can only link to the graph.
     "ca key failing": _CONTROLLERS,
+    "signing key inactive": _CONTROLLERS,
     "backup overdue": _CONTROLLERS,
     "child unknown": _CONTROLLERS,
     "unknown to parent": _CONTROLLERS,

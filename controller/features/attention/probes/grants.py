@@ -1,4 +1,4 @@
-"""Detects, on both the parent and the child, that a restored parent has lost the child's membership."""
+"""Detects a missing membership or key grant, which a restore of the parent can cause."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import UnknownToParent
 from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.sync.pending_grants import admit_command, find_lost_children
+from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.sync.grants import Grant
+from federation.writes.signing_blocked import signing_blocked_error
 from souverix.v1 import attention_pb2
 
 CHILD_UNKNOWN = AttentionKind(
@@ -27,6 +29,14 @@ UNKNOWN_TO_PARENT = AttentionKind(
     weight=20,
     title="The parent does not recognize {id}",
     group_title="{count} controllers in {domain} are not recognized by their parent",
+    has_start_time=False,
+    from_log=False,
+)
+SIGNING_KEY_INACTIVE = AttentionKind(
+    attention_pb2.ATTENTION_KIND_SIGNING_KEY_INACTIVE,
+    weight=25,
+    title="{id} has no active signing key",
+    group_title="{count} controllers in {domain} have no active signing key",
     has_start_time=False,
     from_log=False,
 )
@@ -72,3 +82,32 @@ def probe_unknown_to_parent(context: ProbeContext) -> Iterator[Condition]:
             signal.message,
             "souverixctl get peers",
         )
+
+
+@probe(leader_only=True)
+def probe_signing_key(context: ProbeContext) -> Iterator[Condition]:
+    """Yields a condition while this controller's key cannot sign. Revocations and site moves have their own items."""
+    reason = context.replica.signing_blocked
+    if reason not in (KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE):
+        return
+    message, next_step = str(signing_blocked_error(reason)), "souverixctl federation status"
+    record = context.replica.state.authority.records.get(context.domain)
+    if reason == KEY_UNKNOWN and record is not None and record.parent:
+        message = (
+            "this controller cannot record reports or accept writes, because it has no grant for its signing "
+            "key. Sync with the parent, or import a new bundle. If the grant is still missing, create a "
+            "replacement token at the parent, and join again"
+        )
+        next_step = (
+            f"souverixctl create token {record.parent} --child {context.domain} --replace "
+            "--reason grant-lost"
+        )
+    yield Condition(
+        SIGNING_KEY_INACTIVE,
+        context.domain,
+        f"controllers/{context.controller}",
+        Severity.HIGH,
+        context.now_ms,
+        message,
+        next_step,
+    )
