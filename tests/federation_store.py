@@ -97,6 +97,7 @@ def contents(state: FederationState) -> dict[str, object]:
                 held.received,
                 held.chain_hash,
                 held.applied,
+                held.partial_run_timestamp,
                 held.waiting_reason,
                 held.quarantine_reason,
                 held.keys,

@@ -64,6 +64,9 @@ class StreamState:
     keys: list[tuple[int, str]] = field(default_factory=list)
     #: Ranges of events that an operator discarded, as (first, last) in order.
     skipped: list[tuple[int, int]] = field(default_factory=list)
+    #: The HLC timestamp of the last event that was applied from a partially applied run, or 0. The index has only the
+    #: timestamp of each run's last event.
+    partial_run_timestamp: int = 0
 
     @property
     def waiting_bytes(self) -> int:

@@ -72,6 +72,9 @@ class RunApplier:
         else:
             self.blocked.discard(stream)
             return
+        applied_count = state.applied + 1 - waiting[0].first_sequence
+        if applied_count > 0 and (last_write := waiting[0].writes[applied_count - 1]):
+            state.partial_run_timestamp = last_write.stamp
         self.blocked.add(stream)
         if reason not in PENDING_REASONS:
             state.quarantine_reason = reason

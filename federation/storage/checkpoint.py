@@ -181,6 +181,7 @@ class CheckpointRecorder:
             received=stream_state.received,
             chain_hash=stream_state.chain_hash,
             applied=stream_state.applied,
+            partial_run_timestamp=stream_state.partial_run_timestamp,
             index_page_count=stream_state.index.closed_page_count,
             waiting_reason=stream_state.waiting_reason,
             quarantine_reason=stream_state.quarantine_reason,

@@ -120,6 +120,7 @@ class _Restorer:
                 quarantine_reason=part.quarantine_reason,
                 keys=[(key_use.first_sequence, key_use.key_id) for key_use in part.keys],
                 skipped=[(span.first_sequence, span.last_sequence) for span in part.skipped],
+                partial_run_timestamp=part.partial_run_timestamp,
             )
             if part.blocked:
                 state.blocked.add(stream)

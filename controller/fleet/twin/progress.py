@@ -30,9 +30,12 @@ def find_last_write_ms(
             continue
         if (index.commit_time_ms(sequence) or 0) > now_ms:
             sequence = min(sequence, index.first_after(now_ms) - 1)
-        # The index has one timestamp per run, and a revocation can end a stream within a run.
-        if sequence := index.floor_run_end(sequence):
-            write_ms = hlc_to_ms(index.run_timestamp(index.find_run(sequence)))
+        run = index.find_run(sequence)
+        if sequence == index.last_sequence(run):
+            hlc_timestamp = index.run_timestamp(run)
+        else:  # For example, a revocation has ended the stream within this run.
+            hlc_timestamp = index.clamp_timestamp(run, state.streams[stream].partial_run_timestamp)
+        if sequence and (write_ms := hlc_to_ms(hlc_timestamp)):
             last_write_ms[stream] = min(write_ms, index.commit_time_ms(sequence) or 0)
     origins = {stream.origin for stream in last_write_ms if stream.lane is not Lane.AUDIT}
     return max(

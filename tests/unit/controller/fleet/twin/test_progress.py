@@ -1,0 +1,35 @@
+"""A controller's state is known up to the time of its last applied event."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.twin.progress import find_last_write_ms
+from souverix.internal.v1 import event_pb2
+from tests.federation_fixture import controller_below, root_controller
+
+
+def test_a_run_that_a_revocation_cuts_is_dated_by_its_last_valid_event() -> None:
+    root = root_controller()
+    region = controller_below(root, "region-control", "region")
+    zone = controller_below(region, "zone-control", "zone")
+    region.now_ms += 60_000
+    region.write_policy("region", "valid")
+    valid_ms = root.now_ms = region.now_ms
+    root.receive_from(region)
+    region.now_ms += 60_000
+    region.write_policy("region", "void")
+    # A sender merges the runs of a backlog.
+    valid_run, void_run = (commit.runs[0] for commit in region.commits[-2:])
+    merged_run = event_pb2.Run()
+    merged_run.CopyFrom(valid_run)
+    merged_run.events.extend(void_run.events)
+    merged_run.seal.CopyFrom(void_run.seal)
+    zone.now_ms = region.now_ms
+    zone.receive(region.name, merged_run)
+
+    root.expel(region.name)
+    zone.receive_from(root)
+
+    last_write_ms = find_last_write_ms(zone.replayed(), region.name, zone.now_ms)
+    assert last_write_ms == pytest.approx(valid_ms, abs=1_000)
