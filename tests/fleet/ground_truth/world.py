@@ -301,8 +301,9 @@ class World:
             for domain in _list_flagged_domains(controller, "--replace"):
                 if PARENTS.get(domain) == controller.name:
                     self.rebuild(domain)
-        if "island" in _list_flagged_domains(self.controllers["island"], "grant-lost"):
-            self.rebuild("island")
+        for domain in PARENTS:
+            if domain in _list_flagged_domains(self.controllers[domain], "grant-lost"):
+                self.rebuild(domain)
         for controller in self.controllers.values():
             # For example, a node was enrolled at its new controller before its move had arrived there.
             for item in _list_attention_items(controller, "describe conflict"):
