@@ -3,8 +3,8 @@
 An event is evidence of the time at which it was written, and not of the time at which it arrived: it may have spent a
 week in a bundle, or in the backlog of another link. The arrival time only caps a writer's clock that runs ahead.
 
-An incarnation that has written only audit events is ignored. For example, a rebuilt air-gapped controller audits
-requests before its first import, when it knows none of its domain's nodes.
+An incarnation that has written only audit events does not confirm the records of earlier incarnations. For example, a
+rebuilt air-gapped controller audits requests before its first import, when it knows none of its domain's nodes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def find_last_write_ms(
     origins = {stream.origin for stream in last_write_ms if stream.lane is not Lane.AUDIT}
     return max(
         (time_ms for stream, time_ms in last_write_ms.items() if stream.origin in origins),
-        default=0,
+        default=max(last_write_ms.values(), default=0),
     )
 
 
