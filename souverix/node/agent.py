@@ -325,7 +325,11 @@ class Agent:
                 self._welcome, self._frames_signed = nodelink_pb2.Welcome(), 0
                 if self._credentials is not None:
                     withdrawn_keys = self._certificate.withdrawn_keys if self._certificate else ()
-                    self._authenticator = Authenticator(self._credentials(), withdrawn_keys)
+                    credentials = self._credentials()
+                    self._authenticator = Authenticator(credentials, withdrawn_keys)
+                    subject = credentials.identity
+                    self._identity.set_issuer(f"{subject.trust_domain}/{subject.domain}")
+                    self._link.on_fence_stored(self._identity.fence)
                 self._log.info("dialling", controller=effect.address)
 
     def _handle_frame(self, frame: nodelink_pb2.ConnectResponse, delay_s: float) -> None:

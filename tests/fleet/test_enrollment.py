@@ -93,3 +93,22 @@ def test_an_agent_renews_through_its_relay(fleet: Fleet, zone: Controller) -> No
 
     assert files.read().leaf.not_valid_after_utc > old.not_valid_after_utc
     assert zone.node_ids("mode = LIVE") == ["edge-1", "relay-1"]
+
+
+def test_a_node_that_joins_another_domain_accepts_that_domains_controller(fleet: Fleet) -> None:
+    """Ground-truth seed 9000. Both controllers have placed the node once, so their fences have the same epoch."""
+    first, second = fleet.add_controller("first"), fleet.add_controller("second")
+    fleet.partition(first)
+    node = fleet.add_node("n1", first)
+    fleet.advance(seconds=5)
+    node.stop()
+
+    node.upstream = second
+    node.configure({"controllers": [second.address], "enrollment": [second.enrollment_address]})
+    files = ("--config", node.settings_file, "--state-dir", node.data_dir)
+    run_command(souverix_node, ("join", second.create_token("--node", "n1"), "--replace", *files))
+    node.start()
+    fleet.advance(seconds=30)
+
+    assert "stale fence" not in node.log
+    assert second.node_ids("mode = LIVE") == ["n1"]

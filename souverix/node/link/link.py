@@ -356,9 +356,9 @@ class Link:
     def _is_confirmation_overdue(self, now_s: float) -> bool:
         return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._silence_limit_s)
 
-    def on_fence_stored(self, fence: nodelink_pb2.Fence) -> None:
+    def on_fence_stored(self, fence: nodelink_pb2.Fence | None) -> None:
         """Records that a fencing token has been persisted, so that later frames with this token do not emit
-        `StoreFence`.
+        `StoreFence`. None means that the node has forgotten its fence.
         """
         self._fence = fence
 

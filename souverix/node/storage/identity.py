@@ -53,6 +53,7 @@ class AgentIdentity:
         self.source: str = row["source"]
         self.domain: str = row["domain"]
         self.fence = None if row["fence"] is None else Fence.FromString(row["fence"])
+        self._fence_issuer: str | None = row["fence_issuer"]
 
     def sign(self, message: bytes) -> bytes:
         """Signs a message with the agent key and returns the 64-byte Ed25519 signature."""
@@ -60,8 +61,21 @@ class AgentIdentity:
 
     def store_fence(self, fence: Fence) -> None:
         """Stores the highest leader fencing token that the node has seen."""
-        self._database.update_node(self.node, fence=fence.SerializeToString())
+        self._database.update_node(
+            self.node, fence=fence.SerializeToString(), fence_issuer=self._fence_issuer
+        )
         self.fence = fence
+
+    def set_issuer(self, issuer: str) -> None:
+        """Names the domain that issued the node certificate, and forgets a fence that another domain's controller sent.
+
+        The node accepts only the issuer's controller, so an earlier issuer's fence protects nothing. It could also lock
+        the node out: a domain that enrolls the node without knowing its history starts again at placement epoch 1.
+        The change is stored with the next fence.
+        """
+        if self._fence_issuer not in (None, issuer):
+            self.fence = None
+        self._fence_issuer = issuer
 
     def store_domain(self, domain: str) -> None:
         """Stores the node's domain as reported by the controller."""

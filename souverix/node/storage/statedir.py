@@ -67,6 +67,7 @@ CREATE TABLE node (
     private_key      BLOB NOT NULL,
     domain           TEXT NOT NULL DEFAULT '',
     fence            BLOB,
+    fence_issuer     TEXT,
     frames_refused   INTEGER NOT NULL DEFAULT 0,
     acknowledged     INTEGER NOT NULL DEFAULT 0,
     numbered         INTEGER NOT NULL DEFAULT 0,
