@@ -53,8 +53,7 @@ class Applications:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self._by_node: dict[str, Application] = {}
-        patch.setattr("souverix.node.process.supervise_updater", _run_updater_service)
-        patch.setattr("souverix.node.updates.runner.run_updater", self._run_updater)
+        patch_updater_service(patch, self._run_updater)
 
     def add(self, node_id: str, application: Application) -> Settings:
         """Installs an application, and returns the agent settings to pass to `Fleet.add_node`."""
@@ -71,12 +70,23 @@ class Applications:
         return self._by_node[environment["NODE"]].run_verb(verb, environment["SOUVERIX_VERSION"])
 
 
+def patch_updater_service(
+    patch: pytest.MonkeyPatch, run_updater: Callable[..., CallResult]
+) -> None:
+    """Runs each agent's updater service as a task, which calls `run_updater` instead of starting programs.
+
+    Each node must declare exactly one component.
+    """
+    patch.setattr("souverix.node.process.supervise_updater", _run_updater_service)
+    patch.setattr("souverix.node.updates.runner.run_updater", run_updater)
+
+
 async def _run_updater_service(settings_file: Path, state_dir: Path, stop: asyncio.Event) -> None:
     directory = AgentFiles(state_dir, COMPONENTS_DIRECTORY)
     directory.create()
     with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        settings = read_service_settings(settings_file).components[APP]
-        component = Component(APP, settings, state_dir, state_dir)
+        ((name, settings),) = read_service_settings(settings_file).components.items()
+        component = Component(name, settings, state_dir, state_dir)
         while not stop.is_set():
             await wait_for_any(stop, timeout_s=component.step())

@@ -9,6 +9,7 @@ import pytest
 
 from tests.fleet.fleet import Fleet
 from tests.fleet.runtime import simulated_hosts
+from tests.fleet.sites import Sites
 
 
 @pytest.fixture
@@ -17,3 +18,9 @@ def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
     with simulated_hosts(monkeypatch) as clock, Fleet(tmp_path, clock) as fleet:
         fleet.init()
         yield fleet
+
+
+@pytest.fixture
+def sites(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Sites:
+    """Adds nodes with a simulated SIP daemon to the fleet."""
+    return Sites(fleet, monkeypatch)
