@@ -310,7 +310,7 @@ class DomainInputsCache:
         return DriftCacheKey(domain_inputs.policies, inputs, relevant_tags)
 
     def _policy_inputs(self, history: PolicyHistory) -> bytes:
-        """Serializes a policy's state in one domain, for hashing. Approvals and aborts can differ between domains."""
+        """Serializes a policy's state in one domain, for hashing. Aborts can differ between domains."""
         key = Key(history.owner, history.subject, POLICY)
         write = self._state.winner(key)
         values = (

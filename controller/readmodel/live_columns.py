@@ -125,7 +125,7 @@ _READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest
 #: Aspects that do not trigger a full read of the node.
 _NO_FULL_READ_ASPECTS = frozenset({*HISTORY_ASPECTS, *CHANGE_BY_ASPECT})
 
-#: Aspects that can change which revision of a policy is current or stable in a domain.
+#: Aspects that can change a policy's current or stable revision, or how a domain delivers it.
 _POLICY_INPUTS = REVISION_ASPECTS | {DOMAIN_SPEC}
 
 

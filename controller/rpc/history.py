@@ -45,7 +45,7 @@ from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
-from federation.events.aspects import AUTHORITY, PEER_LINK, SUPPLY_POLICY
+from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, PEER_LINK, SUPPLY_POLICY
 from federation.events.causality import has_seen
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, StreamId
@@ -529,8 +529,11 @@ def _get_node_and_policy_keys(
 
 def find_governing_keys(state: FederationState, domain: str) -> list[Key]:
     """Returns the keys of the policies, artifacts and trust records against which a domain's nodes are evaluated."""
-    keys: list[Key] = [Key(domain, f"domains/{domain}", SUPPLY_POLICY), trust_key(domain)]
-    keys += policy_keys(state, domain)
+    keys: list[Key] = [
+        Key(domain, f"domains/{domain}", aspect)
+        for aspect in (DOMAIN_SPEC, EXISTENCE, SUPPLY_POLICY)
+    ]
+    keys += (trust_key(domain), *policy_keys(state, domain))
     for collection in ("artifacts", "releases", "revocations"):
         for subject in state.iter_subjects(domain, collection):
             keys += (Key(domain, subject, aspect) for aspect in state.table.peek(domain, subject))

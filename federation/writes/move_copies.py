@@ -14,7 +14,6 @@ from typing import Final, TypeVar
 from google.protobuf.message import Message
 
 from federation.events.aspects import (
-    APPROVAL_REQUIREMENT,
     ARTIFACT_VERDICT,
     DECLARED,
     DOMAIN_SPEC,
@@ -66,7 +65,6 @@ COPIED_ASPECTS: Final = frozenset(
         POLICY_HISTORY,
         POLICY_REVISION,
         ROLLOUT_MARKS,
-        APPROVAL_REQUIREMENT,
     }
 )
 

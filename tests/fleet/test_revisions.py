@@ -51,25 +51,40 @@ def first_write_ns(nodes: list[Host]) -> int:
     return min(config_file(n).stat().st_mtime_ns for n in nodes if config_of(n)["port"] == 2)
 
 
-@pytest.mark.parametrize("domain", ["global", "zone"])
-def test_a_new_approval_requirement_suspends_a_rollout_without_reverting_it(
-    fleet: Fleet, zone: Controller, domain: str
+def test_a_new_approval_requirement_applies_only_to_later_edits(
+    fleet: Fleet, zone: Controller
 ) -> None:
     root, approver = fleet.root, fleet.add_user("bob", "domain-admin")
     nodes = install(fleet, zone)
     start_canary(fleet, nodes)
-    root.ctl(f"set domain {domain} --requires-approval")
+    root.ctl("set domain global --requires-approval")
+    assert_completes(fleet, nodes)
+
+    root.ctl("set policy global/sip --config app:port=3")
     fleet.advance(seconds=ROLLOUT_TIME_S)
     nodes.append(fleet.add_node("late", zone))
-    assert ports(nodes) == [1, 1, 2]
+    assert ports(nodes) == [2, 2, 2]
     assert "must approve" in root.ctl("rollout status global/sip", code=None).out
     assert root.ctl("get drift nodes/late -o json").out.count("awaits approval") == 1
-    # A zone's requirement does not delay the rest of the fleet.
-    stable = root.ctl("get policy global/sip -o json").json["policy"]["stableRevision"]
-    assert stable.startswith("2-" if domain == "zone" else "1-")
-
     root.ctl("rollout approve global/sip", user=approver)
-    assert_completes(fleet, nodes)
+    fleet.advance(seconds=2 * ROLLOUT_TIME_S)
+    assert ports(nodes) == [3, 3, 3]
+
+
+def test_a_requirement_enabled_during_a_partition_rolls_no_node_back(
+    fleet: Fleet, zone: Controller
+) -> None:
+    nodes = install(fleet, zone, "zone/sip")
+    fleet.partition(zone)
+    fleet.root.ctl("set domain global --requires-approval")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    zone.ctl("set policy zone/sip --config app:port=2")
+    fleet.advance(seconds=ROLLOUT_TIME_S)
+    assert ports(nodes) == [2, 2]
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert_completes(fleet, nodes, "zone/sip")
 
 
 @pytest.mark.parametrize("domain", ["global", "zone"])

@@ -452,15 +452,14 @@ def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story
     AtRest(story).check_finished()
 
 
-def test_a_rollback_counts_a_domain_that_has_not_approved_the_stable_revision(story: Story) -> None:
-    """The domain has another rollback target, so its reports were ignored forever."""
+def test_a_requirement_in_a_zone_affects_neither_an_upstream_rollout_nor_its_rollback(
+    story: Story,
+) -> None:
     story.users.require_approval(B)
-    story.control(SIP, "approve")
     story.roll_out(SIP, {"sip.version": 2})
     story.roll_out(SIP, {"sip.version": CRASHES})
-    story.control(SIP, "approve")
     story.control(SIP, "abort")
-    assert story.running() == [2, 1, 2]
+    assert story.running() == [2, 2, 2]
     record = read_run_record(story.replica().state, DomainRun(ROOT, ROOT, SIP.subject), ROOT)
     assert (record.silent_domains, count_nodes(record.waves, "deferred")) == (0, 0)
     AtRest(story).check()

@@ -21,7 +21,6 @@ from controller.features.moves.effects import (
     NodeChange,
     NodeChangePreview,
     describe_effects,
-    find_policies_released_by_move,
 )
 from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import build_move_message, find_unmigrated_nodes
@@ -321,12 +320,6 @@ class MoveService(ServicePart):
             yield (
                 f"node versions would change, and {approval_domain} requires approval for version "
                 "changes (first declare the versions in the domain being moved)"
-            )
-        if unapproved_policies := find_policies_released_by_move(state, move):
-            yield (
-                f"{move.source} would lose an inherited approval requirement, which would roll out "
-                f"the unapproved changes of {', '.join(unapproved_policies)} (approve them, or revert "
-                "them and approve the revert)"
             )
         if self._replica.credentials is not None and not published_cas(state, move.source):
             yield (

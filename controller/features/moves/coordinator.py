@@ -8,9 +8,6 @@ from functools import partial
 from controller.features.moves.blockers import MAX_LISTED_IDS
 from controller.features.moves.node_scan import scan_nodes
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
-from controller.fleet.domain_rules import find_approval_domain
-from controller.fleet.revisions.history import histories_in
-from controller.fleet.revisions.marks import draft_exemption
 from controller.fleet.state_view import summarize_names
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -83,17 +80,6 @@ class MoveCoordinator(Reconciler[int]):
         )
         return partial(self._move_nodes, move=move, pending_nodes=remaining) if remaining else None
 
-    def _exempt_revisions(self, proposal: Proposal, move: DomainMove) -> None:
-        """Keeps the moved domain's own policies in effect under the approval requirement of its new parent."""
-        if not find_approval_domain(self.state, move.parent):
-            return
-        for history in histories_in(self.state, move.source):
-            for revision in dict.fromkeys(filter(None, (history.stable, history.baseline))):
-                key, marks = draft_exemption(
-                    proposal, revision.rollout._replace(owner=move.successor)
-                )
-                proposal.write(*key, marks, principal=move.principal)
-
     def _advance(self, proposal: Proposal, move: DomainMove) -> None:
         """Performs the coordinator's next step in a domain move, and records it in the audit log."""
         current_move = moves.reload_move(self.state, move)
@@ -114,8 +100,6 @@ class MoveCoordinator(Reconciler[int]):
             )
             self.audit(proposal, move.ancestor, record)
         if updated_move := moves.coordinate(proposal, move):
-            if moves.MovePhase(updated_move.phase) is moves.MovePhase.COPIED:
-                self._exempt_revisions(proposal, move)
             record = audit_pb2.AuditRecord(
                 action=f"move.{moves.MovePhase(updated_move.phase).name.lower()}",
                 resource=f"domains/{move.source}",

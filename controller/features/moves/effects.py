@@ -13,9 +13,7 @@ from controller.fleet.desired.effective import (
     get_policies_on_path,
     list_declared_fields,
 )
-from controller.fleet.domain_rules import find_domains_requiring_approval, path_to
 from controller.fleet.enrollment import tokens
-from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import StateView, exists, summarize_names
 from federation.events.aspects import ATTESTATION_POLICY, DOMAIN_SPEC, JOIN_TOKEN, SUPPLY_POLICY
 from federation.state.state import FederationState
@@ -47,21 +45,6 @@ class NodeChange(NamedTuple):
     field: str
     #: The change as "old -> new" for string fields. Empty for other fields, such as configuration documents.
     values: str
-
-
-def find_policies_released_by_move(state: FederationState, move: DomainMove) -> list[str]:
-    """Returns the unapproved policies ("domain/id") that would roll out if the move lifted the need for approval."""
-    retained_domains = [*path_to(state, move.ancestor), move.source]
-    former_ancestors = [
-        domain for domain in path_to(state, move.source) if domain not in retained_domains
-    ]
-    if not find_domains_requiring_approval(state, former_ancestors):
-        return []
-    return [
-        f"{history.owner}/{history.policy}"
-        for history in histories_on_path(state, move.source)
-        if history.owner in retained_domains and history.awaits_approval
-    ]
 
 
 class NodeChangePreview:

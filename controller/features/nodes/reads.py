@@ -36,7 +36,6 @@ from controller.fleet.lifecycle.stages import (
 )
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
-    affects_approvals,
 )
 from controller.fleet.state_view import (
     StateView,
@@ -115,6 +114,7 @@ NodeFiller = Callable[[node_pb2.Node, Any, LocatedNode, Freshness], None]
 #: The collections from which a node's drift, target versions, authority and key storage are computed.
 _INPUT_COLLECTIONS = (
     *HISTORY_COLLECTIONS,
+    "domains",
     "artifacts",
     "releases",
     "revocations",
@@ -591,8 +591,7 @@ class _NodeView:
             key.domain
             for key in keys
             if not key.subject.startswith("domains/")
-            or key.aspect in (AUTHORITY, SUPPLY_POLICY)
-            or affects_approvals(key)
+            or key.aspect in (AUTHORITY, DOMAIN_SPEC, EXISTENCE, SUPPLY_POLICY)
         )
 
     def _iter_nodes_in_subtrees(self, roots: Iterable[str]) -> Iterator[str]:

@@ -38,7 +38,6 @@ from controller.fleet.desired.effective import (
 from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
-    find_approval_dependents,
     get_policy_for_key,
     read_policy_history,
 )
@@ -90,11 +89,6 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             (owner, self.kind.subject(policy))
             for owner, policy in filter(None, map(get_policy_for_key, keys))
         ]
-        policies += (
-            (owner, subject)
-            for owner in find_approval_dependents(self._state, keys)
-            for subject in self._state.iter_subjects(owner, self.kind.collection)
-        )
         return (policy for policy in policies if self.kind.exists(self._state, *policy))
 
     async def list_policy_revisions(

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from controller.features.rollouts.plan import format_name_list
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
-from controller.fleet.revisions.approvals import approval_domains
-from controller.fleet.revisions.edits import get_domain_views, is_same_revision
+from controller.fleet.domain_rules import find_approval_domain
+from controller.fleet.revisions.edits import is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.gates import why_release_changed, why_unapproved
@@ -23,9 +23,7 @@ def add_revisions(policy: policy_pb2.Policy, state_view: StateView, history: Pol
         revision.id if revision else ""
         for revision in (history.latest, history.current, history.stable)
     )
-    policy.awaits_approval = any(
-        view.awaits_approval for view in get_domain_views(state_view, history)
-    )
+    policy.awaits_approval = history.awaits_approval
     if (current := history.current) and current.is_aborted:
         policy.degraded_reason = f"revision {current.id} was aborted {_stop_reason(current)}"
     elif current:
@@ -63,11 +61,16 @@ def iter_revision_blockers(
         if latest_revision and latest_revision.is_paused:
             status = "aborted" if latest_revision.is_aborted else "paused"
             yield f"the edit does not create a new revision, and revision {latest_revision.id} remains {status}"
-        if spec.strategy == previous_spec.strategy:
-            return
+        if (
+            spec.strategy != previous_spec.strategy
+            and latest_revision
+            and latest_revision.is_under_review
+        ):
+            yield "the new strategy requires another user's approval"
+        return
     if previous_spec.strategy.needs_approval or (spec and spec.strategy.needs_approval):
         yield "the strategy requires another user's approval"
-    for domain in approval_domains(state, history.owner):
+    if domain := find_approval_domain(state, history.owner):
         yield f"domain {domain} requires another user's approval"
 
 
@@ -111,8 +114,8 @@ def _get_revision_state(
     """Returns a revision's API state and the reason for that state."""
     if revision.is_aborted:
         return policy_pb2.REVISION_STATE_ABORTED, _stop_reason(revision)
-    if revision in (history.latest, history.current) and not revision.is_approved:
-        return policy_pb2.REVISION_STATE_AWAITING_APPROVAL, why_unapproved(state_view, history)
+    if revision is history.latest and not revision.is_approved:
+        return policy_pb2.REVISION_STATE_AWAITING_APPROVAL, why_unapproved(history)
     if revision is history.stable:
         reason = f"paused {_stop_reason(revision)}" if revision.is_paused else ""
         return policy_pb2.REVISION_STATE_STABLE, reason

@@ -18,7 +18,6 @@ from controller.features.rollouts.status import (
 )
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
-    find_approval_dependents,
 )
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import exists
@@ -185,14 +184,12 @@ class _RolloutWatchView:
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
         """Yields the rollouts whose policy, job, approvals or pauses are affected by any of `keys`."""
         state = self._state
-        runs = _owned_runs(state, filter(self._scope.covers, find_approval_dependents(state, keys)))
         for run in filter(None, map(owner_run_for_key, keys)):
             # A record from another domain can refer to any name.
             if self._scope.covers(run.owner) and run.owner in state.domains_of_subject.get(
                 run.subject, ()
             ):
-                runs.append(run)
-        return (run.name for run in runs)
+                yield run.name
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
         run = parse_run_name(item)

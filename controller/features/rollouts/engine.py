@@ -27,7 +27,6 @@ from controller.features.rollouts.progress import set_state
 from controller.features.rollouts.roles import RolloutRoles
 from controller.features.rollouts.rollout import (
     Rollout,
-    explain_pending_downstream_approval,
     owner_run_for_key,
     read_rollout,
     read_run_record,
@@ -69,8 +68,8 @@ _NODE_ASPECTS: Final = (
     aspects.LIFECYCLE,
 )
 
-#: Aspects that can affect every run: freezes, approval requirements and domain ID collisions.
-_DOMAIN_ASPECTS: Final = (aspects.DOMAIN_SPEC, aspects.APPROVAL_REQUIREMENT, aspects.NAME_COLLISION)
+#: Aspects that can affect every run: freezes and domain ID collisions.
+_DOMAIN_ASPECTS: Final = (aspects.DOMAIN_SPEC, aspects.NAME_COLLISION)
 
 _JOB_ENDED: Final = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_EXPIRED)
 
@@ -402,9 +401,7 @@ class Engine:
             return None if has_ended and rollout.matches_record(owner_record) else rollout
         if rollout.is_staged or record.state not in (0, rollout_pb2.ROLLOUT_STATE_COMPLETED):
             return rollout
-        if run.is_owner and (
-            rollout.approval_blocker or explain_pending_downstream_approval(state, run)
-        ):
+        if run.is_owner and rollout.approval_blocker:
             return rollout
         # Slots from an earlier staged revision may still have to be returned.
         tree = state.authority

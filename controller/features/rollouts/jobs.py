@@ -11,10 +11,8 @@ from controller.features.rollouts.status import build_rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
 from controller.fleet.commands.issuing import check_action
 from controller.fleet.resource import ResourceKind
-from controller.fleet.revisions.approvals import approval_domains
 from controller.fleet.rollouts.jobs import DAY_MS, MAX_TTL_MS, read_job
 from controller.fleet.state_view import StateView, set_time
-from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size, check_text
 from controller.readmodel.filter import build_rollout_filter
@@ -84,9 +82,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             rows,
             override_domain=override_domain if spec.override_constraints else None,
         )
-        if spec.strategy.needs_approval or (
-            specifies_software(spec.action) and approval_domains(state, domain)
-        ):
+        if spec.strategy.needs_approval:
             blockers.append("the job requires another user's approval")
         warnings = [
             *filter_warnings(state, domain, spec.strategy, spec.node_filter),

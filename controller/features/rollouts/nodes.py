@@ -432,7 +432,7 @@ def _classify_for_policy(
     step, target = find_step(assignment, history.name) or Step(), id_or_empty(history.target)
     has_slot = step.state in UNAVAILABLE
     if policy_status is not None and policy_status.target != target:
-        # The row is stale, or the node's domain has not approved this target.
+        # The row is stale.
         return NodeClass("deferred", has_slot=has_slot, is_behind=True, changes=True)
     if policy_status is None or policy_status.holds_target:
         return _classify_at_target(policy_status, step, target)

@@ -107,7 +107,7 @@ def set_state(
     Args:
         run: The owner domain's run record, which is modified in place.
         rollout: The rollout as the owner domain sees it.
-        blocker: Why some nodes are waiting for an approval or a missing release, if any are.
+        blocker: Why some nodes are waiting for a missing release, if any are.
         changed_release: Describes a release whose digest has changed since the revision was created, if any has.
     """
     run.state, reason = derive_state(

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints
-from controller.fleet.domain_rules import find_domains_requiring_approval
 from controller.fleet.revisions.history import (
     PolicyHistory,
     get_policy_for_key,
@@ -16,7 +15,7 @@ from controller.fleet.revisions.history import (
 from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
 from controller.fleet.rollouts.runs import DomainRun
-from controller.fleet.state_view import StateView, get_authority_table
+from controller.fleet.state_view import StateView
 from federation.events.identifiers import Key
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
@@ -40,20 +39,13 @@ class Rollout:
     is_paused: bool = False
     is_aborted: bool = False
     stop_reason: str = ""
-    #: Why the latest change needs approval in this domain, or an empty string.
+    #: Why the latest change is waiting for approval, or an empty string.
     approval_blocker: str = ""
     skips_waves: bool = False
     #: See `RolloutRun.epoch`.
     epoch: str = ""
     history: PolicyHistory | None = field(default=None, compare=False)
     job: jobs.Job | None = field(default=None, compare=False)
-
-    @property
-    def is_approved(self) -> bool:
-        """Whether the job or the target revision is approved. A later edit may still be awaiting approval."""
-        if self.history is None:
-            return not self.approval_blocker
-        return self.history.target is None or self.history.target.is_approved
 
     def matches_record(self, record: RolloutRun) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
@@ -75,9 +67,9 @@ def read_rollout(state_view: StateView, run: DomainRun) -> Rollout | None:
     """Returns a run's rollout, or None if the job does not exist or the policy has never existed."""
     if run.is_job:
         job = jobs.read_job(state_view, run.name, run.domain)
-        return _build_job_rollout(state_view, run, job) if job else None
+        return _build_job_rollout(run, job) if job else None
     history = read_policy_history(state_view, run.owner, run.id, run.domain)
-    return _build_policy_rollout(state_view, run, history) if history.latest else None
+    return _build_policy_rollout(run, history) if history.latest else None
 
 
 def owner_run_for_key(key: Key) -> DomainRun | None:
@@ -113,21 +105,9 @@ def get_step_restrictions(
     )
 
 
-def explain_pending_downstream_approval(state_view: StateView, run: DomainRun) -> str:
-    """Returns why a descendant of the run's domain is waiting for an approval, or an empty string."""
-    for domain in find_domains_requiring_approval(
-        state_view, get_authority_table(state_view).list_subtree(run.domain)[1:]
-    ):
-        if (
-            rollout := read_rollout(state_view, run._replace(domain=domain))
-        ) and rollout.approval_blocker:
-            return rollout.approval_blocker
-    return ""
-
-
-def _build_policy_rollout(state_view: StateView, run: DomainRun, history: PolicyHistory) -> Rollout:
+def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
     current, target = history.current, history.target
-    approval_blocker = gates.why_unapproved(state_view, history)
+    approval_blocker = gates.why_unapproved(history)
     if current is None:
         return Rollout(
             run,
@@ -155,7 +135,7 @@ def _build_policy_rollout(state_view: StateView, run: DomainRun, history: Policy
     )
 
 
-def _build_job_rollout(state_view: StateView, run: DomainRun, job: jobs.Job) -> Rollout:
+def _build_job_rollout(run: DomainRun, job: jobs.Job) -> Rollout:
     return Rollout(
         run,
         job.spec.strategy,
@@ -166,7 +146,7 @@ def _build_job_rollout(state_view: StateView, run: DomainRun, job: jobs.Job) -> 
         is_paused=job.marks.is_paused,
         is_aborted=job.marks.has_abort,
         stop_reason=_stop_reason(job.marks),
-        approval_blocker=jobs.why_unapproved(state_view, job, run.domain),
+        approval_blocker=jobs.why_unapproved(job),
         epoch=f"{job.revision}/{job.marks.resumes}",
         job=job,
     )

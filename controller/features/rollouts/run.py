@@ -28,8 +28,6 @@ from controller.features.rollouts.progress import (
 )
 from controller.features.rollouts.rollout import (
     Rollout,
-    explain_pending_downstream_approval,
-    read_rollout,
     read_run_record,
 )
 from controller.features.rollouts.states import UPDATING
@@ -130,15 +128,6 @@ def read_tree_view(
     for child, record in children.items():
         if holder_domain(record.holder) != child:
             record.Clear()  # Otherwise, a child could return the slots of a sibling.
-        if rollout.is_aborted and record.revision == rollout.revision:
-            # A child that has not approved the stable revision rolls back to an earlier one. Accept its report anyway.
-            child_rollout = read_rollout(state, run._replace(domain=child))
-            if (
-                child_rollout is not None
-                and child_rollout.is_aborted
-                and child_rollout.matches_record(record)
-            ):
-                record.target = rollout.target
         if child in unreachable:
             mark_unreachable(record, rollout)
     unreported_children = [
@@ -148,12 +137,6 @@ def read_tree_view(
         and not rollout.matches_record(child_record)
         and not is_hidden_by_collision(state, name)
     ]
-    # A child that has not approved the revision will not report on it.
-    child_rollouts = (
-        read_rollout(state, run._replace(domain=name))
-        for name in unreported_children
-        if name not in unreachable
-    )
     target = rollout.history.target if rollout.history and run.is_owner else None
     return RolloutTreeView(
         owner_record=None if run.is_owner else read_run_record(state, run, run.owner),
@@ -162,10 +145,7 @@ def read_tree_view(
         else read_run_record(state, run, tree.records[run.domain].parent),
         children=[child_record for child_record in children.values() if child_record.holder],
         unreported_children=unreported_children,
-        awaited_count=sum(
-            child_rollout is not None and child_rollout.revision == rollout.revision
-            for child_rollout in child_rollouts
-        ),
+        awaited_count=sum(name not in unreachable for name in unreported_children),
         unreachable=unreachable,
         retired=tree.retired,
         is_hidden_by_collision=_is_hidden_by_collision(state, run),
@@ -376,9 +356,9 @@ def _update_owner_fields(
         run.canaries.extend(previous_run.canaries)
     if rollout.is_stable or rollout.skips_waves:
         run.released_waves = len(run.waves)
-    is_blocked = (
-        is_stopping or rollout.is_paused or tree_view.changed_release or not rollout.is_approved
-    )
+    # A policy's target is always approved, even while a later edit is waiting.
+    is_unapproved = rollout.job and rollout.approval_blocker
+    is_blocked = is_stopping or rollout.is_paused or tree_view.changed_release or is_unapproved
     should_promote = not (is_blocked or rollout.is_stable) and advance_waves(run, rollout)
     set_state(run, rollout, tree_view.blocker, tree_view.changed_release)
     if (run.state, run.revision) == (previous_run.state, previous_run.revision):
@@ -401,15 +381,13 @@ def _is_hidden_by_collision(state: FederationState, run: DomainRun) -> bool:
 
 
 def _find_blocker(state: FederationState, rollout: Rollout) -> str:
-    """Returns why nodes are waiting for an approval or for a missing release, or an empty string."""
+    """Returns why nodes are waiting for a missing release, or an empty string."""
     run = rollout.run
 
     def defers_nodes(domain: str) -> bool:
         return count_nodes(read_run_record(state, run, domain).waves, "deferred") > 0
 
-    if rollout.history is None:
-        return explain_pending_downstream_approval(state, run) if defers_nodes(run.owner) else ""
-    if (target := rollout.history.target) and defers_nodes(run.owner):
+    if rollout.history and (target := rollout.history.target) and defers_nodes(run.owner):
         descendants = state.authority.list_subtree(run.owner)[1:]
         with_artifacts = (
             descendant
@@ -419,4 +397,4 @@ def _find_blocker(state: FederationState, rollout: Rollout) -> str:
         for domain in (run.owner, *filter(defers_nodes, with_artifacts)):
             if reason := explain_missing_release(state, target, domain):
                 return reason
-    return explain_pending_downstream_approval(state, run)
+    return ""

@@ -13,7 +13,6 @@ from controller.features.rollouts.counts import NODE_STATES, count_nodes
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import (
     Rollout,
-    explain_pending_downstream_approval,
     read_rollout,
     read_run_record,
 )
@@ -76,10 +75,8 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     """Builds the overall status of a rollout from the record of the domain that owns it."""
     run, status = rollout.run, _build_base_status(rollout)
     owner_record = read_run_record(state_view, run, run.owner)
-    approval_blocker = rollout.approval_blocker or explain_pending_downstream_approval(
-        state_view, run
-    )
-    status.state, status.reason = _get_current_state(rollout, owner_record, approval_blocker)
+    approval_blocker = rollout.approval_blocker
+    status.state, status.reason = _get_current_state(rollout, owner_record)
     status.awaits_approval, status.complete = (
         bool(approval_blocker),
         not (approval_blocker or rollout.is_staged),
@@ -96,22 +93,20 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
 
 
 def _get_current_state(
-    rollout: Rollout, owner_record: RolloutRun, approval_blocker: str
+    rollout: Rollout, owner_record: RolloutRun
 ) -> tuple[rollout_pb2.RolloutState, str]:
     """Returns a rollout's state and reason. The owner's record can lag behind user actions, and is ignored if stale."""
     is_record_current = rollout.matches_record(owner_record)
     if is_record_current and owner_record.state == rollout_pb2.ROLLOUT_STATE_EXPIRED:
         return owner_record.state, owner_record.reason
-    state, reason = derive_state(
-        RolloutConditions(rollout, is_complete=not (rollout.is_staged or approval_blocker))
-    )
+    state, reason = derive_state(RolloutConditions(rollout, is_complete=not rollout.is_staged))
     if state in AWAITING_USER:
         return (
             state,
             owner_record.reason if is_record_current and owner_record.state == state else reason,
         )
     if not rollout.is_staged:
-        return state, approval_blocker
+        return state, reason
     is_resumed = (
         owner_record.state == rollout_pb2.ROLLOUT_STATE_PAUSED
         and owner_record.epoch != rollout.epoch
@@ -140,7 +135,7 @@ def _build_share_status(
         rollout_pb2.RolloutStrategy(waves=[{"name": wave.name} for wave in rollout.strategy.waves])
     )
     owner_record = read_run_record(state_view, run, run.owner)
-    share.state, _ = _get_current_state(rollout, owner_record, rollout.approval_blocker)
+    share.state, _ = _get_current_state(rollout, owner_record)
     if rollout.matches_record(owner_record):
         share.released_waves = owner_record.released_waves
         share.complete = share.state == rollout_pb2.ROLLOUT_STATE_COMPLETED

@@ -57,7 +57,7 @@ def reassign_on_change(
     def needs_stable(policy: str) -> bool:
         # The enclosed block changed the pin itself, by copying a late write.
         if node.pinned_revision(policy) != old_node.pinned_revision(policy):
-            return _is_unapproved(node, policy)
+            return False
         return is_new or _selection_flags(node, policy, old_node) != selection[policy]
 
     changed_policies = list(filter(needs_stable, assignments.staged))
@@ -133,8 +133,6 @@ def _get_assignment_after_move(
     added_policies = [
         policy for policy in node.assignments.staged if owner_domain(policy) not in common_domains
     ]
-    # The new domain may require an approval that the old one did not.
-    added_policies += [policy for policy in record.pins if _is_unapproved(node, policy)]
     pin_stable(node, added_policies)
     _add_pending_components(
         node,
@@ -163,11 +161,6 @@ def _rename_policies(record: Assignment, source: str, successor: str) -> None:
     record.pins.update(pins)
     for step in record.steps:
         step.source = step.source.replace(old_prefix, new_prefix)
-
-
-def _is_unapproved(node: AssignedNode, policy: str) -> bool:
-    revision = node.assignments.revision(policy, node.record.pins.get(policy, ""))
-    return revision is not None and not revision.is_approved
 
 
 def _selection_flags(node: AssignedNode, policy: str, old_node: AssignedNode) -> list[bool]:

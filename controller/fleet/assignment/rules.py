@@ -17,7 +17,7 @@ def choose_revision(
 
     The first matching rule applies:
 
-    1. The node gets the target revision if that revision is neither paused nor suspended, and the node's wave is open.
+    1. The node gets the target revision if that revision is not paused, and the node's wave is open.
        All waves of a stable revision are open.
     2. The node gets the stable revision if its pinned revision was aborted.
     3. The node keeps its pinned revision.
@@ -33,8 +33,7 @@ def choose_revision(
     target = history.target
     if target is None:
         return ""
-    is_blocked = target.is_paused or target.is_suspended
-    if not is_blocked and (is_wave_open or target.is_stable or needs_repair):
+    if not target.is_paused and (is_wave_open or target.is_stable or needs_repair):
         return target.id
     if is_pin_aborted:
         return id_or_empty(history.stable)

@@ -6,8 +6,7 @@ import hashlib
 from functools import partial
 from typing import Final
 
-from controller.fleet.domain_rules import path_to
-from controller.fleet.revisions.approvals import approval_domains, clamp_to_requirements_ms
+from controller.fleet.domain_rules import find_approval_domain, path_to
 from controller.fleet.revisions.history import (
     PolicyHistory,
     Revision,
@@ -100,8 +99,7 @@ def draft_revision(
         cause: Describes a retry or an undo. If set, a revision is created even if the content is unchanged.
         skip_waves: Whether all waves of the new revision are open from the start.
     """
-    domain_histories, latest = get_domain_views(state_view, history), history.latest
-    revision_ids = _get_retained_ids(domain_histories)
+    latest, revision_ids = history.latest, _get_retained_ids(history)
     snapshot = _get_revision_content(history, spec)
     is_unchanged = (
         latest is not None
@@ -113,7 +111,7 @@ def draft_revision(
             spec=snapshot,
             deleted=spec is None,
             author=author,
-            create_time=timestamp(clamp_to_requirements_ms(state_view, history.owner, now_ms)),
+            create_time=timestamp(now_ms),
             cause=cause,
             release_digests=release_digests(state_view, history.owner, snapshot),
             skip_waves=skip_waves,
@@ -121,6 +119,7 @@ def draft_revision(
             is_from_upstream=_is_upstream_of(state_view, history.owner),
             needs_approval=snapshot.strategy.needs_approval
             or _inherits_approval_requirement(latest),
+            approval_domain=find_approval_domain(state_view, history.owner),
         )
         rollout = RolloutId(
             history.owner, history.policy, _generate_revision_id(state_view, history, record)
@@ -130,7 +129,7 @@ def draft_revision(
         )
         write(history.owner, rollout.subject, POLICY_REVISION, record)
         revision_ids.insert(0, rollout.revision)
-    authors = [] if _is_reviewed(domain_histories) else list(history.index.authors)
+    authors = [] if _is_reviewed(history) else list(history.index.authors)
     if (cause or spec != history.spec) and author not in authors:
         authors.append(author)
     index = RevisionIndex(
@@ -166,23 +165,6 @@ def release_digests(state_view: StateView, owner: str, spec: PolicySpec) -> dict
         if component.target_version
         and (artifact := next(index.artifacts(owner, component.target_version, name), None))
     }
-
-
-def get_domain_views(state_view: StateView, history: PolicyHistory) -> list[PolicyHistory]:
-    """Returns `history`, followed by the same history as seen by each downstream domain that requires approval."""
-    upstream_domains = path_to(state_view, history.domain)
-    downstream_domains = (
-        domain
-        for domain in approval_domains(state_view, history.domain)
-        if domain not in upstream_domains
-    )
-    return [
-        history,
-        *(
-            read_policy_history(state_view, history.owner, history.policy, descendant)
-            for descendant in downstream_domains
-        ),
-    ]
 
 
 def _get_revision_content(history: PolicyHistory, spec: PolicySpec | None) -> PolicySpec:
@@ -233,11 +215,11 @@ def _is_upstream_of(state_view: StateView, domain: str) -> bool:
     return serving_controller != state.controller
 
 
-def _is_reviewed(domain_histories: list[PolicyHistory]) -> bool:
+def _is_reviewed(history: PolicyHistory) -> bool:
     """Returns whether all edits so far are approved, or have taken effect without needing approval."""
-    latest = domain_histories[0].latest
+    latest = history.latest
     is_settled = latest is None or latest.is_stable or latest.marks.approval is not None
-    return is_settled and not any(history.awaits_approval for history in domain_histories)
+    return is_settled and not history.awaits_approval
 
 
 def _generate_revision_id(
@@ -251,22 +233,18 @@ def _generate_revision_id(
     return f"{generation}-{digest.hexdigest()[:8]}"
 
 
-def _get_retained_ids(domain_histories: list[PolicyHistory]) -> list[str]:
+def _get_retained_ids(history: PolicyHistory) -> list[str]:
     """Returns the revision IDs to retain.
 
-    These are the stable revision, all newer revisions, up to `EARLIER_REVISIONS` older revisions, and any revision that
-    a domain still uses.
+    These are the stable revision, all newer revisions, up to `EARLIER_REVISIONS` older revisions, and the current
+    and baseline revisions.
     """
-    history = domain_histories[0]
     ids = list(history.index.revisions)
     recent_count = (
         ids.index(history.stable.id) + 1 + EARLIER_REVISIONS if history.stable else len(ids)
     )
     in_use = {
-        revision.id
-        for domain_history in domain_histories
-        for revision in (domain_history.current, domain_history.stable, domain_history.baseline)
-        if revision
+        revision.id for revision in (history.current, history.stable, history.baseline) if revision
     }
     return [
         revision_id

@@ -3,7 +3,7 @@
 A revision is *staged* if the policy had a rollout strategy when it was created. An unstaged revision has no waves.
 
 - The *latest* revision is the policy as written.
-- The *current* revision is the newest approved or suspended revision. It defines the desired state.
+- The *current* revision is the newest revision that is approved or needs no approval. It defines the desired state.
 - The *stable* revision is the newest approved revision that has passed all waves.
 - The *target* is the current revision, or the stable revision if the current one was aborted.
 - The *baseline* is the newest approved unstaged revision. It is assigned to nodes without a pin.
@@ -11,7 +11,8 @@ A revision is *staged* if the policy had a rollout strategy when it was created.
 For example, if revision 1 is unstaged, 2 has finished rolling out, 3 was aborted and 4 awaits approval, then 1 is the
 baseline, 2 is both stable and the target, 3 is current, and 4 is the latest.
 
-Approval requirements, pauses and aborts differ between domains, so a history is always read for one domain.
+Whether a revision needs approval is recorded at the edit, and is the same in every domain. Pauses and aborts can differ
+between domains, so a history is always read for one domain.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.revisions.approvals import required_since_ms
 from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
 from controller.fleet.state_view import (
     StateView,
@@ -35,8 +35,6 @@ from controller.fleet.state_view import (
     get_resource_name,
 )
 from federation.events.aspects import (
-    APPROVAL_REQUIREMENT,
-    DOMAIN_SPEC,
     EXISTENCE,
     POLICY,
     POLICY_HISTORY,
@@ -53,14 +51,13 @@ from souverix.internal.v1.revisions_pb2 import EmergencyOverride, RevisionIndex,
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
-#: The aspects that affect a policy history, in addition to policy existence and domain specs.
+#: The aspects that affect a policy history, in addition to the policy's existence.
 REVISION_ASPECTS: Final[frozenset[Aspect]] = frozenset(
-    {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, APPROVAL_REQUIREMENT}
+    {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS}
 )
 
-#: The collections and the domain aspects that policy histories are read from.
-HISTORY_COLLECTIONS: Final = ("domains", "policies", "revisions", "stops")
-_DOMAIN_INPUTS: Final = (DOMAIN_SPEC, EXISTENCE, APPROVAL_REQUIREMENT)
+#: The collections that policy histories are read from.
+HISTORY_COLLECTIONS: Final = ("policies", "revisions", "stops")
 
 #: The fields of a policy that are rolled out. All others apply immediately.
 SNAPSHOT_FIELDS: Final = (
@@ -75,7 +72,7 @@ SNAPSHOT_FIELDS: Final = (
 
 @dataclass(frozen=True, eq=False)
 class Revision:
-    """A policy revision, with its approval and rollout status in one domain. Its messages must not be modified."""
+    """A policy revision, with its approval, and its rollout status in one domain. Its messages must not be modified."""
 
     owner: str
     policy: str
@@ -84,8 +81,6 @@ class Revision:
     marks: Marks
     #: Whether the revision lost a conflict.
     is_loser: bool
-    #: When the domain started to require approval for this kind of revision, or None if it does not require it.
-    required_since_ms: int | None
 
     @property
     def generation(self) -> int:
@@ -137,29 +132,19 @@ class Revision:
         return self.marks.stable_ms if self.is_staged else self.record.create_time.ToMilliseconds()
 
     @property
+    def needs_approval(self) -> bool:
+        """Whether the policy or its domain required approval when the revision was created."""
+        return self.record.needs_approval or bool(self.record.approval_domain)
+
+    @property
     def is_under_review(self) -> bool:
         """Whether changes to the strategy and emergency overrides take effect only with an approval."""
-        is_required = self.record.needs_approval or self.required_since_ms is not None
-        return is_required or self.marks.approval is not None
+        return self.needs_approval or self.marks.approval is not None
 
     @cached_property
     def is_approved(self) -> bool:
-        """Whether the revision has an approval, or needs none in the domain."""
-        if self.marks.approval is not None or self.record.needs_approval:
-            return self.marks.approval is not None
-        if self.required_since_ms is None or self.marks.is_exempt:
-            return True
-        return self.stable_ms is not None and self.stable_ms < self.required_since_ms
-
-    @property
-    def is_suspended(self) -> bool:
-        """Whether the rollout is suspended because the domain started to require approval partway through.
-
-        Updated nodes keep the revision, but no further nodes are updated until the revision is approved.
-        """
-        if self.is_approved or self.record.needs_approval or self.required_since_ms is None:
-            return False
-        return self.time_ms < self.required_since_ms
+        """Whether the revision has an approval, or needs none."""
+        return self.marks.approval is not None or not self.needs_approval
 
     @property
     def is_stable(self) -> bool:
@@ -219,7 +204,7 @@ class PolicyHistory:
 
     @cached_property
     def current(self) -> Revision | None:
-        """The newest revision that is approved or suspended."""
+        """The newest revision that is approved or needs no approval."""
         return next(self._eligible_revisions(), None)
 
     @cached_property
@@ -279,8 +264,7 @@ class PolicyHistory:
             return authors
         if (emergency := latest.marks.emergency) and emergency != latest.marks.approved_emergency:
             authors.add(emergency.principal)
-        # Another domain may block the revision with an approval requirement that was unknown at the last edit.
-        if not (latest.is_under_review and latest.is_approved):
+        if not latest.is_approved:  # The index retains a limited number of authors.
             authors.add(latest.record.author)
         return authors
 
@@ -315,7 +299,7 @@ class PolicyHistory:
             is_discarded = (
                 revision.is_loser and revision.record.is_from_upstream and not revision.is_staged
             )
-            if (revision.is_approved or revision.is_suspended) and not is_discarded:
+            if revision.is_approved and not is_discarded:
                 yield revision
 
 
@@ -377,22 +361,9 @@ def get_policy_for_key(key: Key) -> tuple[str, str] | None:
     return None
 
 
-def affects_approvals(key: Key) -> bool:
-    """Returns whether a key can change its domain's approval requirement."""
-    return key.aspect in _DOMAIN_INPUTS and key.subject.startswith("domains/")
-
-
-def find_approval_dependents(state: FederationState, keys: Iterable[Key]) -> list[str]:
-    """Returns the domains whose policies and jobs may start or stop awaiting approval when `keys` change."""
-    changed_domains = {key.domain for key in keys if affects_approvals(key)}
-    return sorted(
-        {owner for domain in changed_domains for owner in state.authority.get_branch(domain)}
-    )
-
-
 def get_history_keys(state: FederationState, domain: str) -> list[Key]:
     """Returns the state keys that are needed to read a domain's policy histories."""
-    keys: list[Key] = [Key(domain, f"domains/{domain}", aspect) for aspect in _DOMAIN_INPUTS]
+    keys: list[Key] = []
     for kind, aspects in (
         ("policies", (EXISTENCE, POLICY, POLICY_HISTORY)),
         ("revisions", (POLICY_REVISION, ROLLOUT_MARKS)),
@@ -451,23 +422,12 @@ def _read_revisions(
     ids: Iterable[str],
     losers: Iterable[str] = (),
 ) -> Iterator[Revision]:
-    approval_required_since_ms, loser_ids = (
-        {name: required_since_ms(state_view, name) for name in (owner, domain)},
-        set(losers),
-    )
+    loser_ids = set(losers)
     for revision_id in ids:
         rollout = RolloutId(owner, policy, revision_id)
         if write := state_view.winner(Key(owner, rollout.subject, POLICY_REVISION)):
             record, marks = write.body(), read_marks(state_view, rollout, domain)
-            # A downstream domain must not be able to block an enforced policy.
-            approval_domain = owner if record.spec.enforced else domain
-            yield Revision(
-                *rollout,
-                record,
-                marks,
-                revision_id in loser_ids,
-                approval_required_since_ms[approval_domain],
-            )
+            yield Revision(*rollout, record, marks, revision_id in loser_ids)
 
 
 def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:

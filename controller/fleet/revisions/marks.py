@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from controller.fleet.domain_rules import path_to
-from controller.fleet.revisions.approvals import clamp_to_requirements_ms
 from controller.fleet.state_view import (
     StateView,
     committed_state,
@@ -78,7 +77,6 @@ class Marks(NamedTuple):
     resumes: int
     retries: int
     emergency: EmergencyOverride | None
-    is_exempt: bool
 
     @property
     def is_paused(self) -> bool:
@@ -116,7 +114,6 @@ def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> M
         resumes=marks.resumes,
         retries=marks.retries,
         emergency=marks.emergency if marks.HasField("emergency") else None,
-        is_exempt=marks.is_exempt,
     )
 
 
@@ -185,7 +182,7 @@ def draft_promotion(state_view: StateView, rollout: RolloutId, now_ms: int) -> M
     key, marks = _owner_marks(state_view, rollout)
     if marks.HasField("stable_time"):
         return None
-    marks.stable_time.FromMilliseconds(clamp_to_requirements_ms(state_view, rollout.owner, now_ms))
+    marks.stable_time.FromMilliseconds(now_ms)
     return key, marks
 
 
@@ -210,13 +207,6 @@ def draft_emergency_override(
     """Drafts an emergency override for a rollout."""
     key, marks = _owner_marks(state_view, rollout)
     marks.emergency.CopyFrom(emergency)
-    return key, marks
-
-
-def draft_exemption(state_view: StateView, rollout: RolloutId) -> MarksDraft:
-    """Drafts a write that exempts a revision from domain approval requirements."""
-    key, marks = _owner_marks(state_view, rollout)
-    marks.is_exempt = True
     return key, marks
 
 
@@ -254,7 +244,6 @@ def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
         resumes=max(value.resumes for value in values),
         retries=max(value.retries for value in values),
         emergency=next(reversed(collect_field("emergency")), None),
-        is_exempt=any(value.is_exempt for value in values),
     )
     _add_stops(merged_marks, (stop for value in values for stop in value.stops))
     return merged_marks

@@ -10,7 +10,6 @@ from controller.fleet.revisions.edits import (
     draft_revision,
     draft_spec,
     extract_snapshot,
-    get_domain_views,
 )
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
 from controller.fleet.revisions.marks import MarksDraft, RolloutId, Writer
@@ -166,9 +165,10 @@ class _PolicyAction:
 
     def resume(self) -> str:
         """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
-        targets = (view.target for view in get_domain_views(self.state_view, self.history))
         paused_revision = _first(
-            candidate for candidate in (*targets, self.latest) if candidate and candidate.is_paused
+            candidate
+            for candidate in (self.history.target, self.latest)
+            if candidate and candidate.is_paused
         )
         revision = (
             self._requested_revision() or paused_revision or self.history.current or self.latest
@@ -187,7 +187,7 @@ class _PolicyAction:
     def retry(self) -> str:
         """Creates a new revision with the same content as the latest revision."""
         self._require_latest()
-        if not describe_changed_release(self.state_view, self.latest):
+        if self.latest.is_approved and not describe_changed_release(self.state_view, self.latest):
             self._require_staged(self.latest)
         self._invalidate_reviews()
         return draft_revision(
@@ -234,8 +234,7 @@ class _PolicyAction:
         """Rewrites the spec to change its etag, so that an approval based on an earlier read of the policy is
         rejected.
         """
-        views = get_domain_views(self.state_view, self.history)
-        if any(view.latest and view.latest.is_under_review for view in views):
+        if self.latest.is_under_review:
             draft_spec(self.state_view, self.write, self.history, self.history.spec, self.now_ms)
 
     def _requested_revision(self) -> Revision | None:

@@ -10,7 +10,6 @@ from controller.fleet.desired.change_rules import (
     get_inherited_constraints,
     get_inherited_freezes,
 )
-from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.edits import release_digests
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.state_view import StateView, get_resource_name
@@ -32,25 +31,22 @@ def get_revision_constraints(
         levels = get_inherited_constraints(state_view, domain)
     else:
         levels = get_inherited_freezes(state_view, domain, revision.emergency.domain)
-    suspension_reason = f"revision {revision.id} awaits approval" if revision.is_suspended else ""
-    if (
-        blocker := suspension_reason
-        or why_release_changed(state_view, revision)
-        or explain_missing_release(state_view, revision, domain)
+    if blocker := why_release_changed(state_view, revision) or explain_missing_release(
+        state_view, revision, domain
     ):
         name = get_resource_name(revision.owner, f"policies/{revision.policy}")
         levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
     return levels
 
 
-def why_unapproved(state_view: StateView, history: PolicyHistory) -> str:
-    """Returns why a policy is waiting for approval in the history's domain, or an empty string if it is not."""
+def why_unapproved(history: PolicyHistory) -> str:
+    """Returns why a policy is waiting for approval, or an empty string if it is not."""
     if history.latest is None or not history.awaits_approval:
         return ""
     change = f"revision {history.latest.id}"
     if history.latest.is_approved:
         change = f"the new strategy or emergency override of {change}"
-    approval_domain = find_approval_domain(state_view, history.domain)
+    approval_domain = history.latest.record.approval_domain
     suffix = f", as required by domains/{approval_domain}" if approval_domain else ""
     return f"another user must approve {change}{suffix}"
 

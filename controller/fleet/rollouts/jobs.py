@@ -1,4 +1,4 @@
-"""Reads jobs, and checks the approvals and constraints that a domain requires before it runs them."""
+"""Reads jobs, and checks the approval and the constraints that can delay them."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ from controller.fleet.desired.change_rules import (
     get_inherited_constraints,
     get_inherited_freezes,
 )
-from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
 from controller.fleet.state_view import StateView, exists
-from controller.fleet.supply.admitted_content import specifies_software
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
 from souverix.internal.v1.revisions_pb2 import EmergencyOverride
@@ -80,15 +78,10 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     )
 
 
-def why_unapproved(state_view: StateView, job: Job, domain: str) -> str:
-    """Returns why a job needs approval before it runs in a domain, or an empty string."""
-    if job.marks.approval is not None:
-        return ""
-    if specifies_software(job.spec.action) and (
-        approval_domain := find_approval_domain(state_view, domain)
-    ):
-        return f"another user must approve the job, as required by domains/{approval_domain}"
-    return "another user must approve the job" if job.spec.strategy.needs_approval else ""
+def why_unapproved(job: Job) -> str:
+    """Returns why a job is waiting for approval, or an empty string if it is not."""
+    is_waiting = job.spec.strategy.needs_approval and job.marks.approval is None
+    return "another user must approve the job" if is_waiting else ""
 
 
 def job_constraints(state_view: StateView, job: Job, domain: str) -> list[ConstraintLevel]:
@@ -99,7 +92,7 @@ def job_constraints(state_view: StateView, job: Job, domain: str) -> list[Constr
         if emergency
         else get_inherited_constraints(state_view, domain)
     )
-    if reason := why_unapproved(state_view, job, domain):
+    if reason := why_unapproved(job):
         levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
     return levels
 

@@ -81,8 +81,6 @@ def _explain_policy_lag(
     state_view, domain = node.facts, node.domain
     if revision.is_aborted:
         return drift_pb2.DELAY_REASON_ABORTED, "was aborted"
-    if revision.is_suspended:
-        return drift_pb2.DELAY_REASON_APPROVAL, "awaits approval"
     if revision.is_paused or why_release_changed(state_view, revision):
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
     blocker = node.explain_blocked_update(policy, revision.id)

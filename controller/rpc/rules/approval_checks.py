@@ -1,8 +1,8 @@
 """Admission checks that prevent writes from bypassing an approval requirement. They raise `WrongState`.
 
 Policy revisions and jobs wait for approval (`controller/fleet/revisions/`). Other writes cannot wait, so they are
-rejected if they would change a node's software. A requirement never rejects writes in ancestor domains, because one
-zone could otherwise block updates to its siblings.
+rejected if they would change a node's software. A requirement covers only the writes in its own subtree. To hold
+back a change from an ancestor domain, a site declares a freeze.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from controller.rpc.rules.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import artifact_pb2, node_pb2
+from souverix.v1 import artifact_pb2, job_pb2, node_pb2
 
 
 def check_node(change: RecordChange) -> None:
@@ -81,6 +81,18 @@ def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
     ):
         raise _build_approval_required_error(
             approval_domain, "the command specifies a version, payload or updater"
+        )
+
+
+def check_job(change: RecordChange[job_pb2.JobSpec]) -> None:
+    """Raises `WrongState` if a job could change software without approval in a domain that requires approval."""
+    job = change.new
+    if job is None or job.strategy.needs_approval or not specifies_software(job.action):
+        return
+    if approval_domain := _get_approval_domain(change, change.key.domain):
+        raise WrongState(
+            f"domain {approval_domain} requires approval for software changes; create the job with --needs-approval",
+            domain=approval_domain,
         )
 
 

@@ -9,7 +9,6 @@ from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.desired.effective import (
     StateDeclaration,
 )
-from controller.fleet.revisions.approvals import related_domains
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import get_resource_name
@@ -135,7 +134,7 @@ def _uses_in_assignments(
 
 
 def _find_revisions_using(state_view: StateScan, release: VersionClaim) -> Iterator[str]:
-    for domain in related_domains(state_view, release.domain):
+    for domain in state_view.state.authority.list_related([release.domain]):
         for subject in state_view.state.iter_subjects(domain, "revisions"):
             record = POLICY_REVISION.read(state_view, domain, subject)
             if record is not None and _references_release(record.spec, release):

@@ -27,7 +27,6 @@ from controller.fleet.desired.effective import (
     PolicyAtRevision,
     effective_state,
     get_declared_versions,
-    get_policies_at_revisions,
     get_policies_on_path,
     get_referenced_policy_id,
     read_node_declaration,
@@ -38,7 +37,7 @@ from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import merge
 from controller.fleet.domain_rules import path_to
 from controller.fleet.enrollment.hardware import build_entry_node_spec
-from controller.fleet.revisions.history import histories_in, read_policy_history
+from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.release_index import matches_version
@@ -312,7 +311,7 @@ def _check_apply_config(
 
     `nodes` defaults to all nodes in the subtree.
     """
-    for policy, _ in _find_governed_nodes(change, _get_current_inherited_policies, nodes):
+    for policy, _ in _find_governed_nodes(change, get_policies_on_path, nodes):
         if _contradicts(apply_config, policy):
             _require_operator(change, policy)
 
@@ -415,22 +414,8 @@ def _has_policy_caller_cannot_edit(change: RecordChange, domain: str) -> bool:
     )
 
 
-def _get_current_inherited_policies(state_view: StateView, domain: str) -> list[PolicyAtRevision]:
-    """Returns the policies inherited by `domain`, each at the revision that is current in the policy's own domain.
-
-    Unlike `get_policies_on_path`, this ignores downstream approval requirements, which must not suspend enforcement.
-    """
-    histories = (
-        history
-        for owner in path_to(state_view, domain)
-        for history in histories_in(state_view, owner)
-    )
-    return get_policies_at_revisions((history, history.current) for history in histories)
-
-
 #: Selectors for the revisions that nodes have, or can receive without further approval.
 _EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (
-    _get_current_inherited_policies,
     get_policies_on_path,
     stable_policies_on_path,
 )
@@ -439,7 +424,7 @@ _EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (
 def _policies_on_path(
     change: RecordChange,
     domain: str,
-    select_revisions: _RevisionSelector = _get_current_inherited_policies,
+    select_revisions: _RevisionSelector = get_policies_on_path,
 ) -> list[PolicyAtRevision]:
     return change.memoize(
         (select_revisions, domain), lambda: select_revisions(change.before, domain)

@@ -131,13 +131,14 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
     JOB: (
         supply_checks.check_command,
         policy_checks.check_job,
+        approval_checks.check_job,
         secret_checks.check_domains,
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
         severity_checks.check_command,
         revision_checks.record_job_emergency,
     ),
-    DOMAIN_SPEC: (fact_checks.check_domain_existence, revision_checks.record_requirement),
+    DOMAIN_SPEC: (fact_checks.check_domain_existence,),
     ROLE_BINDING: (fact_checks.check_binding,),
     SUPPLY_POLICY: (policy_checks.check_supply_policy,),
 }

@@ -152,8 +152,7 @@ class AtRest:
             self.statuses[delay.policy],
         )
         if delay.reason == drift_pb2.DELAY_REASON_APPROVAL:
-            is_required = not rollouts.users.approval_domains.isdisjoint(twin.declaration.path)
-            return is_required and not rollouts.edits[policy][delay.revision].is_approved
+            return not rollouts.edits[policy][delay.revision].is_approved
         if status.awaits_approval:
             return True  # The status describes a later revision than the delay.
         if delay.reason == drift_pb2.DELAY_REASON_PAUSED:

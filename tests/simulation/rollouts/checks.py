@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from controller.features.rollouts.counts import FAILED, NODE_STATES, count_nodes
 from controller.features.rollouts.engine import RolloutDecision
 from controller.features.rollouts.nodes import StepStart
-from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
+from controller.features.rollouts.rollout import Rollout, read_run_record
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import Assignment, Step, find_step
 from controller.fleet.assignment.states import BROKEN_PHASES
@@ -151,15 +151,10 @@ class Checks:
                 self._found_empty_ms.setdefault(run.name, self._world.now_ms)
             soaked = {name for name, node in nodes.items() if self.has_run(node, run.name)}
         else:
-            edits, targets = self._rollouts.edits[Policy(run.owner, run.id)], {record.target}
-            if rollout.is_aborted:
-                # Each domain rolls back to the stable revision that it has approved.
-                domains = state.authority.list_subtree(run.domain)
-                views = (read_rollout(state, run._replace(domain=each)) for each in domains)
-                targets.update(each.target for each in views if each and each.is_aborted)
-            if not targets <= edits.keys():
+            edits = self._rollouts.edits[Policy(run.owner, run.id)]
+            if record.target not in edits:
                 return
-            steps = (step for each in targets for step in edits[each].steps)
+            steps = edits[record.target].steps
             soaked = {name for name, step in steps if step in nodes[name].soaked}
         # Until all domains have reported, a node that has moved can be counted in each of them.
         require(
@@ -289,9 +284,10 @@ class Checks:
         pins = rollouts.pins(Assignments(state, node.domain).read_node(node.subject))
         for policy, revision in pins.items():
             edit = rollouts.edits[policy][revision]
-            is_approved = edit.is_approved or edit.approval_domains.isdisjoint(declaration.path)
             require(
-                is_approved, "I29", f"{node.name} gets {policy.name} {revision} without approval"
+                edit.is_approved,
+                "I29",
+                f"{node.name} gets {policy.name} {revision} without approval",
             )
         assigned = declaration.merge(rollouts.specs(pins))
         for name, part in sorted(delivered.components.items()):

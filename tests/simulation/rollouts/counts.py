@@ -36,15 +36,12 @@ class Counted:
         self._run, self._policy = parse_run_name(status.name), Policy(status.domain, status.id)
         self._target = rollouts.edits.get(self._policy, {}).get(status.target_revision)
         self._states, self._waves = dict[Node, str](), dict[Node, int]()
-        #: The target by domain path. After an abort, it depends on what the domain has approved.
-        self._targets = dict[tuple[str, ...], str]()
         root = rollouts.replica()
         snapshot = rollouts.leaders[root].snapshot()
         paths = {each.declaration.path for each in twins if status.domain in each.declaration.path}
         for path in sorted(paths):
             rollout = read_rollout(root.state, self._run._replace(domain=path[-1]))
             assert rollout is not None
-            self._targets[path] = rollout.target if rollout.is_aborted else status.target_revision
             selection = RolloutNodes(root.state, rollout).select(snapshot)
             for index, state in enumerate(selection.states):
                 node = rollouts.nodes[selection.node_id(index)]
@@ -54,7 +51,7 @@ class Counted:
         """Raises `InvariantViolated` if a count or a verdict is untrue, or if a node waits for no reason."""
         self._require(not count_nodes(self._status.waves, *IN_PROGRESS), "I19", "a step never ends")
         if self._status.awaits_approval:
-            return  # Domains may be counting different revisions.
+            return  # The state describes the waiting revision, not the counted one.
         self._check_counts()
         self._check_verdict()
         self._check_progress()
@@ -64,11 +61,10 @@ class Counted:
 
     def _check_counts(self) -> None:
         """I25: each selected node is counted exactly once, in its wave and its state."""
-        status, edits = self._status, self._rollouts.edits.get(self._policy, {})
+        status = self._status
         has_canary = any(each.node_filter for each in status.strategy.waves)
         for node, declaration, *_ in self._twins:
-            target = edits.get(self._targets.get(declaration.path, ""))
-            if target and declaration.is_selected(self._policy, target.spec):
+            if self._target and declaration.is_selected(self._policy, self._target.spec):
                 self._require(node in self._states, "I25", f"{node.name} is missing")
             if has_canary and CANARY in declaration.tags:
                 self._require(not self._waves.get(node), "I25", f"{node.name} is a canary")
@@ -137,7 +133,7 @@ class Counted:
                 )
                 return node.has_failed or may_lack_result
             return state != "succeeded" or rollouts.checks.has_run(node, self._status.name)
-        holds_target = self._holds(twin, self._targets[twin.declaration.path])
+        holds_target = self._holds(twin, self._status.target_revision)
         match state:
             case "ready":
                 return not holds_target
@@ -150,9 +146,7 @@ class Counted:
                 return node.has_failed or (has_drifted and rollouts.may_have_lost_writes)
             case "stuck" | "silent":
                 return node.is_down
-            case "succeeded" if target := rollouts.edits[self._policy].get(
-                self._targets[twin.declaration.path]
-            ):
+            case "succeeded" if target := self._target:
                 return holds_target and any((node.name, e) in target.steps for e in node.soaked)
         return holds_target
 

@@ -61,9 +61,8 @@ class Edit:
     time_ms: int
     #: When the fleet was last at rest before the edit, or 0 if the edit was made during the initial faults.
     last_rest_ms: int
-    #: The domains that required an approval for their subtree when the revision was written.
-    approval_domains: set[str]
-    is_approved: bool = False
+    #: Whether the revision was approved, or its domain required no approval when the revision was written.
+    is_approved: bool
     #: The node ID and step ID of each update to this revision.
     steps: set[tuple[str, str]] = field(default_factory=set)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
-from controller.fleet.revisions.edits import get_domain_views, write_policy
+from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_resume
 from controller.fleet.rollouts.controls import draft_policy_action
@@ -21,7 +21,6 @@ from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import (
-    APPROVAL_REQUIREMENT,
     ARTIFACT,
     DESIRED_STATE,
     DOMAIN_SPEC,
@@ -33,7 +32,6 @@ from federation.rules.authority import WriteRoute
 from federation.writes.proposal import Proposal
 from souverix.client.rollouts import prune_blockers
 from souverix.internal.v1 import facts_pb2
-from souverix.internal.v1.revisions_pb2 import ApprovalRequirement
 from souverix.v1 import artifact_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.simulation.rollouts.model import (
     CANARY,
@@ -104,8 +102,6 @@ class Users:
 
         def write(context: WriteContext) -> None:
             _set_domain(context, domain, requires_approval=True)
-            requirement = ApprovalRequirement(start_time=timestamp(context.proposal.wall_ms))
-            context.write(domain, f"domains/{domain}", APPROVAL_REQUIREMENT, requirement)
             self.approval_domains.add(domain)
 
         self._world.trace(f"{domain} requires approvals")
@@ -204,9 +200,7 @@ class Users:
         def write(context: WriteContext) -> None:
             proposal, user = context.proposal, APPROVER if action == "approve" else AUTHOR
             history = read_policy_history(proposal, *policy)
-            if action == "approve" and not any(
-                e.awaits_approval for e in get_domain_views(proposal, history)
-            ):
+            if action == "approve" and not history.awaits_approval:
                 return
             with suppress(WrongState, NotFound), self._recording(proposal, policy):
                 revision = draft_policy_action(
@@ -258,10 +252,13 @@ class Users:
             self._rollouts.budgets.written(policy.name, spec.strategy.max_unavailable)
         if latest is None or latest.id in edits:
             return
-        requiring = set(self.approval_domains)
-        if spec is not None and spec.enforced:
-            requiring &= set(proposal.state.authority.get_path(policy.owner) or ())
-        edits[latest.id] = Edit(spec, self._world.now_ms, self._rollouts.last_rest_ms, requiring)
+        path = proposal.state.authority.get_path(policy.owner) or ()
+        edits[latest.id] = Edit(
+            spec,
+            self._world.now_ms,
+            self._rollouts.last_rest_ms,
+            is_approved=self.approval_domains.isdisjoint(path),
+        )
         self._fleet.history.figures.rollouts += latest.is_staged
         if not latest.is_staged:
             self.unstaged_components.update(*(spec_of(each.spec) for each in edits.values()))

@@ -195,8 +195,9 @@ DOMAINS = Resource(
         ),
         option(
             "--requires-approval/--no-requires-approval",
-            "Require version changes in this domain and its subdomains to go through a rollout "
-            "approved by a second user. A subdomain cannot opt out.",
+            "Require a second user to approve edits to the policies of this domain and its "
+            "subdomains, and reject other version changes there. A subdomain cannot opt out. "
+            "Inherited policies are unaffected.",
             default=None,
         ),
         option(

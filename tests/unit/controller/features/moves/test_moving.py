@@ -193,16 +193,14 @@ async def test_policies_keep_their_revisions_under_a_parent_that_requires_approv
     assert policy.stable_revision == created.policy.latest_revision
 
 
-@pytest.mark.parametrize("owner", ["zone", "global"])
-async def test_a_move_does_not_release_revisions_that_await_approval(
-    tree: Tree, owner: str
-) -> None:
-    root, domain = tree["global"], {"name": "domains/a", "spec": {"requires_approval": True}}
+async def test_a_move_does_not_release_revisions_that_await_approval(tree: Tree) -> None:
+    domain = {"name": "domains/a", "spec": {"requires_approval": True}}
     await call(tree["a"], "UpdateDomain", domain=domain, durable_at="global")
-    await root.clock.advance(seconds=1)
-    await call(root, "StartMove", validate_only=True, **MOVE)
-    await tree[owner].create_policy(owner, "waiting", durable_at="global")
-    assert f"unapproved changes of {owner}/waiting" in await refusal(root, "StartMove", **MOVE)
+    await tree["global"].clock.advance(seconds=1)
+    await tree["zone"].create_policy("zone", "waiting", durable_at="global")
+    successor = await moved(tree)
+    policy = (await call(successor, "GetPolicy", name="domains/zone-b/policies/waiting")).policy
+    assert (policy.awaits_approval, policy.current_revision) == (True, "")
 
 
 async def test_lossy_move_is_rejected_with_all_blockers(tree: Tree) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ from controller.fleet.revisions.edits import EARLIER_REVISIONS
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import RolloutId, draft_promotion
 from controller.sync.bundle.required_content import find_required_content, find_rollback_payloads
-from federation.events.aspects import NODE_ASSIGNMENT, ROLLOUT_MARKS
+from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import app
@@ -29,7 +28,6 @@ from tests.unit.controller.features.rollouts.two_people import (
     offer,
     override,
     serving_people,
-    set_domain,
     start,
     write,
 )
@@ -107,21 +105,6 @@ async def test_a_repeated_pause_replaces_only_the_same_users_pause(served: Contr
         await served.clock.advance(seconds=1)
     stops = read_policy_history(served.replica.state, "zone", "r1").revisions[0].marks.stops
     assert {each.reason for each in stops} == {"other", "second"}
-
-
-async def test_a_far_future_time_in_a_zone_does_not_overflow_an_approval_requirement(
-    served: Controller,
-) -> None:
-    await start(served, strategy=None)
-    first = (await get_policy(served)).latest_revision
-    await edit(served, strategy={})
-    rollout = RolloutId("zone", "r1", (await get_policy(served)).latest_revision)
-    marks = ROLLOUT_MARKS.message(stable_time=datetime.max.replace(tzinfo=UTC))
-    await write(served, rollout.key_in("zone"), marks)
-    await set_domain(served, "region", requires_approval=True)
-    await edit(served, components=app("3.0"), strategy=None)
-    policy = await get_policy(served)
-    assert (policy.awaits_approval, policy.stable_revision) == (True, first)
 
 
 async def test_an_emergency_override_without_effect_is_rejected(served: Controller) -> None:

@@ -217,23 +217,15 @@ async def test_inherited_requirement_blocks_edits_retries_and_undos(served: Cont
         await approve(served)
 
 
-async def test_downstream_requirement_blocks_only_its_own_nodes(served: Controller) -> None:
-    await add_node(served, "free", "other")
+async def test_a_requirement_does_not_apply_to_inherited_policies(served: Controller) -> None:
     await set_domain(served, "zone", requires_approval=True)
     await start(served, ADMIN, UPSTREAM)
-    await until(lambda: version_of(served, "free", "other") == "2.0")
-    assert (await shown(served, UPSTREAM)).awaits_approval
-    told = await served.stub.ExplainRollout(
-        rollout_pb2.ExplainRolloutRequest(name=UPSTREAM), **ADMIN
-    )
-    assert "required by domains/zone" in str(told)
-    assert not version_of(served, "n1")
-    await set_domain(served, "zone", requires_approval=False)
     await until(lambda: version_of(served, "n1") == "2.0")
+    assert not (await shown(served, UPSTREAM)).awaits_approval
 
 
 @pytest.mark.parametrize("strategy", [{}, None], ids=["staged", "unstaged"])
-async def test_a_downstream_requirement_raises_an_attention_item(
+async def test_a_waiting_revision_raises_an_attention_item(
     served: Controller, strategy: Any
 ) -> None:
     async def is_raised() -> bool:
@@ -243,7 +235,7 @@ async def test_a_downstream_requirement_raises_an_attention_item(
         return any("required by domains/zone" in str(each) for each in reply.items)
 
     await set_domain(served, "zone", requires_approval=True)
-    await start(served, ADMIN, UPSTREAM, strategy=strategy)
+    await start(served, strategy=strategy)
     await until(is_raised)
 
 
@@ -256,35 +248,23 @@ async def test_an_enforced_policy_waits_only_for_the_requirements_of_its_own_dom
     assert version_of(served, "n1") == version
 
 
-async def test_lifting_one_of_two_requirements_releases_no_revision(served: Controller) -> None:
-    await set_domain(served, "region", requires_approval=True)
-    await start(served, strategy=None)
-    await set_domain(served, "zone", requires_approval=True)
-    await set_domain(served, "region", requires_approval=False)
-    assert not version_of(served, "n1")
-
-
-async def test_a_suspended_first_revision_keeps_its_nodes_until_an_abort(
+async def test_lifting_a_requirement_releases_a_revision_only_with_a_retry(
     served: Controller,
 ) -> None:
-    def versions() -> set[str]:
-        return {version_of(served, "n1"), version_of(served, "n2")}
-
-    await start(served, components=app("1.0"), strategy=None)
-    await edit(served, components=app("2.0"), strategy={"max_unavailable": 1})
-    await until(lambda: "2.0" in versions())
     await set_domain(served, "region", requires_approval=True)
-    await until_shown(served, waits)
-    assert versions() == {"1.0", "2.0"}
-    await control(served, rollout_pb2.ROLLOUT_ACTION_ABORT, ALICE)
-    await until(lambda: versions() == {"1.0"})
+    await start(served, strategy=None)
+    await control(served, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
+    await set_domain(served, "region", requires_approval=False)
+    assert not version_of(served, "n1")
+    await control(served, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
+    assert version_of(served, "n1") == "2.0"
 
 
 async def test_a_job_with_a_version_waits_for_a_required_approval(served: Controller) -> None:
     await set_domain(served, "region", requires_approval=True)
-    await start_job(
-        served, action={"apply_config": {"components": {"app": {"target_version": "2.0"}}}}
-    )
+    action = {"apply_config": {"components": {"app": {"target_version": "2.0"}}}}
+    assert "--needs-approval" in (await refusal(start_job(served, action=action)))[2]
+    await start_job(served, action=action, strategy=GATED)
     assert waits(await until_shown(served, lambda each: each.state, JOB))
     assert (await refusal(approve(served, ALICE, JOB)))[0] is DENIED
     assert not list(served.replica.state.iter_subjects("zone", "commands"))

@@ -138,7 +138,7 @@ async def test_every_policy_edit_waits_for_approval(served: Controller) -> None:
 
     await create_policy(served, "zone", "new", components=app("3.0"))
     await create_policy(served, "region", "fix", components=app("4.0"), enforced=True)
-    await create_policy(served, "global", "db", components={"db": {"target_version": "1.0"}})
+    await create_policy(served, "region", "db", components={"db": {"target_version": "1.0"}})
     await set_policy(served, "lab", tags=[])
     await set_policy(served, "all", components=app("1.0", {"x": 1}))
     assert desired() == app("1.0")
@@ -161,7 +161,7 @@ async def test_unapproved_policy_with_the_same_id_does_not_shadow_a_referenced_p
     assert version_of(served, "n1") == "4.0"
 
 
-async def test_editing_the_domain_does_not_restart_its_requirement(served: Controller) -> None:
+async def test_editing_the_domain_releases_no_revision(served: Controller) -> None:
     await set_policy(served, "all", components=app("3.0"))
     await set_domain(served, "region", display_name="Region")
     await set_domain(served, "zone", ALICE, requires_approval=True)
@@ -205,7 +205,9 @@ async def test_content_cannot_be_added_to_an_already_declared_version(served: Co
 
 async def test_no_node_joins_an_approved_job_by_a_tag_or_a_move(served: Controller) -> None:
     action = {"apply_config": {"components": {"app": {"target_version": "3.0"}}}}
-    await start_job(served, node_filter="tags:canary", action=action)
+    await start_job(
+        served, node_filter="tags:canary", action=action, strategy={"needs_approval": True}
+    )
     await approve(served, name=JOB)
     await assert_needs_approval(served.stub.UpdateNode(update(spec={"tags": ["canary"]}), **ALICE))
     await served.stub.UpdateNode(update(spec={"tags": ["north"]}), **ALICE)

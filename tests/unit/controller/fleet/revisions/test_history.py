@@ -13,7 +13,6 @@ from controller.fleet.revisions.history import PolicyHistory, read_policy_histor
 from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.rollouts.controls import draft_policy_action
 from federation.errors import NotFound, WrongState
-from federation.events.aspects import APPROVAL_REQUIREMENT, DOMAIN_SPEC
 from federation.writes.lost_changes import write_deletion_conflicts
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2, rollout_pb2
@@ -103,19 +102,6 @@ class Site:
         return marks.read_marks(
             self.controller.state, RolloutId(OWNER, "p", revision), self.domain
         ).is_paused
-
-    def require_approval(self) -> None:
-        def draft(proposal: Proposal) -> None:
-            write = partial(
-                proposal.write, self.domain, f"domains/{self.domain}", principal="user:a"
-            )
-            write(DOMAIN_SPEC, DOMAIN_SPEC.message(parent=OWNER, requires_approval=True))
-            write(
-                APPROVAL_REQUIREMENT,
-                APPROVAL_REQUIREMENT.message(start_time={"seconds": proposal.wall_ms // 1000}),
-            )
-
-        self.controller.submit(draft)
 
     def sync(self, other: Site) -> None:
         self.controller.receive_from(other.controller)
@@ -336,17 +322,12 @@ def test_an_action_without_effect_is_an_error(owner: Site) -> None:
         owner.control("UNDO", revision="9-12345678")
 
 
-def test_pruning_keeps_the_revisions_that_any_domain_uses(owner: Site, zone: Site) -> None:
-    baseline, in_zone = owner.write("0", strategy=None), owner.release("1")
-    zone.require_approval()
-    owner.sync(zone)
-    # The owner's clock is behind the start of the requirement, which must not exempt these revisions.
+def test_pruning_keeps_the_baseline_and_recent_revisions(owner: Site) -> None:
+    baseline = owner.write("0", strategy=None)
     released = [owner.release(f"2.{minor}") for minor in range(15)]
     latest = owner.write("3")
-    assert owner.order == [latest, *released[::-1][: 1 + EARLIER_REVISIONS], in_zone, baseline]
+    assert owner.order == [latest, *released[::-1][: 1 + EARLIER_REVISIONS], baseline]
     assert read_revision(owner.controller.state, owner.history, released[0]) is not None
-    owner.sync(zone)
-    assert zone.ids("current", "baseline") == [in_zone, baseline]
 
 
 def test_a_history_that_never_becomes_stable_is_bounded(owner: Site) -> None:
