@@ -45,6 +45,12 @@ class AuditLogIncomplete(ClientError):
     exit_code = ExitCode.INCOMPLETE
 
 
+class RolloutStopped(ClientError):
+    """The rollout that a command was waiting for is paused, aborted or expired."""
+
+    exit_code = ExitCode.STOPPED
+
+
 class NotFound(ClientError):
     """The controller has no resource with the requested name."""
 

@@ -31,5 +31,5 @@ class ExitCode(IntEnum):
     NOT_INTACT = 8, "integrity verification failed"
     DIFFERENT = 9, "the live configuration differs from the files"
     INCOMPLETE = 10, "audit entries were lost in a restore"
-    STOPPED = 11, "a rollout is paused or aborted"
+    STOPPED = 11, "a rollout or job is paused, aborted or expired"
     INTERRUPTED = 130, "interrupted"

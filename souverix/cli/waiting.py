@@ -36,16 +36,27 @@ _TRANSIENT_CODES = (
 ConditionCheck = Callable[[Client, str, Sequence[str]], str]
 
 
-def check_fields(kind: Resource, client: Client, name: str, conditions: Sequence[str]) -> str:
+def check_fields(
+    kind: Resource,
+    client: Client,
+    name: str,
+    conditions: Sequence[str],
+    *,
+    on_mismatch: Callable[[Any], None] | None = None,
+) -> str:
     """Fetches a resource and describes the fields that do not meet `conditions`.
 
-    Returns an empty string if all conditions are met. Raises `BadInput` or `ApiError`.
+    Returns an empty string if all conditions are met. Otherwise `on_mismatch` is called with the resource, and can
+    raise an error to end the wait. Raises `BadInput` or `ApiError`.
     """
     comparisons = [_Comparison(kind.message.DESCRIPTOR, text) for text in conditions]
     resource = kind.extract_resource(client.call(kind.get_request(name)))
-    return ", ".join(
+    mismatch = ", ".join(
         filter(None, (comparison.describe_mismatch(resource) for comparison in comparisons))
     )
+    if mismatch and on_mismatch:
+        on_mismatch(resource)
+    return mismatch
 
 
 def add_wait(
@@ -55,6 +66,7 @@ def add_wait(
     syntax: str = "",
     *,
     current: bool = True,
+    extra_help: str = "",
 ) -> None:
     """Adds `wait KIND NAME --for CONDITION`.
 
@@ -64,6 +76,7 @@ def add_wait(
         check: A custom check to use instead of `check_fields`.
         syntax: Help text for the conditions that `check` accepts.
         current: Whether to reject stale reads. If false, `check` must handle stale data itself.
+        extra_help: Additional help text.
     """
 
     def run(session: Session, name: str, conditions: Sequence[str], wait_timeout: Duration) -> None:
@@ -101,8 +114,8 @@ def add_wait(
     help = (
         f"Wait until {kind.with_article} meets a condition.\n\nStale data never meets a condition, so "
         "the wait continues while the resource's controller is unreachable. Exits with code 7 on "
-        "timeout."
-    )
+        f"timeout. {extra_help}"
+    ).strip()
     syntax = syntax or (
         "FIELD=VALUE or FIELD!=VALUE, where FIELD is a path in the -o yaml output, such as spec.labels.site"
     )

@@ -38,8 +38,12 @@ def is_rollout_idle(rollout: rollout_pb2.Rollout) -> bool:
         return bool(rollout.waves) and not any(
             wave.ready or wave.updating or wave.soaking for wave in rollout.waves
         )
+    return rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED or is_rollout_stopped(rollout)
+
+
+def is_rollout_stopped(rollout: rollout_pb2.Rollout) -> bool:
+    """Returns whether a rollout is paused, aborted or expired, and so cannot complete without user action."""
     return rollout.state in (
-        rollout_pb2.ROLLOUT_STATE_COMPLETED,
         rollout_pb2.ROLLOUT_STATE_PAUSED,
         rollout_pb2.ROLLOUT_STATE_ABORTED,
         rollout_pb2.ROLLOUT_STATE_EXPIRED,

@@ -175,7 +175,8 @@ def test_apply_does_not_restart_an_aborted_rollout(
     assert "is PAUSED" in repository.diff(ExitCode.STOPPED)
     assert "(paused)" in repository.ctl("get policies").out
     repository.ctl("rollout abort global/sip")
-    assert "ABORTED" in repository.ctl("rollout status global/sip --watch").out
+    watched = repository.ctl("rollout status global/sip --watch", code=ExitCode.STOPPED)
+    assert "ABORTED" in watched.out
     assert expiries(nodes) == [600, 600]
 
     assert "policy global/sip: degraded" in repository.apply().out
@@ -195,7 +196,7 @@ def test_nodes_are_listed_as_out_of_date_after_an_abort(repository: Repository) 
     repository.commit({"expires": 300})
     repository.apply()
     repository.ctl("rollout abort global/sip")
-    repository.ctl("rollout status global/sip --watch")
+    repository.ctl("rollout status global/sip --watch", code=ExitCode.STOPPED)
     assert repository.ctl("get nodes").out.count("OUT_OF_DATE") == 2
 
 

@@ -41,7 +41,7 @@ from souverix.cli.output.output import as_document, styled
 from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import ApiError, ClientError
-from souverix.client.rollouts import describe_not_updated
+from souverix.client.rollouts import describe_not_updated, is_rollout_stopped
 from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
@@ -54,9 +54,6 @@ ACTION_STYLES = {"create": ("+", "green"), "change": ("~", "yellow"), "delete": 
 
 #: The kinds of resources, other than policies, that a plan depends on.
 _PLAN_INPUTS = [KINDS[key] for key in ("domain", "supplyPolicy", "artifact", "node")]
-
-#: The rollout states that require user action.
-_STOPPED_STATES = (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED)
 
 _diff_options = combined(
     option(
@@ -101,7 +98,7 @@ def diff(
     rollouts = _show_changes(session, declarations, changes, thorough=thorough)
     if changes:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
-    if any(rollout.state in _STOPPED_STATES for rollout in rollouts):
+    if any(map(is_rollout_stopped, rollouts)):
         raise click.exceptions.Exit(ExitCode.STOPPED)
 
 

@@ -8,6 +8,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from souverix.cli.commands.fleet.strategy import parse_wave
+from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
 from souverix.client.rollouts import disconnected_domain_warnings, prune_blockers
 from souverix.v1 import artifact_pb2, job_pb2, policy_pb2, rollout_pb2, supply_chain_pb2
@@ -156,6 +157,7 @@ async def test_status_counts_excluded_nodes_and_watch_exits_on_pause(
     ran = await ctl("rollout", "status", "a/r", "--watch", "--server", await serve(controller))
     assert all(each in ran.out for each in ("OVERRIDDEN", " 99%", "PAUSED"))
     assert "updated: 199/200; 1 overridden" in ran.err
+    assert ran.exit_code == ExitCode.STOPPED
 
 
 async def test_status_does_not_count_updates_in_progress_as_failures(

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from souverix.cli import options
 from souverix.cli.commands.fleet.policy_plan import preview_job
 from souverix.cli.commands.fleet.rollout_views import format_rollout_progress
+from souverix.cli.commands.fleet.rollouts import require_not_stopped
 from souverix.cli.commands.fleet.strategy import strategy_options
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration
 from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, scoped_id
-from souverix.cli.waiting import add_wait
+from souverix.cli.waiting import add_wait, check_fields
 from souverix.client.errors import BadInput
 from souverix.client.rollouts import describe_not_updated
 from souverix.settings.options import option
@@ -72,4 +75,9 @@ JOBS.add_get("`rollout status --job` shows a job's progress in detail.")
 JOBS.add_describe()
 JOBS.add_create("--action 'restart sip' --wave 10% --max-unavailable 5")
 JOBS.add_delete("The job will not start on any more nodes.")
-add_wait(JOBS, "rollout.state=COMPLETED")
+add_wait(
+    JOBS,
+    "rollout.state=COMPLETED",
+    partial(check_fields, JOBS, on_mismatch=lambda job: require_not_stopped(job.rollout)),
+    extra_help="Exits with code 11 if the job is paused, aborted or expired and does not meet the condition.",
+)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import click
@@ -17,13 +18,14 @@ from souverix.cli.commands.fleet.rollout_views import (
     show_rollout_details,
 )
 from souverix.cli.confirmation import yes_option
+from souverix.cli.errors import RolloutStopped
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, present_details, present_rows, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
-from souverix.cli.waiting import add_wait
+from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
 from souverix.client.rollouts import (
@@ -31,7 +33,9 @@ from souverix.client.rollouts import (
     disconnected_domain_warnings,
     is_job,
     is_rollout_idle,
+    is_rollout_stopped,
 )
+from souverix.formatting import enum_field_name
 from souverix.settings.options import Decorator, option
 from souverix.v1 import policy_pb2, rollout_pb2
 
@@ -56,7 +60,25 @@ ROLLOUTS = Resource(
 )
 ROLLOUTS.add_get("Each rollout has the same name as its policy.")
 ROLLOUTS.add_describe()
-add_wait(ROLLOUTS, "state=COMPLETED")
+
+
+def require_not_stopped(rollout: rollout_pb2.Rollout) -> None:
+    """Raises `RolloutStopped` if the rollout of a policy or job is paused, aborted or expired."""
+    if is_rollout_stopped(rollout):
+        name, noun = options.short_name(rollout.name), "job" if is_job(rollout) else "rollout"
+        raise RolloutStopped(
+            f"{noun} {name} is {enum_field_name(rollout, 'state')}"
+            + (rollout.reason and f": {rollout.reason}"),
+            f"see `souverixctl rollout status {name}{' --job' if is_job(rollout) else ''}`",
+        )
+
+
+add_wait(
+    ROLLOUTS,
+    "state=COMPLETED",
+    partial(check_fields, ROLLOUTS, on_mismatch=require_not_stopped),
+    extra_help="Exits with code 11 if the rollout is paused or aborted and does not meet the condition.",
+)
 
 
 def _format_components(revision: policy_pb2.PolicyRevision) -> str:
@@ -110,6 +132,8 @@ def _get_rollout_name(name: str, targets_job: bool) -> str:
 def status(session: Session, name: str, targets_job: bool, watch: bool, limit: int) -> None:
     """Show a rollout's progress, whether it is safe to continue, and why nodes are not updated yet.
 
+    With --watch, the exit code is 11 if the rollout is paused, aborted or expired.
+
     \b
     souverixctl rollout status global/sip --watch
     """
@@ -131,6 +155,8 @@ def status(session: Session, name: str, targets_job: bool, watch: bool, limit: i
         show_rollout_details(session, report, limit)
     else:
         output.document({"rollout": as_document(rollout), **as_document(report)})
+    if watch:
+        require_not_stopped(rollout)
 
 
 def _watch_rollout(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb2.Rollout:
