@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
-from tests.fleet.fleet import Fleet
-from tests.fleet.sites import Sites
+from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
+from tests.fleet.sites import Daemon, Sites
 
 ONE = {"maxUnavailable": 1, "soakTime": "10s"}
+LAB = {"waves": [{"name": "lab", "nodeFilter": "id = lab"}], "soakTime": "10s"}
 
 
 @pytest.mark.parametrize(("action", "state"), [("abort", "ABORTED"), ("pause", "PAUSED")])
@@ -34,3 +35,69 @@ def test_waiting_for_a_stopped_job_fails(fleet: Fleet) -> None:
     waited = ctl("wait job global/restart --for rollout.state=COMPLETED", code=ExitCode.STOPPED)
     assert "job global/restart is PAUSED: busy hour" in waited.err
     ctl("rollout status --job global/restart --watch", code=ExitCode.STOPPED)
+
+
+def stop_at_the_lab(sites: Sites, action: str = "pause") -> Daemon:
+    """Stops 2.0 after the canary, for a fault that no health check sees. Returns the production daemon."""
+    lab, production = sites.add_node("lab"), sites.add_node("n1")
+    sites.start(LAB)
+    sites.push("2.0", LAB)
+    sites.wait_until(lambda: lab.version == "2.0")
+    sites.ctl(f"rollout {action} global/sip --reason 'one-way audio'")
+    return production
+
+
+@pytest.mark.parametrize("action", ["pause", "abort"])
+def test_an_unrelated_commit_does_not_lift_a_manual_stop(sites: Sites, action: str) -> None:
+    production = stop_at_the_lab(sites, action)
+    for expires in (300, 200):
+        sites.commit("2.0", LAB, expires=expires)
+        plan = sites.run_ci().out
+        assert "the rollout stays paused: user:" in plan
+        assert "(one-way audio), and the edit retains its change to components.sip.targetV" in plan
+    sites.wait(75)
+    assert (production.versions, sites.get_state()) == ([], "PAUSED")
+
+    sites.ctl("rollout resume global/sip")
+    sites.commit("2.0", LAB, expires=100)
+    assert "paused" not in sites.run_ci().out
+    sites.wait_until(lambda: production.version == "2.0")
+
+
+def test_replacing_the_paused_change_lifts_the_pause(sites: Sites) -> None:
+    production = stop_at_the_lab(sites)
+    sites.push("2.0", LAB, expires=300)
+    sites.commit("2.1", LAB, expires=300)
+    assert "paused" not in sites.run_ci().out
+    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+    assert production.versions == ["2.1"]
+
+
+def test_a_pause_survives_an_undo_and_the_removal_of_the_strategy(sites: Sites) -> None:
+    stop_at_the_lab(sites)
+    sites.push("2.0", LAB, expires=300)
+    sites.commit("2.0", None, expires=300)
+    refused = sites.run_ci(code=ExitCode.FAILED)
+    assert "removing the strategy would deliver its change" in refused.out
+    assert "removing the strategy would deliver its change" in refused.err
+
+    sites.ctl("rollout undo global/sip --yes")
+    assert sites.get_state() == "PAUSED"
+
+
+def test_a_pause_holds_an_edit_that_was_made_during_a_partition(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    zone.ctl("create policy zone/sip --config app:port=1 --yes")
+    zone.ctl("create node offline")
+    zone.ctl("set policy zone/sip --config app:port=2 --soak-time 1h --yes")
+    fleet.advance(seconds=5)
+    fleet.partition(zone)
+    fleet.advance(seconds=15)
+    zone.ctl("rollout pause zone/sip --reason 'wrong port'")
+    root.ctl("set policy zone/sip --config app:expires=300 --yes")
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    for controller in (root, zone):
+        rollout = controller.ctl("get rollout zone/sip -o json").json["rollout"]
+        assert (rollout["revision"][0], rollout["state"]) == ("3", "ROLLOUT_STATE_PAUSED")
+        assert "(wrong port), and this revision retains its change" in rollout["reason"]

@@ -8,7 +8,11 @@ from controller.features.rollouts.plan import format_name_list
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.domain_rules import find_approval_domain
-from controller.fleet.revisions.edits import is_same_revision
+from controller.fleet.revisions.edits import (
+    describe_unstaged_hold,
+    find_retained_holds,
+    is_same_revision,
+)
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.controls import undo_target
 from controller.fleet.rollouts.gates import why_release_changed, why_unapproved
@@ -68,6 +72,15 @@ def iter_revision_blockers(
         ):
             yield "the new strategy requires another user's approval"
         return
+    if spec and (problem := describe_unstaged_hold(history, spec)):
+        yield problem
+    elif spec and spec.HasField("strategy"):
+        for hold, paths in find_retained_holds(history, spec):
+            yield (
+                f"the rollout stays paused: {hold.describe()}, and the edit retains its change to "
+                f"{format_name_list(map(truncate_value, paths))}; to continue, run "
+                f"`souverixctl rollout resume {history.owner}/{history.policy}` after the edit"
+            )
     if previous_spec.strategy.needs_approval or (spec and spec.strategy.needs_approval):
         yield "the strategy requires another user's approval"
     if domain := find_approval_domain(state, history.owner):

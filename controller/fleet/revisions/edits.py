@@ -16,6 +16,7 @@ from controller.fleet.revisions.history import (
     spec_digest,
     with_snapshot,
 )
+from controller.fleet.revisions.holds import Hold, read_fields
 from controller.fleet.revisions.marks import RolloutId, Writer
 from controller.fleet.state_view import StateView, committed_state, exists, timestamp
 from controller.fleet.supply.release_index import ReleaseIndex
@@ -156,6 +157,33 @@ def is_same_revision(first: PolicySpec, second: PolicySpec) -> bool:
     )
 
 
+def find_retained_holds(history: PolicyHistory, spec: PolicySpec) -> list[tuple[Hold, list[str]]]:
+    """Returns the users' stops that would still hold after an edit, each with the fields that `spec` retains."""
+    if history.latest is None or not history.latest.holds:
+        return []
+    fields = read_fields(extract_snapshot(spec))
+    return [
+        (hold, paths) for hold in history.latest.holds if (paths := hold.retained_fields(fields))
+    ]
+
+
+def describe_unstaged_hold(history: PolicyHistory, spec: PolicySpec) -> str:
+    """Explains why an edit cannot remove the strategy of a policy that a user has paused, or returns an empty string.
+
+    A revision without a strategy cannot be paused, so it would deliver the paused change to all nodes.
+    """
+    if spec.HasField("strategy") or history.latest is None or history.latest.is_aborted:
+        return ""
+    return next(
+        (
+            f"{hold.describe()}, and removing the strategy would deliver its change; first run "
+            f"`souverixctl rollout resume {history.owner}/{history.policy}`"
+            for hold, _ in find_retained_holds(history, spec)
+        ),
+        "",
+    )
+
+
 def release_digests(state_view: StateView, owner: str, spec: PolicySpec) -> dict[str, str]:
     """Returns the digest that each component's version currently resolves to, by component name."""
     index = ReleaseIndex(state_view)
@@ -246,6 +274,7 @@ def _get_retained_ids(history: PolicyHistory) -> list[str]:
     in_use = {
         revision.id for revision in (history.current, history.stable, history.baseline) if revision
     }
+    in_use.update(hold.revision for hold in (history.latest.holds if history.latest else ()))
     return [
         revision_id
         for index, revision_id in enumerate(ids)

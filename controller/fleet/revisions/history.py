@@ -20,12 +20,13 @@ from __future__ import annotations
 import copy
 import hashlib
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from controller.fleet.domain_rules import path_to
+from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
 from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
 from controller.fleet.state_view import (
     StateView,
@@ -81,6 +82,8 @@ class Revision:
     marks: Marks
     #: Whether the revision lost a conflict.
     is_loser: bool
+    #: The users' pauses and aborts that stop this revision, including those of earlier revisions. See `holds.py`.
+    holds: tuple[Hold, ...] = ()
 
     @property
     def generation(self) -> int:
@@ -405,8 +408,8 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
     is_live = spec is not None and exists(state_view, owner, subject)
     writes = state_view.siblings(Key(owner, subject, POLICY_HISTORY))
     index = _merge_indexes(writes, spec if is_live else None)
-    revisions = tuple(
-        _read_revisions(state_view, owner, policy, domain, index.revisions, index.losers)
+    revisions = _add_holds(
+        list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers))
     )
     if spec is not None and not is_live and revisions and revisions[0].is_staged:
         # The last spec may come from an edit that lost a conflict with the deletion.
@@ -428,6 +431,39 @@ def _read_revisions(
         if write := state_view.winner(Key(owner, rollout.subject, POLICY_REVISION)):
             record, marks = write.body(), read_marks(state_view, rollout, domain)
             yield Revision(*rollout, record, marks, revision_id in loser_ids)
+
+
+def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
+    """Returns the revisions, newest first, with their holds and the pauses that they inherit from earlier revisions."""
+    stable_positions = [
+        position
+        for position, revision in enumerate(revisions)
+        if revision.is_stable and not revision.is_loser
+    ]
+    holds: list[Hold] = []
+    # The stops of revisions before the stable one are obsolete.
+    for position in range(min(stable_positions, default=len(revisions) - 1), -1, -1):
+        revision = revisions[position]
+        manual_stops = list(filter(is_manual, revision.marks.stops))
+        if not (holds or manual_stops):
+            continue
+        fields = read_fields(revision.spec)
+        holds = [hold for hold in holds if hold.stop.id not in revision.marks.resumed_stops]
+        is_lifted = revision.is_retry or revision.is_deletion
+        inherited = [hold for hold in holds if not is_lifted and hold.retained_fields(fields)]
+        own = []
+        if manual_stops:
+            earlier = (read_fields(revisions[i].spec) for i in stable_positions if i > position)
+            change = find_change(next((base for base in earlier if base != fields), {}), fields)
+            own = [Hold(stop, revision.id, change) for stop in manual_stops]
+        # The edit that won a conflict is not based on the edit that lost, so the loser cannot have replaced anything.
+        holds = [*(holds if revision.is_loser else inherited), *own]
+        if revision.is_staged:
+            stops = (*revision.marks.stops, *(hold.as_pause() for hold in inherited))
+            revisions[position] = replace(
+                revision, marks=revision.marks._replace(stops=stops), holds=(*inherited, *own)
+            )
+    return tuple(revisions)
 
 
 def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:

@@ -74,6 +74,8 @@ class Marks(NamedTuple):
     stable_ms: int | None
     #: The active pauses and aborts. Aborts come first, and each kind is sorted oldest first.
     stops: tuple[RolloutStop, ...]
+    #: The IDs of the stops that a resume has cleared.
+    resumed_stops: tuple[int, ...]
     resumes: int
     retries: int
     emergency: EmergencyOverride | None
@@ -111,6 +113,7 @@ def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> M
         approval=marks.approval if marks.HasField("approval") else None,
         stable_ms=optional_ms(marks, "stable_time"),
         stops=tuple(stops),
+        resumed_stops=tuple(marks.resumed_stops),
         resumes=marks.resumes,
         retries=marks.retries,
         emergency=marks.emergency if marks.HasField("emergency") else None,
@@ -161,14 +164,20 @@ def draft_adoption(state_view: StateView, rollout: RolloutId, domain: str) -> Ma
 
 
 def draft_resume(
-    state_view: StateView, rollout: RolloutId, *, is_stable: bool = False, retry: bool = False
+    state_view: StateView,
+    rollout: RolloutId,
+    *,
+    is_stable: bool = False,
+    retry: bool = False,
+    inherited: Iterable[RolloutStop] = (),
 ) -> MarksDraft:
     """Drafts a resume that clears every pause known to this controller.
 
     If `is_stable` is true, aborts are cleared too. If `retry` is true, a job runs again on the nodes where it failed.
+    `inherited` contains the pauses that the rollout inherits from earlier revisions.
     """
     key, marks = _owner_marks(state_view, rollout)
-    _add_stops(marks, _descendant_stops(state_view, rollout, rollout.owner))
+    _add_stops(marks, (*inherited, *_descendant_stops(state_view, rollout, rollout.owner)))
     for stop in [active for active in marks.stops if is_stable or not active.abort]:
         marks.resumed_stops.append(stop.id)
         marks.stops.remove(stop)

@@ -180,9 +180,11 @@ class _PolicyAction:
                 f"{self._format_command('retry')} or {self._format_command('undo')}"
             )
         is_stable = revision.stable_ms is not None
-        return self._write_marks(
-            revision, marks.draft_resume(self.state_view, revision.rollout, is_stable=is_stable)
+        inherited = [hold.as_pause() for hold in revision.holds if hold.revision != revision.id]
+        draft = marks.draft_resume(
+            self.state_view, revision.rollout, is_stable=is_stable, inherited=inherited
         )
+        return self._write_marks(revision, draft)
 
     def retry(self) -> str:
         """Creates a new revision with the same content as the latest revision."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from controller.fleet.revisions.edits import draft_revision
+from controller.fleet.revisions.edits import describe_unstaged_hold, draft_revision
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.revisions.marks import draft_emergency_override
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import get_resource_name
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.freeze_checks import authorize_emergency
+from federation.errors import WrongState
 from federation.events.aspects import POLICY_HISTORY
 from federation.events.identifiers import Key
 from souverix.v1 import job_pb2, policy_pb2
@@ -19,6 +20,14 @@ def history_before(change: RecordChange[policy_pb2.PolicySpec]) -> PolicyHistory
     return read_policy_history(
         change.before, change.key.domain, change.key.subject.partition("/")[2]
     )
+
+
+def check_pause(change: RecordChange[policy_pb2.PolicySpec]) -> None:
+    """Raises `WrongState` if an edit would lift a user's pause by removing the strategy."""
+    if change.new is not None and (
+        problem := describe_unstaged_hold(history_before(change), change.new)
+    ):
+        raise WrongState(problem, subject=get_resource_name(*change.key[:2]))
 
 
 def record_revision(change: RecordChange[policy_pb2.PolicySpec]) -> None:

@@ -126,6 +126,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
         severity_checks.check_versions,
+        revision_checks.check_pause,
         revision_checks.record_revision,
     ),
     JOB: (

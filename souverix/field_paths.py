@@ -1,0 +1,33 @@
+"""Compares JSON documents field by field. The CLI and the controller must agree on the resulting field paths."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+
+def leaf_values(document: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yields the dotted path and value of each leaf in a nested document. Lists and empty objects are leaves."""
+    if isinstance(document, dict) and document:
+        for name, child in document.items():
+            yield from leaf_values(child, f"{path}.{name}" if path else name)
+    elif path:
+        yield path, document
+
+
+def encode_fields(document: Any, path: str = "") -> dict[str, str]:
+    """Maps the path of each leaf to its value as JSON, which unlike Python distinguishes `true` from `1`."""
+    return {leaf: json.dumps(value, sort_keys=True) for leaf, value in leaf_values(document, path)}
+
+
+def changed_fields(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    """Returns the sorted paths that differ between two results of `encode_fields`.
+
+    An empty object is not reported if it only gained its first field or lost its last one, because that field is.
+    """
+    paths = sorted(path for path in old.keys() | new.keys() if old.get(path) != new.get(path))
+    parents = {path[:end] for path in paths for end, char in enumerate(path) if char == "."}
+    return [
+        path for path in paths if not (path in parents and "{}" in (old.get(path), new.get(path)))
+    ]
