@@ -1,6 +1,6 @@
 """Rules that a domain declares for its nodes and that its subdomains inherit.
 
-The nearest declaration wins, except that a subdomain cannot lift a requirement for approval or for hardware keys.
+The nearest declaration wins, except that a subdomain cannot lift a requirement or observe-only mode.
 """
 
 from __future__ import annotations
@@ -45,6 +45,15 @@ def find_domain_requiring_hardware_keys(state_view: StateView, domain: str) -> s
     return ""
 
 
+def find_observe_only_domains(state_view: StateView, domain: str) -> list[str]:
+    """Returns the domains that keep any node in the subtree of `domain` from changing, from the root down."""
+    related_domains = (
+        *path_to(state_view, domain)[:-1],
+        *get_authority_table(state_view).list_subtree(domain),
+    )
+    return [related for related in related_domains if _is_observe_only(state_view, related)]
+
+
 def path_to(state_view: StateView, domain: str) -> Sequence[str]:
     """Returns the domains from the root down to `domain`, or just `domain` if its ancestors are unknown."""
     return get_authority_table(state_view).get_path(domain) or (domain,)
@@ -53,6 +62,14 @@ def path_to(state_view: StateView, domain: str) -> Sequence[str]:
 def _requires_approval(state_view: StateView, domain: str) -> bool:
     spec = DOMAIN_SPEC.read(state_view, domain, f"domains/{domain}")
     if spec is None or not spec.requires_approval:
+        return False
+    existence = EXISTENCE.read(state_view, domain, f"domains/{domain}")
+    return existence is None or bool(existence.exists)
+
+
+def _is_observe_only(state_view: StateView, domain: str) -> bool:
+    spec = DOMAIN_SPEC.read(state_view, domain, f"domains/{domain}")
+    if spec is None or not spec.observe_only:
         return False
     existence = EXISTENCE.read(state_view, domain, f"domains/{domain}")
     return existence is None or bool(existence.exists)

@@ -1,4 +1,4 @@
-"""Pushes desired state to nodes without a command, for drift correction and staged policies.
+"""Pushes desired state to nodes without a command: edits, rollout steps and drift repairs.
 
 A node receives its desired state when its session is unlocked and whenever that state changes.
 `controller/fleet/assignment/desired_state.py` builds the content. Key successions are sent along with it.
@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Iterator
 
 from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_successions import collect_pin_successions
@@ -112,6 +113,7 @@ class DriftCorrector:
                             self._secrets.add_to(config, node_link)
                             to_send.append((node_link, config))
                             node_link.awaits_report = target.awaits_report
+                            node_link.applied_specs = self._read_applied_specs(node_link)
                             self.withheld.pop(node, None)
                             if target.upcoming:
                                 self.withheld[node] = target.upcoming
@@ -137,6 +139,11 @@ class DriftCorrector:
                 link.pin_successions = digest
                 link.send(nodelink_pb2.ConnectResponse(pin_successions=successions))
 
+    def _read_applied_specs(self, link: Link) -> int:
+        """Returns a hash of the specs that a node reports as applied."""
+        report = read_latest_report(self._replica.state, link.domain, f"nodes/{link.node}")
+        return hash(tuple(report.applied_specs().items()))
+
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         for key in applied_commit.select_keys(*_NODE_ASPECTS):
             node = key.subject.partition("/")[2]
@@ -144,7 +151,9 @@ class DriftCorrector:
                 self._nodes.add(node)
         for key in applied_commit.select_keys(ACTUAL_STATE, INVENTORY):
             link = self._links.get(key.subject.partition("/")[2])
-            if link is not None and link.awaits_report:
+            if link is not None and (
+                link.awaits_report or link.applied_specs != self._read_applied_specs(link)
+            ):
                 link.awaits_desired_state = True
                 self._nodes.add(link.node)
         changed_domains = {key.domain for key in applied_commit.select_keys(*_DOMAIN_ASPECTS)}

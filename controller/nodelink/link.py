@@ -147,6 +147,8 @@ class Link:
         self.upcoming: bytes | None = None
         #: True if resolving the desired version requires the component or platform from the node's next report.
         self.awaits_report = False
+        #: A hash of the applied specs in the report from which the desired state was last computed.
+        self.applied_specs = 0
         #: IDs of the commands that the agent had when it connected. Cleared once the dispatcher has read them.
         self.held_commands: frozenset[str] = frozenset()
         #: The maximum interval between scheduled connections, or 0 if the agent is permanently connected.

@@ -18,7 +18,6 @@ from typing import NamedTuple
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
@@ -321,8 +320,6 @@ class DomainInputsCache:
                 (revision.id, revision.is_aborted, revision.time_ms)
                 for revision in history.revisions
             ],
-            # `AssignedNode.undelivered_components` reads this setting.
-            history.baseline and effective_drift_correction(self._state, history.domain),
         )
         return repr(values).encode()
 

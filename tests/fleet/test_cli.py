@@ -339,6 +339,7 @@ def test_describe_command_shows_an_action_without_parameters(fleet: Fleet) -> No
 
 def test_drift_explanation_is_printed_as_indented_lines(fleet: Fleet) -> None:
     fleet.add_node("n1")
+    fleet.root.ctl("set domain global --observe-only")
     fleet.root.ctl("create policy global/sip --config app:port=1 --yes")
     fleet.advance(seconds=5)
 

@@ -15,6 +15,7 @@ def components(fleet: Fleet, policy: str = "global/base") -> Any:
 
 def test_a_named_configuration_is_compared_by_key_and_delivered(fleet: Fleet) -> None:
     ctl, node = fleet.root.ctl, fleet.add_node("edge-1")
+    ctl("set domain global --observe-only")
     ctl("create policy global/base --config sip:expires=600 --config db.eu:port=1")
     fleet.advance(seconds=3)
 
@@ -23,7 +24,7 @@ def test_a_named_configuration_is_compared_by_key_and_delivered(fleet: Fleet) ->
         assert field in drift
         ctl("describe node edge-1 --why", field)
 
-    ctl("command apply-desired edge-1 --wait")
+    ctl("set domain global --no-observe-only")
     fleet.advance(seconds=3)
     assert config_of(node, "sip") == {"expires": 600}
     assert config_of(node, "db.eu") == {"port": 1}

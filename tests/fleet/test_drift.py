@@ -41,6 +41,8 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
         "create policy global/base --policy-version v1 --config app:stir.mode=hard --config app:rate.max=2000"
     )
     fleet.advance(seconds=3)
+    root.ctl("command apply-config edge-1 --config app:stir.mode=soft --config app:rate.max=1")
+    fleet.advance(seconds=60)
     drift = zone.node("edge-1").drift
     assert drift.state == drift_pb2.DRIFT_STATE_DRIFTING
     assert [detail.field for detail in drift.config_drift.details] == ["rate.max", "stir.mode"]
@@ -74,7 +76,7 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
     request = command_pb2.IssueCommandRequest(targets={"nodes": ["edge-1"]})
     request.action.apply_config.components["app"].document.update(equivalent)
     root.api.IssueCommand(request)
-    fleet.advance(seconds=3)
+    fleet.advance(seconds=60)
     for controller in (zone, root):
         drift = controller.node("edge-1").drift
         assert (drift.state, drift.score) == (drift_pb2.DRIFT_STATE_IN_SPEC, 0)
@@ -85,10 +87,10 @@ def test_configuration_drift_is_reported_waived_and_fixed(fleet: Fleet, zone: Co
 def test_a_new_policy_version_is_drift_until_it_is_applied(fleet: Fleet, zone: Controller) -> None:
     root = fleet.root
     root.ctl("create policy global/base --policy-version v1 --config app:port=5060")
-    root.ctl("command apply-desired edge-1")
     fleet.advance(seconds=3)
     assert root.node("edge-1").actual_state.policy_version == "v1"
 
+    root.ctl("set domain global --observe-only")
     root.ctl("set policy global/base --policy-version v2")
     fleet.advance(seconds=3)
     assert zone.node_ids("drift.state = DRIFTING") == ["edge-1"]
@@ -97,7 +99,7 @@ def test_a_new_policy_version_is_drift_until_it_is_applied(fleet: Fleet, zone: C
     assert (drift.actual_policy, drift.compliance_score) == ("base", 1.0)
     assert drift.HasField("stale_by")
 
-    root.ctl("command apply-desired edge-1")
+    root.ctl("set domain global --no-observe-only")
     fleet.advance(seconds=3)
     assert root.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
     assert root.node("edge-1").actual_state.policy_version == "v2"

@@ -80,7 +80,7 @@ def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) 
     assert ctl("diff --prune -f", files, code=ExitCode.DIFFERENT).out.splitlines()[:3] == [
         "~ policy site-1/base",
         '    spec.components.app.configuration.log.level: "debug" → "warning"',
-        "    plan: changes the desired state of 3 nodes at once",
+        "    plan: updates 3 nodes at once",
     ]
     assert "1 change applied" in ctl("apply --prune -f", files).err
     assert "applied" not in ctl("apply --prune -f", files).err

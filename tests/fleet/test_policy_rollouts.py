@@ -331,21 +331,6 @@ def test_zone_applies_the_failure_action_without_its_master_of_record(fleet: Fle
     assert "PAUSED" in root.ctl("get rollouts").out
 
 
-def test_adding_a_strategy_delivers_a_policy_that_drift_correction_did_not(
-    fleet: Fleet, nodes: list[Host]
-) -> None:
-    fleet.root.ctl("set domain global --drift-correction report")
-    repository = Repository(fleet)
-    repository.commit({"expires": 600}, strategy=None)
-    repository.apply()
-
-    repository.commit({"expires": 600})
-    plan = repository.diff()
-    repository.roll_out()
-    assert expiries(nodes) == [600, 600]
-    assert "plan: updates 2 nodes" in plan
-
-
 def test_diff_warns_that_removing_the_strategy_releases_an_aborted_revision(
     repository: Repository,
 ) -> None:

@@ -41,18 +41,19 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
             yield site
 
 
-def test_component_is_added_and_removed_by_policy_command_and_rollout(site: Site) -> None:
+def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Site) -> None:
     directory = site.nodes[0].directory
     program, data = directory / "web/current", directory / "web/data/rows"
 
     def drift(node: str) -> str:
         return site.ctl("describe", "node", node, "-o", "json").out
 
+    site.ctl("set", "domain", "site", "--observe-only")
     site.ctl("create", "policy", "site/web", *ADD)
     assert "componentDrifts" in drift("open")
     assert "updater files is not allowed" in drift("shut")
+    site.ctl("set", "domain", "site", "--no-observe-only")
     assert site.ctl.run("command", "apply-desired", "shut", "--wait").code
-    site.ctl("command", "apply-desired", "open", "--wait")
     wait_until(lambda: "DRIFT_STATE_IN_SPEC" in drift("open"), "no drift")
     assert (
         "policies/web"

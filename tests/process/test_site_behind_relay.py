@@ -137,7 +137,6 @@ def test_relay_restart_during_a_download_does_not_fail_the_update(
         *("create", "artifact", f"{ZONE}/gateway", "--kind", "package", "--component", "gateway"),
         *("--component-version", "2.0", "--digest", sha256_digest(release.read_bytes())),
     )
-    site.ctl("create", "policy", f"{ZONE}/release", "--version", "gateway=2.0", "--yes")
     installed, settings = tmp_path / "gateway", tmp_path / "node.toml"
     installed.mkdir()
     settings.write_text(
@@ -147,6 +146,7 @@ def test_relay_restart_during_a_download_does_not_fail_the_update(
     site.start_agent("edge-1", "--config", str(settings))
     site.wait_until_live("edge-1")
     site.uplink.slow(100_000)
+    site.ctl("create", "policy", f"{ZONE}/release", "--version", "gateway=2.0", "--yes")
     with site.ctl.start("command", "apply-desired", "edge-1", "--wait") as waiting:
         try:
             state = tmp_path / "agent-edge-1"

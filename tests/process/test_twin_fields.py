@@ -251,12 +251,14 @@ def drift(life: Life) -> None:
         },
         "constraints": {"requires_online": True, "min_battery_pct": 10},
     }
+    life.ctl(f"set domain {ZONE} --observe-only")
     life.ctl(f"create policy {ZONE}/base -f {life.file('spec', policy)}")
     life.ctl(f"set desired-state {NODE} --policy base --config-mode merge")
     life.shows("VersionDrift.actual Firmware.provenance")
 
 
 def update(life: Life) -> None:
+    life.ctl(f"set domain {ZONE} --no-observe-only")
     life.ctl(f"command apply-desired {NODE} --wait")
     life.shows(
         "ActualState.policy_version KnownGoodComponent.config_hash KnownGoodState.is_last_report"
@@ -305,7 +307,6 @@ def roll_out(life: Life) -> None:
 def go_wrong(life: Life) -> None:
     life.publish("app", KINDS["app"], 3, is_stated=False)
     life.ctl(f"set desired-state {NODE} --replace --version app=3")
-    life.ctl(f"command apply-desired {NODE}")
     life.shows("NodeVerification.rejected ComponentUpdate.reason")
     life.file("node.pins.toml", "unusable")
     life.file("app/config/site", "changed")

@@ -40,7 +40,6 @@ def populate(demo: Demo) -> None:
     _carry_bundle(demo, ROOT, ISLAND)
     for zone in (ISLAND, ZONE):
         federation.wait_for_authority(zone)
-        # Drift is only reported by default, so these nodes keep drifting until the user enables correction.
         ctl(
             f"--context {zone} create policy {zone}/radio --node-tag radio"
             " --config app:channel=6 --config app:power=20 --yes"
@@ -48,7 +47,8 @@ def populate(demo: Demo) -> None:
         demo.start_simulated_nodes(zone)
     demo.start_host_node()
 
-    _wait_for_reports(demo, ISLAND, SIMULATED[ISLAND])
+    for zone in (ISLAND, ZONE):
+        _cause_drift(demo, zone)
     _carry_bundle(demo, ISLAND, ROOT)
     _wait_for_reports(demo, ROOT, NODE_COUNT)
     # The rollout leaves out the radio nodes, because an update would also correct their drift.
@@ -72,6 +72,26 @@ def ctl(line: str, *paths: Path) -> str:
         raise KeyboardInterrupt
     assert code == ExitCode.OK, f"`{line}` failed: {output.getvalue()}"
     return output.getvalue()
+
+
+def _cause_drift(demo: Demo, zone: str) -> None:
+    """Reconfigures a zone's radio nodes by hand. They keep drifting until the user enables drift correction."""
+    _wait_for_reports(demo, zone, SIMULATED[zone] + (zone == ZONE))
+    _wait_for_no_nodes(demo, zone, "tags:radio AND drift.state != IN_SPEC")
+    ctl(
+        f"--context {zone} command apply-config --domain {zone} --filter tags:radio"
+        " --config app:channel=11 --config app:power=5 --wait --yes"
+    )
+    _wait_for_no_nodes(demo, zone, "tags:radio AND drift.state != DRIFTING")
+
+
+def _wait_for_no_nodes(demo: Demo, domain: str, node_filter: str) -> None:
+    request = node_pb2.ListNodesRequest(domain=domain, filter=node_filter)
+    with demo.federation.client(domain) as client:
+        wait_until(
+            lambda: not client.fetch_all(request).nodes,
+            f"no node at {domain} to match {node_filter}",
+        )
 
 
 def _carry_bundle(demo: Demo, source: str, destination: str) -> None:

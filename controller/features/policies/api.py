@@ -27,7 +27,13 @@ from controller.features.policies.vulnerabilities import (
     downstream_severity_warnings,
     severity_rejections,
 )
-from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
+from controller.features.rollouts.plan import (
+    count_unstaged_updates,
+    coverage_warnings,
+    describe_observe_only,
+    filter_warnings,
+    plan_rollout,
+)
 from controller.features.rollouts.waves import check_strategy
 from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import (
@@ -205,7 +211,11 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             reply.blockers.extend(blockers)
             reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
         else:
+            reply.unstaged_update_count = count_unstaged_updates(
+                state, nodes.columns, domain, effects.updated_rows()
+            )
             reply.warnings.extend(removal_warnings(history))
+        reply.warnings.extend(filter(None, [describe_observe_only(state, domain)]))
         reply.blockers.extend(
             iter_revision_blockers(state, history, edited_policy.spec if edited_policy else None)
         )

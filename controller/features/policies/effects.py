@@ -196,10 +196,7 @@ class PolicyEffects:
             _Effect(path.removeprefix("."), before, after)
             for path, before, after in changes_between("", old_target.desired, new_target.desired)
         ]
-        undelivered_components = (
-            node.undelivered_components(self._name, after) if self._is_staged else ()
-        )
-        update = NodeUpdate(node, before, after, self._access.can_read, undelivered_components)
+        update = NodeUpdate(node, before, after, self._access.can_read)
         effects = dict.fromkeys(
             (*changes, *_find_overridden_values(self._name, new_target)), len(rows)
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 
 from google.protobuf.struct_pb2 import Struct
 
@@ -20,8 +20,7 @@ from souverix.versions import is_downgrade, is_order_ambiguous
 class NodeUpdate:
     """The hypothetical update of a node from the state `before` to the state `after`.
 
-    `can_read` returns whether the caller may read a domain. `undelivered` contains the components that must be
-    delivered even if the edit does not change them.
+    `can_read` returns whether the caller may read a domain.
     """
 
     def __init__(
@@ -30,7 +29,6 @@ class NodeUpdate:
         before: EffectiveState,
         after: EffectiveState,
         can_read: Callable[[str], bool],
-        undelivered_components: Container[str],
     ) -> None:
         self._node, self._can_read, self._supply_policy = (
             node,
@@ -46,7 +44,7 @@ class NodeUpdate:
         self._changed_names = sorted(
             name
             for name, spec in self._after.components.items()
-            if self._before.components.get(name) != spec or name in undelivered_components
+            if self._before.components.get(name) != spec
         )
         expected_components = node.expected_components(self._after, self._changed_names)
         #: The specs that the node would receive, by component.

@@ -32,6 +32,7 @@ from controller.rpc.services import ServicePart
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite, NotFound
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -184,6 +185,10 @@ class _RolloutWatchView:
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
         """Yields the rollouts whose policy, job, approvals or pauses are affected by any of `keys`."""
         state = self._state
+        # Observe-only mode keeps the policies of a domain's ancestors and descendants from completing.
+        for domain in {key.domain for key in keys if key.aspect == DOMAIN_SPEC}:
+            owners = filter(self._scope.covers, state.authority.get_branch(domain))
+            yield from (run.name for run in _owned_runs(state, owners))
         for run in filter(None, map(owner_run_for_key, keys)):
             # A record from another domain can refer to any name.
             if self._scope.covers(run.owner) and run.owner in state.domains_of_subject.get(

@@ -10,7 +10,10 @@ import numpy as np
 from controller.features.rollouts.verdict import explain_unfinished_wave, wave_display_name
 from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
 from controller.fleet.desired.change_rules import get_inherited_constraints, get_inherited_freezes
+from controller.fleet.domain_rules import find_observe_only_domains
 from controller.fleet.rollouts.strategy import disruption_budget, get_step_limits
+from controller.fleet.state_view import StateView
+from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import build_rollout_filter, reads_inventory
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
@@ -107,6 +110,25 @@ def filter_warnings(
             f"{format_name_list(sorted(restricted_domains))}, because a data policy restricts these values; create the "
             "policy or job in that domain instead"
         )
+
+
+def count_unstaged_updates(
+    state: FederationState, columns: NodeColumns, owner: str, rows: Rows
+) -> int:
+    """Returns how many of `rows` an unstaged policy in `owner` updates, which excludes observe-only domains."""
+    observed_domains = {
+        domain
+        for root in find_observe_only_domains(state, owner)
+        for domain in state.authority.list_subtree(root)
+    }
+    return len(rows) - int(columns.in_domains(observed_domains, rows).sum())
+
+
+def describe_observe_only(state_view: StateView, owner: str) -> str:
+    """Names the observe-only domains that hold back changes in the subtree of `owner`, or returns an empty string."""
+    if domains := find_observe_only_domains(state_view, owner):
+        return f"nodes in observe-only domains are not updated: {format_name_list(domains)}"
+    return ""
 
 
 def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:

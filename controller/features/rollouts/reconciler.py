@@ -257,9 +257,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             groups[group].append(subject)
         for (domain, assignment_summary), node_names in groups.items():
             record = Assignment.FromString(assignment_summary)
-            if record.pending_components or any(
-                step.state != STEP_STATE_SUCCEEDED for step in record.steps
-            ):
+            if any(step.state != STEP_STATE_SUCCEEDED for step in record.steps):
                 self.queue.add_all(node_names)
             elif not needs_tracking(assignment_summary, self._assignments_in(domain)):
                 for subject in node_names:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from controller.features.rollouts.counts import NODE_STATES, count_nodes
+from controller.features.rollouts.plan import describe_observe_only
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import (
     Rollout,
@@ -89,6 +90,15 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
         status.complete = is_complete(owner_record) and not (approval_blocker or rollout.is_aborted)
     if rollout.matches_record(owner_record) and owner_record.state == status.state:
         status.state_time.CopyFrom(owner_record.state_time)
+    # An unstaged policy has no run records that would count the nodes that are held back.
+    is_declared = rollout.history is not None and rollout.history.spec is not None
+    if (
+        status.complete
+        and is_declared
+        and not rollout.is_staged
+        and (reason := describe_observe_only(state_view, run.owner))
+    ):
+        status.state, status.reason, status.complete = rollout_pb2.ROLLOUT_STATE_TAIL, reason, False
     return status
 
 

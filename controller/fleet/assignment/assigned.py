@@ -18,7 +18,11 @@ from controller.fleet.assignment.record import (
     owner_domain,
     read_assignment,
 )
-from controller.fleet.assignment.report import LatestReport, read_latest_report
+from controller.fleet.assignment.report import (
+    LatestReport,
+    compute_spec_digest,
+    read_latest_report,
+)
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import BROKEN_PHASES, UNSUCCESSFUL_PHASES, StepPhase
 from controller.fleet.desired.effective import (
@@ -33,7 +37,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.desired.software import describe_exposed_purge
 from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
-from controller.fleet.domain_rules import effective_drift_correction, path_to
+from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD
 from controller.fleet.revisions.history import (
     Revision,
@@ -47,7 +51,6 @@ from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent
-from souverix.v1.domain_pb2 import DRIFT_CORRECTION_CORRECT
 
 
 class Assignments:
@@ -227,6 +230,18 @@ class AssignedNode:
                 return _build_missing_revision_message(policy, pin)
         return self._describe_replication_wait()
 
+    def unapplied_components(self) -> set[str]:
+        """Returns the components whose assigned spec the node has not reported as applied.
+
+        A component that drifts after it has reached its spec is not included.
+        """
+        return {
+            name
+            for name, spec in self.effective.desired.components.items()
+            if self.report.get_component_state(name).applied_spec_digest
+            != compute_spec_digest(spec)
+        }
+
     def releases(self) -> set[tuple[str, str]]:
         """Returns the component and version of each release in the current and previous assignments."""
         steps = (step for step in self.record.steps if step.source in self.assignments.staged)
@@ -308,8 +323,6 @@ class AssignedNode:
         names = self.differing_components(policy, revision) | self._find_components_to_retry(
             policy, revision
         )
-        if revision != id_or_empty(self.assignments.histories[policy].baseline):
-            names |= self.undelivered_components(policy, self._merge({policy: revision}))
         if not names:
             return []
         unreliable_names = set(in_flight)
@@ -335,29 +348,6 @@ class AssignedNode:
             for component in expected_states
             if component.name in unreliable_names or not self.is_running(component)
         ]
-
-    def undelivered_components(self, policy: str, new_state: EffectiveState) -> set[str]:
-        """Returns the components that a policy's first staged rollout must deliver even if their spec is unchanged.
-
-        Without drift correction, a node may never have received its baseline revision. The result is empty if the
-        policy is overridden in `new_state`, because the node would then pass as a canary without having tested the
-        policy's values.
-        """
-        history = self.assignments.histories.get(policy)
-        if (
-            history is None
-            or history.baseline is None
-            or self.pinned_revision(policy) != history.baseline.id
-            or effective_drift_correction(self.facts, self.domain) == DRIFT_CORRECTION_CORRECT
-            or _MergeResult(new_state, guarded={}).overriding_source(policy)
-        ):
-            return set()
-        return {
-            name
-            for selected_policy in new_state.policies
-            if selected_policy.name == policy
-            for name in selected_policy.spec.components
-        }
 
     def explain_blocked_update(self, policy: str, revision: str) -> str:
         """Returns the reason why the node cannot be updated to `revision`, or an empty string if it can."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.record import Step, open_steps
-from controller.fleet.assignment.report import read_latest_report
+from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.tracking import comparable_specs, get_limits
@@ -113,16 +113,20 @@ class DesiredStates:
     def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
         """Returns the state that a node should converge to automatically, without receiving a command.
 
-        With drift correction, the state is the whole assigned spec. Otherwise, it contains only the components that
-        staged rollouts are changing. The state is empty during a freeze or outside the maintenance window, but the node
-        still completes an update in progress.
+        The state contains the components that a rollout step is changing, and those whose assigned spec the node has
+        not applied yet. With drift correction, it is the whole assigned spec. The state is empty during a freeze or
+        outside the maintenance window, but the node still completes an update in progress.
         """
         assigned_node = self._read_node(domain, node)
         names = self._find_components_to_maintain(assigned_node)
         if names is None or assigned_node.blocker:
             return MaintainedState(_EMPTY_CONFIG)
         steps = open_steps(assigned_node.record)
-        verdict = self._check_change(assigned_node, now_ms, has_started=bool(steps))
+        verdict = (
+            self._check_change(assigned_node, now_ms, has_started=True)
+            if steps
+            else self._check_unstaged_change(assigned_node, now_ms)
+        )
         until_ms = verdict.until_ms
         if verdict.reasons:
             until_ms = until_ms or now_ms + RECHECK_INTERVAL_MS
@@ -229,23 +233,23 @@ class DesiredStates:
 
         An empty set means that only the policy name is delivered. None means that nothing is delivered.
         """
-        record, corrects_drift = node.record, self._get_domain_cache(node.domain).corrects_drift
-        updating_names = {
-            component.name for step in open_steps(record) for component in step.components
+        names = {
+            component.name for step in open_steps(node.record) for component in step.components
         }
-        needs_reconciliation = corrects_drift or record.pins or record.pending_components
-        if not (
-            needs_reconciliation
-            and accepts_desired_state(LIFECYCLE.read(self._state_view, node.domain, node.subject))
-        ):
-            return updating_names or None
-        if corrects_drift:
+        if not accepts_desired_state(LIFECYCLE.read(self._state_view, node.domain, node.subject)):
+            return names or None
+        if self._get_domain_cache(node.domain).corrects_drift:
             return set(node.effective.desired.components)
-        names, policy = (
-            updating_names.union(record.pending_components),
-            get_policy_to_follow(node.effective),
-        )
-        return names if names or (policy and policy.name in node.assignments.staged) else None
+        names |= node.unapplied_components()
+        return names if names or get_policy_to_follow(node.effective) else None
+
+    def _check_unstaged_change(self, node: AssignedNode, now_ms: int) -> ChangeVerdict:
+        """Decides whether a node without an open rollout step may receive its assigned spec now.
+
+        Every change that is not a step passes through here: an unstaged policy edit, a node override, the first spec
+        of a new node, and a drift repair. If the verdict has reasons, the node's spec is withdrawn.
+        """
+        return self._check_change(node, now_ms)
 
     def _check_change(
         self,
@@ -317,6 +321,10 @@ class DesiredStates:
                 resolved_component.target_version, resolved_component.updater = (
                     spec.target_version,
                     spec.updater,
+                )
+                # The guard's changes to a spec depend on the node's report, and must not look like an edit.
+                resolved_component.spec_digest = compute_spec_digest(
+                    node.effective.desired.components[name]
                 )
                 if spec.HasField("configuration"):
                     resolved_component.document.SetInParent()

@@ -60,12 +60,7 @@ def reassign_on_change(
             return False
         return is_new or _selection_flags(node, policy, old_node) != selection[policy]
 
-    changed_policies = list(filter(needs_stable, assignments.staged))
-    previous_components = set() if is_new else _get_declared_components(old_node, changed_policies)
-    pin_stable(node, changed_policies)
-    _add_pending_components(
-        node, previous_components | _get_declared_components(node, changed_policies)
-    )
+    pin_stable(node, list(filter(needs_stable, assignments.staged)))
     if node.record != drafted_record and exists(proposal, domain, subject):
         write_assignment(proposal, domain, subject, node.record, principal, unconfirmed=unconfirmed)
 
@@ -125,20 +120,10 @@ def _get_assignment_after_move(
     drop_steps(
         record, lambda step: not step.command_id and owner_domain(step.source) not in common_domains
     )
-    removed_policies = [
-        policy
-        for policy in old_node.assignments.staged
-        if owner_domain(policy) not in common_domains
-    ]
     added_policies = [
         policy for policy in node.assignments.staged if owner_domain(policy) not in common_domains
     ]
     pin_stable(node, added_policies)
-    _add_pending_components(
-        node,
-        _get_declared_components(old_node, removed_policies)
-        | _get_declared_components(node, added_policies),
-    )
     record.required_revisions.clear()
     for policy, history in old_node.assignments.histories.items():
         if policy in node.assignments.histories and any(
@@ -179,20 +164,3 @@ def _selection_flags(node: AssignedNode, policy: str, old_node: AssignedNode) ->
         node.is_selected_by(policy, revision)
         for revision in (*old_revisions, id_or_empty(history.stable))
     ]
-
-
-def _get_declared_components(node: AssignedNode, policies: Iterable[str]) -> set[str]:
-    """Returns the components that the pinned revisions of `policies` declare for the node."""
-    return {
-        name
-        for policy in policies
-        if (revision := node.assignments.revision(policy, node.pinned_revision(policy)))
-        and node.is_selected_by(policy, revision.id)
-        for name in revision.spec.components
-    }
-
-
-def _add_pending_components(node: AssignedNode, components: set[str]) -> None:
-    """Marks components as awaiting delivery to the node."""
-    pending = node.record.pending_components
-    pending[:] = sorted(components.union(pending))

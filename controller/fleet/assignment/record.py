@@ -40,12 +40,7 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
     records = [
         write.body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))
     ]
-    merged_record = Assignment(
-        generation=max(record.generation for record in records),
-        pending_components=sorted(
-            {name for record in records for name in record.pending_components}
-        ),
-    )
+    merged_record = Assignment(generation=max(record.generation for record in records))
     latest_steps: dict[str, Step] = {}
     for record in records:
         merged_record.required_revisions.update(record.required_revisions)
@@ -164,7 +159,7 @@ def serialize_outline(record: Assignment) -> bytes:
 
     Many nodes have the same outline, so the read model stores each distinct value only once.
     """
-    outline = Assignment(pins=record.pins, pending_components=record.pending_components)
+    outline = Assignment(pins=record.pins)
     for step in record.steps:
         outline.steps.add(
             source=step.source,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -31,6 +32,10 @@ class LatestReport(NamedTuple):
     def get_component_state(self, name: str) -> node_pb2.ComponentState:
         """Like `component`, but returns an empty state for a component that is not reported."""
         return self.component(name) or _UNREPORTED
+
+    def applied_specs(self) -> dict[str, str]:
+        """Returns the digest of each component's applied spec, which is empty if the component has none."""
+        return {state.name: state.applied_spec_digest for state in self.actual.components}
 
     def is_missing(self, name: str) -> bool:
         """Returns whether a component is known not to be installed. A stored configuration alone is not an
@@ -70,6 +75,14 @@ class LatestReport(NamedTuple):
 def read_latest_report(state_view: StateView, domain: str, subject: str) -> LatestReport:
     """Returns the latest report of a node ("nodes/{id}")."""
     return LatestReport(ACTUAL_STATE.read(state_view, domain, subject) or node_pb2.ActualState())
+
+
+def compute_spec_digest(spec: node_pb2.ComponentSpec) -> str:
+    """Returns the ID under which a node reports a declared component spec as applied."""
+    has_configuration = spec.HasField("configuration")
+    config_hash = compute_configuration_hash(spec.configuration) if has_configuration else ""
+    parts = "\0".join((spec.target_version, config_hash, spec.updater))
+    return hashlib.sha256(parts.encode()).hexdigest()[:16]
 
 
 def matches(expected: StepComponent, version: str, config_hash: str) -> bool:

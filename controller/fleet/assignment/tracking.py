@@ -78,9 +78,7 @@ def advance_steps(
 def needs_tracking(outline: bytes, assignments: Assignments) -> bool:
     """Returns whether a report can change a node's assignment. `outline` is the result of `serialize_outline`."""
     record = Assignment.FromString(outline)
-    return bool(record.pending_components) or any(
-        _is_active(step, assignments) for step in record.steps
-    )
+    return any(_is_active(step, assignments) for step in record.steps)
 
 
 def get_limits(step: Step, assignments: Assignments) -> StepLimits:
@@ -134,23 +132,10 @@ class _StepTracker:
                 self._advance(step, self._observe_succeeded(step))
             else:
                 self._advance(step, self._observe_in_progress(step))
-        if record.pending_components and not self._node.blocker:
-            self._clear_applied_components()
         deadline_ms = min(
             (time_ms for time_ms in self._deadlines_ms if time_ms > self._now_ms), default=None
         )
         return StepProgress(record, self._is_changed, deadline_ms)
-
-    def _clear_applied_components(self) -> None:
-        node, pending = self._node, self._node.record.pending_components
-        remaining_names = [
-            component.name
-            for component in node.expected_components(node.rendered, pending)
-            if not node.is_running(component)
-        ]
-        if len(remaining_names) < len(pending) and not evidence.is_changing(self._report):
-            pending[:] = remaining_names
-            self._is_changed = True
 
     def _advance(self, step: Step, observation: StepObservation | None) -> None:
         """Applies the state transition that `observation` triggers, if any."""

@@ -65,8 +65,10 @@ def get_inherited_constraints(state_view: StateView, domain: str) -> list[Constr
     levels = []
     for ancestor in path_to(state_view, domain):
         spec = DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}")
-        if spec is not None and (spec.HasField("constraints") or spec.freezes):
-            levels.append(ConstraintLevel(f"domains/{ancestor}", spec.constraints, spec.freezes))
+        if spec is not None and (spec.HasField("constraints") or spec.freezes or spec.observe_only):
+            name = f"domains/{ancestor}"
+            blocker = f"{name} is observe-only" if spec.observe_only else ""
+            levels.append(ConstraintLevel(name, spec.constraints, spec.freezes, blocker))
     return levels
 
 

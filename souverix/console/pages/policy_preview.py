@@ -8,22 +8,19 @@ from typing import Any
 from souverix.client import AsyncClient
 from souverix.client.rollouts import describe_restart, describe_update, vulnerability_lines
 from souverix.console.forms.action import FormOutcome, Panel
-from souverix.v1 import domain_pb2, policy_pb2
+from souverix.v1 import policy_pb2
 
 
 async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:
     preview = outcome.plan
     if not isinstance(preview, policy_pb2.PreviewPolicyResponse):
         return {"preview": None}
-    name = getattr(outcome.request, "name", "") or outcome.reply.policy.name
-    domain_reply = await client.call(domain_pb2.GetDomainRequest(name=name.rsplit("/", 2)[0]))
     # The user confirms this number, so it must be stable. A partial preview reports a varying changed count, so use
     # the total node count in that case.
     is_partial = preview.examined_node_count < preview.node_count
     outcome.node_count = preview.node_count if is_partial else preview.changed_node_count
     return {
         "preview": preview,
-        "home": domain_reply.domain,
         "describe_restart": describe_restart,
         "describe_update": describe_update,
         "vulnerability_lines": vulnerability_lines,

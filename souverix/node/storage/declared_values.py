@@ -2,6 +2,9 @@
 
 The controller needs this when a policy stops declaring a value. It resets a configuration that a policy supplied, but
 not one from the machine image. It also withholds leftover configuration from a component that has lost its version.
+
+The node also remembers whether each component has reached the last spec that it received. The controller sends a spec
+until the node reports it as applied, so an edit is delivered without a per-node record in the event log.
 """
 
 from __future__ import annotations
@@ -24,12 +27,16 @@ class Declaration(NamedTuple):
     #: Empty if no configuration is declared.
     config_hash: str
     is_removal: bool
+    spec_digest: str
 
 
 class _ComponentValues(NamedTuple):
     has_version: bool
     #: Most recently used first.
     config_hashes: list[str]
+    #: Identifies the last spec that was received, and whether the component has reached it since.
+    spec_digest: str = ""
+    is_applied: bool = False
 
 
 class DeclaredValues:
@@ -48,9 +55,10 @@ class DeclaredValues:
         existing_components: Collection[str],
         get_config_hash: Callable[[str], str],
     ) -> bool:
-        """Durably records the targets of a desired state, and returns whether anything changed.
+        """Durably records the targets of a desired state, and returns whether a report is due.
 
-        Other components are forgotten unless they are in `existing_components`. `get_config_hash` returns the hash of a
+        Receiving a new spec needs no report of its own, because the update that follows is reported. Other
+        components are forgotten unless they are in `existing_components`. `get_config_hash` returns the hash of a
         component's current configuration, which is never evicted.
         """
         components = {
@@ -58,18 +66,38 @@ class DeclaredValues:
             for name, declared_values in self._components.items()
             if name in existing_components
         }
+        is_report_due = False
         for name, target in targets.items():
-            has_version, hashes = components.pop(name, _ComponentValues(False, []))
+            old = self._components.get(name, _ComponentValues(False, []))
+            has_version, hashes = old.has_version or target.has_version, old.config_hashes
             if target.config_hash and target.config_hash not in hashes:
                 in_use_first = sorted(hashes, key=get_config_hash(name).__ne__)
                 hashes = [target.config_hash, *in_use_first][:MAX_CONFIG_HASHES]
-            if not target.is_removal:
-                components[name] = _ComponentValues(has_version or target.has_version, hashes)
-        if components == self._components:
-            return False
-        self._database.update_node(self._node, declared_values=json.dumps(components))
-        self._components = components
-        return True
+            if target.is_removal:
+                has_version, hashes = False, []
+            is_report_due |= (has_version, hashes) != (old.has_version, old.config_hashes)
+            is_applied = old.is_applied and old.spec_digest == target.spec_digest
+            components[name] = _ComponentValues(has_version, hashes, target.spec_digest, is_applied)
+        self._store(components)
+        return is_report_due
+
+    def mark_applied(self, has_reached: Callable[[str, str], bool]) -> bool:
+        """Durably marks the components that have reached their last spec, and returns whether there were any.
+
+        `has_reached` is called with the name and spec digest of each component that is not marked yet.
+        """
+        reached = {
+            name: values._replace(is_applied=True)
+            for name, values in self._components.items()
+            if not values.is_applied and has_reached(name, values.spec_digest)
+        }
+        self._store(self._components | reached)
+        return bool(reached)
+
+    def _store(self, components: dict[str, _ComponentValues]) -> None:
+        if components != self._components:
+            self._database.update_node(self._node, declared_values=json.dumps(components))
+            self._components = components
 
     def describe(self, state: node_pb2.ActualState) -> None:
         """Marks the component versions and configurations in `state` that came from the desired state."""
@@ -79,3 +107,5 @@ class DeclaredValues:
                 component.configuration_was_declared = (
                     component.config_hash in declared_values.config_hashes
                 )
+                if declared_values.is_applied:
+                    component.applied_spec_digest = declared_values.spec_digest

@@ -114,6 +114,8 @@ class Target:
     generation: str = ""
     #: If set, adds or removes an application (see `souverix.settings.applications`).
     updater: str = ""
+    #: Identifies the declared spec that this target was built from. Empty if a command requested the target.
+    spec_digest: str = ""
 
     @property
     def key(self) -> str:

@@ -1,4 +1,4 @@
-"""Applies configurations, policies and versions, either on command or to correct drift.
+"""Applies configurations, policies and versions, from the node's desired state or on command.
 
 The updater service changes managed components (`souverix.node.work.components`). For a component without an updater,
 the agent only stores the configuration as a file (`souverix.node.storage.configuration`).
@@ -211,7 +211,10 @@ class Applier:
         existing_components = {*self._components.names, *self.reporter.unmanaged_names()}
         declarations = {
             name: Declaration(
-                bool(target.version), target.config_hash if target.config else "", target.is_removal
+                bool(target.version),
+                target.config_hash if target.config else "",
+                target.is_removal,
+                target.spec_digest,
             )
             for name, target in declared_targets.items()
         }
@@ -227,6 +230,7 @@ class Applier:
                 store.set_active_policy(policy, self.reporter.clock.wall_us())
                 self._is_report_due = True
         finally:
+            self._is_report_due |= store.declared_values.mark_applied(self._components.has_reached)
             if self._is_report_due:
                 self.reporter.report_actual_state()
                 self._is_report_due = False
@@ -355,6 +359,9 @@ class Applier:
             self._is_report_due = True
             values = {"component": name, "config_hash": target.config_hash}
             self.reporter.events.emit("configuration_applied", name, values)
+        self._is_report_due |= store.declared_values.mark_applied(
+            lambda *spec: spec == (name, target.spec_digest)
+        )
 
     async def _update(self, name: str, target: Target) -> Update | None:
         """Applies a one-off target to a component, then restores the target from the desired state.

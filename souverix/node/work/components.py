@@ -179,6 +179,18 @@ class Components:
         measurement = self._record(name).measured
         return measurement is not None and replace(measurement, files=None).matches(target)
 
+    def has_reached(self, name: str, spec_digest: str) -> bool:
+        """Returns whether a component's target is the spec with this digest, and the component is at rest there."""
+        if name not in self.names:
+            return False
+        target, record = self._get_target_or_empty(name), self._read_raw_record(name)
+        return (
+            (target.spec_digest, target.key) == (spec_digest, record.compared_with)
+            and record.update is None
+            and record.measured is not None
+            and record.measured.matches(target)
+        )
+
     def has_failed(self, name: str) -> bool:
         """Returns whether the last inspection reported a component's health as failed."""
         measurement = self._record(name).measured
@@ -383,6 +395,7 @@ class Components:
         return self._is_updater_running(), [
             (
                 record.measured and replace(record.measured, values={}),
+                record.compared_with,
                 record.update,
                 record.soaking and replace(record.soaking, soaked_s=0.0),
                 record.history,

@@ -138,6 +138,7 @@ class Reporter:
     def report_actual_state(self, *, force: bool = False) -> None:
         """Reports the node's components and health if they changed or `force` is set. Raises StateUnavailable."""
         self._seen_origin_s = self._clock_origin_s()
+        self.configuration.declared_values.mark_applied(self.components.has_reached)
         state = self._actual_state()
         fingerprint = compute_fingerprint(state)
         if force or needs_report(

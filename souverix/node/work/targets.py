@@ -44,6 +44,7 @@ def build_targets(request: action_pb2.ResolvedConfig, command: str = "") -> dict
             config=_to_canonical_json(component.document) if component.HasField("document") else "",
             labels=dict(request.labels.values) if request.HasField("labels") else None,
             command=command,
+            spec_digest=component.spec_digest,
         )
         for name, component in sorted(request.components.items())
     }

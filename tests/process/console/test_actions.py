@@ -84,6 +84,7 @@ def test_node_page_shows_drift_and_the_source_of_each_desired_value(running: Run
     )
     running.ctl("create", "policy", f"{ZONE}/base", *declared)
     running.ctl("command", "apply-desired", FIRST, "--wait")
+    running.ctl("set", "domain", ZONE, "--observe-only")
     running.ctl("set", "policy", f"{ZONE}/base", "--config", "app:log.level=debug", *declared[2:])
     running.waits_for(f"/nodes/{FIRST}", "app:log.level debug by policy base of zone why?")
     shown = running.operator.read(f"/nodes/{FIRST}")
@@ -91,6 +92,7 @@ def test_node_page_shows_drift_and_the_source_of_each_desired_value(running: Run
     assert "app:log.files" not in differing
     assert "app:log.files 3 by policy base of zone why? 3" in same
     assert "apply desired state succeeded" in shown
+    running.ctl("set", "domain", ZONE, "--no-observe-only")
     running.waits_for(f"/nodes/{FIRST}", "autonomous action")
     running.ctl("set", "desired-state", FIRST, "--version", "app=2.0")
     running.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")

@@ -241,12 +241,14 @@ def update_nodes(site: Site) -> None:
         *("create", "artifact", f"{ROOT}/gateway", "--kind", "package", "--component", "gateway"),
         *("--component-version", "2.0", "--digest", sha256_digest(path.read_bytes())),
     )
+    ctl("set", "domain", ROOT, "--observe-only")
     ctl("create", "policy", f"{ROOT}/release", "--version", "gateway=2.0", "--yes")
     with ExitStack() as transfers:
         cuts = [
             transfers.enter_context(site.transfer(link, "reply_bytes", site.transfer_bytes))
             for link in (ZONE, RELAY, ALONE)
         ]
+        ctl("set", "domain", ROOT, "--no-observe-only")
         command = ("command", "apply-desired", BEHIND_RELAY, ALONE, "--ttl", "15m", "--wait")
         with ctl.start(*command) as waiting:
             try:

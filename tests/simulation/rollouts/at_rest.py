@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.rollouts.status import build_rollout_message
-from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.state_view import exists
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.node import find_node
-from souverix.v1 import domain_pb2, drift_pb2, rollout_pb2
+from souverix.v1 import drift_pb2, rollout_pb2
 from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.counts import Counted, describe
 from tests.simulation.rollouts.harness import Rollouts, Twin
@@ -130,15 +129,8 @@ class AtRest:
         if fields <= {field for delay in delays for field in delay.fields}:
             return
         assigned = twin.declaration.merge(rollouts.specs(twin.pins)).get(name, {})
-        is_corrected = (
-            effective_drift_correction(self._state, twin.node.domain)
-            == domain_pb2.DRIFT_CORRECTION_CORRECT
-        )
-        needs_command = not is_corrected and (
-            name in rollouts.users.unstaged_components or rollouts.may_have_lost_writes
-        )
         has_failed = component.has_failed({VERSION: component.values[VERSION]} | assigned)
-        require(has_failed or needs_command, "I27", f"{described} for no reason")
+        require(has_failed, "I27", f"{described} for no reason")
 
     def _is_true(self, twin: Twin, delay: drift_pb2.DriftDelay) -> bool:
         rollouts = self._rollouts

@@ -41,6 +41,9 @@ class Component:
     broken_by: str = ""
     version_was_declared: bool = False
     is_configured: bool = False
+    #: The last spec that the node received, and whether the component has reached it since.
+    spec_digest: str = ""
+    is_applied: bool = False
     #: The targets that have failed, each with its step ID.
     failures: list[tuple[Values, str]] = field(default_factory=list)
     #: Newest first.
@@ -116,11 +119,29 @@ class Node:
     def receive(self, delivered: action_pb2.ResolvedConfig) -> None:
         """Accepts the state to maintain."""
         self._delivered = delivered
+        is_report_due = False
         for name, part in sorted(delivered.components.items()):
-            if part.target_version and not self.components[name].version_was_declared:
-                self.components[name].version_was_declared = True
-                self.inspect()
+            component = self.components[name]
+            if part.spec_digest != component.spec_digest:
+                component.spec_digest, component.is_applied = part.spec_digest, False
+            if part.target_version and not component.version_was_declared:
+                component.version_was_declared = is_report_due = True
+        if self._mark_applied() or is_report_due:
+            self.inspect()
         self._start_next()
+
+    def _mark_applied(self) -> bool:
+        """Marks the components that are at rest at their delivered spec, and returns whether there were any."""
+        reached = [
+            component
+            for name, part in self._delivered.components.items()
+            if not (component := self.components[name]).is_applied
+            and component.target(part) == component.values
+            and not any(e.state == node_pb2.UPDATE_STATE_APPLYING for e in component.updates[:1])
+        ]
+        for component in reached:
+            component.is_applied = True
+        return bool(reached)
 
     def run_command(self, command_id: str) -> bool:
         """Runs a job's command unless it has already run, and returns whether it succeeded."""
@@ -149,6 +170,7 @@ class Node:
 
     def inspect(self) -> None:
         """Creates a new report."""
+        self._mark_applied()
         report = node_pb2.ActualState(runtime={"health": _HEALTH_IF_DOWN[self.is_down]})
         report.report_time.FromMilliseconds(self._next_report_ms())
         for name, component in self.components.items():
@@ -162,6 +184,7 @@ class Node:
                 updates=component.updates,
                 version_was_declared=component.version_was_declared,
                 configuration_was_declared=is_configured,
+                applied_spec_digest=component.spec_digest if component.is_applied else "",
             )
         self.report = report
         self._rollouts.notify_controller(self)

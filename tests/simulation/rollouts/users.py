@@ -84,8 +84,6 @@ class Users:
         #: The resource names of all jobs, and of those that were retried.
         self.jobs: list[str] = []
         self.retried_jobs: set[str] = set()
-        #: The components that an override or an unstaged policy has ever declared or withdrawn.
-        self.unstaged_components: set[str] = set()
         self.approval_domains: set[str] = set()
 
     # Domains.
@@ -260,8 +258,6 @@ class Users:
             is_approved=self.approval_domains.isdisjoint(path),
         )
         self._fleet.history.figures.rollouts += latest.is_staged
-        if not latest.is_staged:
-            self.unstaged_components.update(*(spec_of(each.spec) for each in edits.values()))
         settings = (
             f"{spec.tags} priority={spec.priority} enforced={spec.enforced}" if spec else "deleted"
         )
@@ -344,7 +340,6 @@ class Users:
             )
             _apply(desired, changes)
             context.write(domain, node.subject, DESIRED_STATE, desired)
-            self.unstaged_components.update(desired.components)
             self._world.trace(f"{node.name} gets the override {spec_of(desired)}")
 
         self._submit_for(node, write)

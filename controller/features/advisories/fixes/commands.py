@@ -27,7 +27,7 @@ from souverix.versions import is_downgrade, is_order_ambiguous
 MAX_ID_PREFIX_LENGTH: Final = 56
 
 #: The rollout strategy suggested for a policy that has none. Without a strategy, the fix would reach all nodes
-#: simultaneously, or no nodes if drift correction is off.
+#: simultaneously.
 _STRATEGY_ARGS: Final = ("--wave", "10%")
 
 #: Arguments of `souverixctl`.

@@ -171,9 +171,15 @@ DOMAINS = Resource(
         option("--display-name NAME", "Human-readable name."),
         option(
             "--drift-correction",
-            "Whether node drift is only reported or corrected automatically. Default: inherited from "
-            "the parent domain.",
+            "Whether drift is only reported or repaired automatically. Edits are delivered in both "
+            "modes. Default: inherited from the parent domain.",
             type=options.EnumChoice(domain_pb2.DriftCorrection),
+        ),
+        option(
+            "--observe-only/--no-observe-only",
+            "Only compare the nodes in this domain and its subdomains with their desired state. Edits, "
+            "rollouts, jobs and drift repairs wait until this is turned off. A subdomain cannot opt out.",
+            default=None,
         ),
         option(
             "--conflict-strategy",
@@ -228,7 +234,9 @@ DOMAINS = Resource(
         options.set_labels_option,
     ),
     reading={"view": "SUMMARY"},
-    node_impact=NodeImpact(methods=("Update",), fields=("drift_correction", "quarantine")),
+    node_impact=NodeImpact(
+        methods=("Update",), fields=("drift_correction", "observe_only", "quarantine")
+    ),
     warning=_format_inherited_requirement_warning,
 )
 RETIRED_COLUMNS: Columns = {

@@ -60,8 +60,11 @@ def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
     qualifier = " at most" if unexamined_count else ""
     if preview.HasField("plan"):
         yield from _format_rollout_plan(preview.plan, f"updates{qualifier}")
+    elif update_count := preview.unstaged_update_count:
+        yield f"plan: updates{qualifier} {format_count(update_count, 'node')} at once"
     elif changed_count := preview.changed_node_count + unexamined_count:
-        yield f"plan: changes the desired state of{qualifier} {format_count(changed_count, 'node')} at once"
+        nodes = format_count(changed_count, "node")
+        yield f"plan: changes the desired state of{qualifier} {nodes}, but updates none"
     else:
         yield "plan: changes no nodes"
     yield from map(describe_restart, preview.restarts)

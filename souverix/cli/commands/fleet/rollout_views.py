@@ -67,8 +67,8 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
         output.note(f"approved by {rollout.approver}")
     if not (is_job(rollout) or rollout.HasField("strategy")):
         output.note(
-            "the policy has no rollout strategy, so nodes are updated only by drift correction or "
-            "`command apply-desired`; use `get drift` to find out-of-date nodes"
+            "the policy has no rollout strategy, so each node is updated as soon as it is connected and "
+            "may change; use `get drift` to find out-of-date nodes"
         )
     if not count_wave_nodes(*rollout.waves):
         return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.revisions.edits import write_policy
@@ -45,6 +46,14 @@ async def desired(agent: ScriptedAgent) -> action_pb2.ResolvedConfig:
     return state
 
 
+async def report_drift(controller: Controller, node: str = "n1", domain: str = ROOT) -> None:
+    """Records that a node has applied version 1.0.0, and now runs another version."""
+    digest = compute_spec_digest(app("1.0.0")["app"])
+    state = node_pb2.ComponentState(name="app", version="0.9", applied_spec_digest=digest)
+    actual = node_pb2.ActualState(components=[state])
+    await write(controller, f"nodes/{node}", domain, actual_state=actual)
+
+
 async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_change(
     served: Controller,
 ) -> None:
@@ -65,8 +74,9 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
     await write(served, "nodes/n1", desired_state=own)
     assert (await desired(agent)).components["app"].target_version == "2.1.0"
     await served.submit(lambda p: write_policy(p, ROOT, "base", None, principal="user:test"))
+    digest = compute_spec_digest(own.components["app"])
     expected = action_pb2.ResolvedConfig(
-        components={"app": action_pb2.ResolvedComponent(target_version="2.1.0")}
+        components={"app": action_pb2.ResolvedComponent(target_version="2.1.0", spec_digest=digest)}
     )
     assert await desired(agent) == expected
 
@@ -111,12 +121,23 @@ async def test_changes_made_while_offline_are_sent_after_the_backlog(served: Con
     assert heard[-1].desired_state.components["app"].target_version == "2.0.0"
 
 
-async def test_nodes_of_a_domain_that_only_reports_drift_get_nothing(served: Controller) -> None:
+async def test_without_drift_correction_a_spec_is_sent_while_it_is_not_applied(
+    served: Controller,
+) -> None:
     await declare_version(served, "1.0.0")
     agent = ScriptedAgent(served)
     await agent.greet()
+    assert (await desired(agent)).components["app"].target_version == "1.0.0"
+    await report_drift(served)
+    assert not (await desired(agent)).components
     await declare_version(served, "2.0.0")
-    assert await agent.hears_nothing_for(QUIET_S)
+    assert (await desired(agent)).components["app"].target_version == "2.0.0"
+
+    # The edit is reverted before the controller learns that the node has started on it.
+    await declare_version(served, "1.0.0")
+    assert not (await desired(agent)).components
+    await agent.say(report=report(1, "2.0.0"))
+    assert (await desired(agent)).components["app"].target_version == "1.0.0"
 
 
 async def test_the_same_state_is_not_sent_twice(served: Controller) -> None:
@@ -138,12 +159,13 @@ async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(
     agent = ScriptedAgent(served)
     await agent.greet()
     await desired(agent)
+    await report_drift(served)
     await correct(served, REPORT)
-    assert await desired(agent) == action_pb2.ResolvedConfig()
+    assert not (await desired(agent)).components
     agent.vanish()
     missed_it = ScriptedAgent(served)
     await missed_it.greet(has_desired_state=True)
-    assert await desired(missed_it) == action_pb2.ResolvedConfig()
+    assert not (await desired(missed_it)).components
 
 
 async def test_nodes_in_maintenance_or_quarantine_are_not_corrected(
@@ -189,12 +211,13 @@ async def test_domains_inherit_and_can_override_drift_correction(served: Control
     for zone in ("zone-a", "zone-b"):
         await served.declare(zone)
         await served.create_node(f"n-{zone}", zone)
+        await report_drift(served, f"n-{zone}", zone)
     await correct(served, REPORT, "zone-b", ROOT)
     below, apart = ScriptedAgent(served, "n-zone-a"), ScriptedAgent(served, "n-zone-b")
     await below.greet()
     await apart.greet()
     assert (await desired(below)).components["app"].target_version == "1.0.0"
-    assert await apart.hears_nothing_for(QUIET_S)
+    assert not (await desired(apart)).components
 
 
 async def test_a_node_behind_a_relay_gets_its_desired_state(

@@ -11,6 +11,7 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import find_step, write_assignment
+from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_step
@@ -160,6 +161,7 @@ class Site:
         actual = node_pb2.ActualState(
             runtime={"health": health}, report_time=timestamp(self.root.now_ms)
         )
+        assigned = self.node.effective.desired.components
         for name, each in components.items():
             state = actual.components.add(
                 name=name, version=each.target_version, health=health, version_was_declared=declared
@@ -167,6 +169,12 @@ class Site:
             if each.HasField("configuration"):
                 state.config_hash = compute_configuration_hash(each.configuration)
                 state.configuration_was_declared = declared
+            if name in assigned:
+                # Like the agent, keep reporting a spec as applied after the component has drifted from it.
+                digest = compute_spec_digest(assigned[name])
+                applied = self.node.report.get_component_state(name).applied_spec_digest
+                if each == assigned[name] or applied == digest:
+                    state.applied_spec_digest = digest
             if fell_back:
                 attempt = self.sent().terms.attempt
                 state.updates.add(state=node_pb2.UPDATE_STATE_ROLLED_BACK, attempt=attempt)

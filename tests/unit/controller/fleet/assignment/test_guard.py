@@ -52,17 +52,16 @@ def test_irreversible_release_is_never_downgraded_and_other_components_proceed(
     assert "new schema" in site.node.rendered.guarded["sip"]
 
 
-def test_retry_delivers_unblocked_components_without_drift_correction() -> None:
+def test_unblocked_components_are_delivered_without_drift_correction() -> None:
     site = corrected(V2)
     site.configure()
     site.edit(V1)
     assert site.step() is StartResult.PINNED
+    assert not site.delivered()
     artifact = ARTIFACT.require(site.root.state, "a", "artifacts/sip")
     artifact.ClearField("irreversible_reason")
     site.write(ARTIFACT, artifact, "artifacts/sip")
-    assert not site.delivered(), "the downgrade has had no canary"
-    site.control("RETRY")
-    assert (site.step(), site.delivered()) == (StartResult.TOOK_SLOT, V1)
+    assert site.delivered() == V1
 
 
 def test_other_downgrades_are_delivered() -> None:

@@ -83,6 +83,7 @@ def with_zone_policies() -> Site:
 
 def test_a_move_keeps_shared_pins_and_swaps_the_zone_policies() -> None:
     site = with_zone_policies()
+    site.report(V2 | {"db": spec("a")})
     site.move("b")
     assert site.node.rendered.components == V2 | {"db": spec("b")}
     assert site.delivered() == {"db": spec("b")}

@@ -93,6 +93,7 @@ def test_a_node_that_already_runs_the_revision_needs_no_slot() -> None:
     site.report(V2)
     site.edit(V2, version="v2")
     assert site.step() is StartResult.PINNED
+    site.report(V2)
     assert (site.delivered(), site.sent().policy_version) == ({}, "v2")
 
 
@@ -157,13 +158,16 @@ def test_a_retry_does_not_deliver_an_overriding_version_with_its_configuration()
     assert site.step() is StartResult.PINNED
 
 
-def test_a_new_strategy_does_not_use_an_undelivered_override_as_its_canary() -> None:
+def test_an_edit_is_delivered_until_it_is_applied_but_drift_is_not_repaired() -> None:
     site = running()
     site.edit(V2, strategy=None)
-    site.edit(V2)
-    assert site.policy_status().changes
-    site.override(sip=spec("1.5"))
-    assert site.step() is StartResult.PINNED
+    assert site.delivered() == V2
+    site.report(V1)
+    assert site.delivered() == V2
+    site.report(V2)
+    assert not site.delivered()
+    site.report(V1)
+    assert not site.delivered()
 
 
 def test_a_started_step_can_use_the_window_until_it_closes() -> None:

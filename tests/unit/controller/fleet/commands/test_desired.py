@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
+from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.supply.admission_policy import spec_digest
@@ -21,6 +22,8 @@ from tests.federation_fixture import ROOT, MemoryController, root_controller
 #: 2026-03-01, at midnight.
 SUNDAY_MS = 1_772_323_200_000
 HOUR_MS = 3_600_000
+
+SPEC_DIGEST = compute_spec_digest(node_pb2.ComponentSpec(target_version="1.4.7"))
 
 DESIRED = command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState())
 
@@ -115,7 +118,7 @@ def test_version_is_sent_with_its_content_only_if_admitted() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
     assert sent(root).apply_config.components[APP] == action_pb2.ResolvedComponent(
-        target_version="1.4.7"
+        target_version="1.4.7", spec_digest=SPEC_DIGEST
     )
     spec = artifact_pb2.ArtifactSpec(
         component=APP,
@@ -123,7 +126,9 @@ def test_version_is_sent_with_its_content_only_if_admitted() -> None:
         digest=f"sha256:{'0' * 64}",
     )
     evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
-    expected = action_pb2.ResolvedComponent(target_version="1.4.7", payload_digest=spec.digest)
+    expected = action_pb2.ResolvedComponent(
+        target_version="1.4.7", payload_digest=spec.digest, spec_digest=SPEC_DIGEST
+    )
     expected.release.digest = expected.release.content.digest = spec.digest
     assert sent(root).apply_config.components[APP] == expected
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
@@ -131,9 +136,11 @@ def test_version_is_sent_with_its_content_only_if_admitted() -> None:
     assert sent(root).HasField("apply_desired_state")
 
 
-def test_desired_state_is_pushed_only_with_drift_correction() -> None:
+def test_drift_is_repaired_only_with_drift_correction() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
+    drifted = node_pb2.ComponentState(name=APP, version="1.0", applied_spec_digest=SPEC_DIGEST)
+    write(root, "nodes/n1", actual_state=node_pb2.ActualState(components=[drifted]))
     assert not DesiredStates(root.state).maintained_state(ROOT, "n1", SUNDAY_MS).apply.ByteSize()
     correct = domain_pb2.DomainSpec(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     write(root, f"domains/{ROOT}", domain_spec=correct)

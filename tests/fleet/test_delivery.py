@@ -1,0 +1,99 @@
+"""Edits of policies and node overrides are delivered, and drift correction governs only repairs."""
+
+from __future__ import annotations
+
+import json
+
+from federation.events.aspects import NODE_ASSIGNMENT
+from souverix.v1 import node_pb2
+from tests.fleet.sites import Sites, format_window
+
+
+def test_a_policy_without_a_strategy_updates_all_its_nodes_at_once(sites: Sites) -> None:
+    pair = sites.add_pair("ams")
+    plan = sites.ctl("create policy global/sip --version sip=2.0 --dry-run").out
+    assert "plan: updates 2 nodes at once" in plan
+
+    sites.ctl("create policy global/sip --version sip=2.0 --yes")
+    sites.wait(60)
+
+    assert [daemon.versions for daemon in pair] == [["2.0"], ["2.0"]]
+    assert sites.get_state() == "COMPLETED"
+    assignments = node_pb2.ListEventsRequest(node="ams-a", aspects=[NODE_ASSIGNMENT])
+    assert not sites.fleet.root.api.ListEvents(assignments).events
+
+
+def test_an_override_is_delivered_and_so_is_its_removal(sites: Sites) -> None:
+    daemon = sites.add_node("a")
+    sites.push("1.0", None, port=1)
+    sites.ctl("set desired-state a --config sip:port=2")
+    sites.wait(60)
+    assert json.loads(daemon.config_file.read_text()) == {"port": 2}
+
+    sites.ctl("set desired-state a --replace")
+    sites.wait(60)
+    assert json.loads(daemon.config_file.read_text()) == {"port": 1}
+
+
+def test_drift_is_left_alone_until_the_next_edit_or_drift_correction(sites: Sites) -> None:
+    daemon = sites.add_node("a")
+    sites.push("1.0", None)
+    sites.wait(60)
+    daemon.version = "0.9"
+    daemon.host.stop()
+    daemon.host.start()
+    sites.wait(120)
+    assert daemon.versions == []
+    assert sites.fleet.root.node_ids("drift.state = DRIFTING") == ["a"]
+
+    sites.push("2.0", None)
+    sites.wait(60)
+    assert daemon.versions == ["2.0"]
+
+    daemon.version = "0.9"
+    sites.ctl("set domain global --drift-correction correct --yes")
+    sites.wait(60)
+    assert daemon.versions == ["2.0", "2.0"]
+
+
+def test_a_failed_edit_is_not_repeated(sites: Sites) -> None:
+    daemon = sites.add_node("a")
+    sites.push("2.0-bad", None)
+    sites.wait(240)
+    assert daemon.versions == ["2.0-bad", "1.0"]
+
+
+def test_a_disconnected_zone_delivers_an_edit_in_its_window(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    daemon = sites.add_node("a", zone)
+    zone.ctl("set domain zone --maintenance-window", format_window(3, 60))
+    sites.push("2.0", None)
+    sites.wait(60)
+    assert daemon.versions == []
+
+    sites.fleet.root.stop()
+    sites.wait(180)
+    assert daemon.versions == ["2.0"]
+
+
+def test_an_observe_only_domain_changes_no_node_and_completes_no_rollout(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    daemon = sites.add_node("a", zone)
+    zone.ctl("set domain zone --observe-only --drift-correction correct --yes")
+    sites.wait(3)
+    plan = sites.ctl("create policy global/sip --version sip=2.0 --dry-run")
+    assert "but updates none" in plan.out
+    assert "observe-only" in plan.out + plan.err
+
+    sites.push("2.0", None)
+    sites.ctl("create policy global/port --config sip:port=1 --soak-time 10s --yes")
+    sites.wait(90)
+    assert daemon.versions == []
+    assert zone.node_ids("drift.state = DRIFTING") == ["a"]
+    assert (sites.get_state(), sites.get_state("global/port")) == ("TAIL", "RUNNING")
+    assert "observe-only" in sites.ctl("rollout status global/sip").out
+    assert "observe-only" in sites.ctl("rollout status global/port").out
+
+    zone.ctl("set domain zone --no-observe-only --yes")
+    sites.wait_until(lambda: sites.get_state("global/port") == "COMPLETED", step_s=10)
+    assert (daemon.version, sites.get_state()) == ("2.0", "COMPLETED")
