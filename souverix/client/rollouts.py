@@ -73,12 +73,7 @@ def count_updated_nodes(*waves: rollout_pb2.RolloutWaveCounts) -> int:
 
 def count_wave_nodes(*waves: rollout_pb2.RolloutWaveCounts) -> int:
     """Counts all nodes in the given waves."""
-    return sum(
-        node_count
-        for counts in waves
-        for field, node_count in counts.ListFields()
-        if field.name != "succeeded_domains"
-    )
+    return sum(node_count for counts in waves for _, node_count in counts.ListFields())
 
 
 def describe_not_updated(waves: Sequence[rollout_pb2.RolloutWaveCounts]) -> str:

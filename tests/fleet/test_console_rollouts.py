@@ -85,7 +85,7 @@ def test_a_job_is_controlled_separately_from_a_policy_of_the_same_name(fleet: Fl
 
 def test_the_policy_form_shows_the_plan_and_the_current_waves(fleet: Fleet) -> None:
     fleet.add_node("n1")
-    wave = "canary: 10% tags:lab; max-failed=0"
+    wave = "canary: 10% tags:lab; min-succeeded=1"
     fleet.root.ctl(f"create policy global/sip --config app:port=1 --wave '{wave}' --yes")
 
     assert f"{wave}</textarea>" in console_page(fleet, f"/do/edit-policy?name={POLICY}").text

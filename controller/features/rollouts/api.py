@@ -125,7 +125,6 @@ def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> N
     # The run record can be replicated before the nodes' final steps. In that case, keep the recorded counts.
     if len(waves) == len(status.waves) and not count_nodes(waves, *UNFINISHED):
         for recorded_wave, counts in zip(status.waves, waves, strict=True):
-            counts.succeeded_domains = recorded_wave.succeeded_domains
             recorded_wave.CopyFrom(counts)
 
 

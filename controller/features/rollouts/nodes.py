@@ -146,13 +146,10 @@ class RolloutSelection(NamedTuple):
         cells = np.bincount(
             self.waves * state_count + self.states, minlength=wave_count * state_count
         )
-        counts = [
+        return [
             Counts(**dict(zip(NODE_STATES, row, strict=True)))
             for row in cells.reshape(-1, state_count).tolist()
         ]
-        for wave in counts:
-            wave.succeeded_domains = int(wave.succeeded > 0)
-        return counts
 
     def summary(self, wave_count: int) -> LocalNodeSummary:
         """Summarizes these nodes for the domain's run record."""

@@ -87,9 +87,7 @@ def plan_rollout(
                 disruption_budget(strategy), node_count
             )
         if wave:
-            best_case = RolloutWaveCounts(
-                succeeded=node_count, succeeded_domains=len(np.unique(domains[in_wave]))
-            )
+            best_case = RolloutWaveCounts(succeeded=node_count)
             if shortfall := explain_unfinished_wave(wave, best_case):
                 blockers.append(f"{wave_display_name(wave, index)} would stall with {shortfall}")
     plan.estimated_duration.FromSeconds(round(duration_s))

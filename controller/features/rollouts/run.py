@@ -246,7 +246,7 @@ def _aggregate_counts(
     reports_within_limits = (
         report
         for report in reports
-        if not describe_exceeded_failure_limit(rollout.strategy, report.waves, is_whole=False)
+        if not describe_exceeded_failure_limit(rollout.strategy, report.waves)
     )
     run.failures = len(local_nodes.failed) + sum(
         count_nodes(report.waves, *FAILED) for report in reports_within_limits
@@ -287,9 +287,7 @@ def _stop_for_failures(
     has_new_failure = run.failures > baseline.failures or (
         run.failures == baseline.failures and run.failures_checksum != baseline.failures_checksum
     )
-    reason = describe_exceeded_failure_limit(
-        rollout.strategy, run.waves, is_whole=rollout.run.is_owner
-    )
+    reason = describe_exceeded_failure_limit(rollout.strategy, run.waves)
     if rollout.is_aborted or not (has_new_failure and reason):
         return None
     if local_nodes.failed:

@@ -157,7 +157,7 @@ def _build_share_status(
     share.waves.extend(record.waves)
     share.used = record.used
     share.reason = rollout.approval_blocker or describe_exceeded_failure_limit(
-        rollout.strategy, record.waves, is_whole=False
+        rollout.strategy, record.waves
     )
     return share
 

@@ -13,33 +13,21 @@ from souverix.v1 import advice_pb2, rollout_pb2
 
 
 def describe_exceeded_failure_limit(
-    strategy: rollout_pb2.RolloutStrategy, waves: Sequence[Counts], *, is_whole: bool = True
+    strategy: rollout_pb2.RolloutStrategy, waves: Sequence[Counts]
 ) -> str:
     """Describes the failure limit that has been exceeded, or returns an empty string.
 
     Args:
-        strategy: The strategy that defines the limits.
+        strategy: The strategy that defines the limit. Its first wave tolerates no failures.
         waves: The counts for each wave of the strategy, followed by the counts for the implicit final wave.
-        is_whole: Whether the counts cover the whole rollout. For a subtree, percentage limits are not checked.
     """
-    waves_without_limit = list(waves[len(strategy.waves) :])
-    for index, (wave, counts) in enumerate(zip(strategy.waves, waves, strict=False)):
-        failed_count = count_nodes([counts], *FAILED)
-        started_count = failed_count + count_nodes([counts], *IN_PROGRESS, "succeeded")
-        summary = f"{wave_display_name(wave, index)}: {failed_count} of {format_count(started_count, 'node')} failed"
-        has_percentage = wave.HasField("max_failed_percent")
-        if wave.HasField("max_failed") or (index == 0 and not has_percentage):
-            if failed_count > wave.max_failed:
-                return f"{summary}, and the limit is {wave.max_failed}"
-        elif not has_percentage:
-            waves_without_limit.append(counts)
-        if (
-            is_whole
-            and has_percentage
-            and failed_count * 100 > wave.max_failed_percent * started_count
-        ):
-            return f"{summary}, and the limit is {wave.max_failed_percent} %"
-    if (failed_count := count_nodes(waves_without_limit, *FAILED)) > strategy.max_failures:
+    if strategy.waves and (failed_count := count_nodes(waves[:1], *FAILED)):
+        started_count = failed_count + count_nodes(waves[:1], *IN_PROGRESS, "succeeded")
+        return (
+            f"{wave_display_name(strategy.waves[0], 0)}: {failed_count} of "
+            f"{format_count(started_count, 'node')} failed, and the limit is 0"
+        )
+    if (failed_count := count_nodes(waves, *FAILED)) > strategy.max_failures:
         return (
             f"{format_count(failed_count, 'node')} failed, and the limit is {strategy.max_failures}"
         )
@@ -52,8 +40,6 @@ def explain_unfinished_wave(wave: rollout_pb2.RolloutWave, counts: Counts) -> st
         return f"{counts.succeeded} of {format_count(wave.min_succeeded, 'node')} updated"
     if not wave.min_succeeded and (active := count_nodes([counts], *ACTIVE)):
         return f"{format_count(active, 'node')} not updated yet"
-    if counts.succeeded_domains < wave.min_domains:
-        return f"nodes updated in {counts.succeeded_domains} of {format_count(wave.min_domains, 'domain')}"
     return ""
 
 

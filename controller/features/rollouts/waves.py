@@ -63,8 +63,6 @@ def _check_waves(waves: Sequence[RolloutWave], field: str) -> None:
         check_filter(wave.node_filter, f"{path}.node_filter")
         if wave.HasField("percent") and not 1 <= wave.percent <= 100:
             raise InvalidField(f"{path}.percent", "must be between 1 and 100")
-        if wave.max_failed_percent > 100:
-            raise InvalidField(f"{path}.max_failed_percent", "must be at most 100")
         if any(_contains(earlier_wave, wave) for earlier_wave in waves[:index]):
             problem = (
                 "selects no nodes, because an earlier wave already includes all nodes; percentages "

@@ -39,14 +39,14 @@ def test_zero_percent_wave_does_not_select_all_nodes() -> None:
     assert parse_wave("0%") == RolloutWave(node_filter="0%"), "the controller refuses it"
 
 
-def test_wave_thresholds_can_be_counts_or_percentages() -> None:
-    wave = parse_wave("lab: tags:lab; max-failed=0; max-failed=5%; min-domains=2")
-    assert wave == RolloutWave(
-        name="lab", node_filter="tags:lab", max_failed=0, max_failed_percent=5, min_domains=2
-    )
-    assert parse_wave('region = "a; max-failed=1"').node_filter == 'region = "a; max-failed=1"'
-    with pytest.raises(BadInput, match="not a valid threshold"):
-        parse_wave("10%; min-domains=5%")
+def test_a_wave_can_end_with_a_threshold() -> None:
+    wave = parse_wave("lab: tags:lab; min-succeeded=2")
+    assert wave == RolloutWave(name="lab", node_filter="tags:lab", min_succeeded=2)
+    quoted = 'region = "a; min-succeeded=1"'
+    assert parse_wave(quoted).node_filter == quoted
+    for threshold in ("min-succeeded=5%", "max-failed=1"):
+        with pytest.raises(BadInput, match="not a valid threshold"):
+            parse_wave(f"10%; {threshold}")
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ async def test_pause_lists_disconnected_domains_that_keep_updating(
 async def test_status_counts_excluded_nodes_and_watch_exits_on_pause(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    waves = [{"succeeded": 190, "unchanged": 9, "overridden": 1, "succeeded_domains": 1}]
+    waves = [{"succeeded": 190, "unchanged": 9, "overridden": 1}]
     script(controller, state="ROLLOUT_STATE_RUNNING", waves=waves)
     paused = Rollout(name=NAME, state="ROLLOUT_STATE_PAUSED")
     steps: list[Any] = [rollout_pb2.WatchRolloutsResponse(changed=paused), Silence()]

@@ -17,29 +17,19 @@ _WAVE_PATTERN = re.compile(
 )
 
 #: A threshold at the end of a wave.
-_THRESHOLD_PATTERN = re.compile(
-    r"(?P<wave>.*); *(?P<name>[a-z-]+) *= *(?P<number>\d{1,9})(?P<unit>%?)"
-)
-
-#: Maps each threshold name and unit to its `RolloutWave` field.
-_THRESHOLD_FIELDS = {
-    ("max-failed", ""): "max_failed",
-    ("max-failed", "%"): "max_failed_percent",
-    ("min-succeeded", ""): "min_succeeded",
-    ("min-domains", ""): "min_domains",
-}
+_THRESHOLD_PATTERN = re.compile(r"(?P<wave>.*); *(?P<name>[a-z-]+) *= *(?P<value>\d{1,9}%?)")
 
 
 def parse_wave(text: str) -> rollout_pb2.RolloutWave:
-    """Parses a wave such as "canary: tags:lab", "10% region = north" or "10%; max-failed=2". Raises BadInput."""
+    """Parses a wave such as "canary: tags:lab", "10% region = north" or "10%; min-succeeded=2". Raises BadInput."""
     if threshold := _THRESHOLD_PATTERN.fullmatch(text.strip()):
-        if (field := _THRESHOLD_FIELDS.get((threshold["name"], threshold["unit"]))) is None:
+        if threshold["name"] != "min-succeeded" or not threshold["value"].isdigit():
             raise BadInput(
                 f"{text.rpartition(';')[2].strip()!r} is not a valid threshold",
-                "use max-failed=N, max-failed=N%, min-succeeded=N or min-domains=N",
+                "use min-succeeded=N",
             )
         wave = parse_wave(threshold["wave"])
-        setattr(wave, field, int(threshold["number"]))
+        wave.min_succeeded = int(threshold["value"])
         return wave
     match = _WAVE_PATTERN.fullmatch(text.strip())
     if match is None or not (match["percent"] or match["filter"]):
@@ -61,22 +51,16 @@ def format_wave(wave: rollout_pb2.RolloutWave) -> str:
         f"{wave.percent}%" if wave.percent else "",
         wave.node_filter,
     )
-    values = {field.name: value for field, value in wave.ListFields()}
-    thresholds = (
-        f"{name}={values[field]}{unit}"
-        for (name, unit), field in _THRESHOLD_FIELDS.items()
-        if field in values
-    )
-    return "; ".join([" ".join(filter(None, words)), *thresholds])
+    threshold = f"; min-succeeded={wave.min_succeeded}" if wave.min_succeeded else ""
+    return " ".join(filter(None, words)) + threshold
 
 
 strategy_options = combined(
     option(
         "--wave WAVE",
         "Add a wave of nodes, selected by a filter, a percentage or both, with an optional name. "
-        "Repeatable; waves run in order, and the remaining nodes form the last wave. Append "
-        "max-failed, min-succeeded or min-domains thresholds after semicolons, as in '10%; "
-        "max-failed=5%'.",
+        "Repeatable; waves run in order, and the remaining nodes form the last wave. To start the next "
+        "wave as soon as 5 nodes are updated, write '10%; min-succeeded=5'.",
         "strategy__waves",
         multiple=True,
         type=parse_wave,

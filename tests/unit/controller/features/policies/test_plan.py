@@ -104,16 +104,10 @@ async def test_the_first_wave_always_has_an_available_node(controller: Controlle
     assert waves_in(await preview(controller, waves=waves)) == [(1, 1), (1, 0)]
 
 
-@pytest.mark.parametrize(
-    ("threshold", "shortfall"),
-    [({"min_succeeded": 3}, "2 of 3 nodes"), ({"min_domains": 2}, "1 of 2 domains")],
-)
-async def test_unreachable_threshold_is_a_blocker(
-    controller: Controller, threshold: dict[str, int], shortfall: str
-) -> None:
+async def test_unreachable_threshold_is_a_blocker(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
-    (blocker,) = (await preview(controller, waves=[{"percent": 100, **threshold}])).blockers
-    assert shortfall in blocker
+    (blocker,) = (await preview(controller, waves=[{"percent": 100, "min_succeeded": 3}])).blockers
+    assert "2 of 3 nodes" in blocker
 
 
 async def test_a_mistyped_version_or_component_is_reported(controller: Controller) -> None:

@@ -68,35 +68,15 @@ def test_unreachable_minimum_stalls_the_rollout_only_while_nodes_remain() -> Non
 
 
 @pytest.mark.parametrize(
-    ("limits", "first", "rest", "is_safe"),
+    ("first", "rest", "is_safe"),
     [
-        ({}, Counts(succeeded=9, failed=1), Counts(), False),
-        ({}, Counts(succeeded=9, stuck=1), Counts(), False),
-        ({}, Counts(succeeded=9, silent=1), Counts(), False),
-        ({}, Counts(succeeded=1, deferred=9, blocked=3), Counts(failed=2), True),
-        ({}, Counts(succeeded=1), Counts(failed=3), False),
-        ({"max_failed": 1}, Counts(succeeded=9, failed=1), Counts(failed=2), True),
-        ({"max_failed": 1}, Counts(succeeded=9, failed=1, stuck=1), Counts(), False),
-        ({"max_failed_percent": 10}, Counts(succeeded=9, failed=1), Counts(), True),
-        ({"max_failed_percent": 10}, Counts(succeeded=8, failed=1, deferred=90), Counts(), False),
+        (Counts(succeeded=9, failed=1), Counts(), False),
+        (Counts(succeeded=9, stuck=1), Counts(), False),
+        (Counts(succeeded=9, silent=1), Counts(), False),
+        (Counts(succeeded=1, deferred=9, blocked=3), Counts(failed=2), True),
+        (Counts(succeeded=1), Counts(failed=3), False),
     ],
 )
-def test_failure_limits_are_enforced(
-    limits: Any, first: Counts, rest: Counts, is_safe: bool
-) -> None:
-    assert (
-        bool(
-            describe_exceeded_failure_limit(
-                RolloutStrategy(waves=[limits], max_failures=2), [first, rest]
-            )
-        )
-        != is_safe
-    )
-
-
-def test_subtree_enforces_absolute_failure_limits_but_not_percentages() -> None:
-    waves = [Counts(failed=1), Counts()]
-    assert describe_exceeded_failure_limit(RolloutStrategy(waves=[{}]), waves, is_whole=False)
-    assert not describe_exceeded_failure_limit(
-        RolloutStrategy(waves=[{"max_failed_percent": 10}]), waves, is_whole=False
-    )
+def test_failure_limits_are_enforced(first: Counts, rest: Counts, is_safe: bool) -> None:
+    strategy = RolloutStrategy(waves=[{}], max_failures=2)
+    assert bool(describe_exceeded_failure_limit(strategy, [first, rest])) != is_safe
