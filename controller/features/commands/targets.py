@@ -70,6 +70,7 @@ def can_start_update(
     inherited_levels: Sequence[ConstraintLevel],
     *,
     obeys_windows: bool = True,
+    checks_conditions: bool = True,
 ) -> npt.NDArray[np.bool_]:
     """Returns a mask of the nodes whose own and inherited constraints allow an update to start now.
 
@@ -78,6 +79,7 @@ def can_start_update(
         rows: The snapshot rows of the nodes to check.
         inherited_levels: The constraints that the nodes inherit from their domain and its ancestors.
         obeys_windows: Whether maintenance windows apply.
+        checks_conditions: Whether the required battery charge and connectivity apply.
     """
     codes, code_index = np.unique(snapshot.column("constraints", rows), return_inverse=True)
     remaining_s, min_battery_pct = np.zeros(len(codes)), np.zeros(len(codes))
@@ -97,6 +99,7 @@ def can_start_update(
     is_allowed: npt.NDArray[np.bool_] = (
         snapshot.column("usual_update_s", rows) <= remaining_s[code_index]
     )
-    is_allowed &= snapshot.column("battery_pct", rows) >= min_battery_pct[code_index]
-    is_allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[code_index]
+    if checks_conditions:
+        is_allowed &= snapshot.column("battery_pct", rows) >= min_battery_pct[code_index]
+        is_allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[code_index]
     return is_allowed

@@ -41,6 +41,7 @@ from controller.features.rollouts.run import (
 )
 from controller.features.rollouts.states import RolloutConditions, derive_state
 from controller.features.rollouts.step_drafts import start_job_steps, start_policy_steps
+from controller.features.rollouts.waits import describe_waits
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.record import Step, find_step, read_assignment
 from controller.fleet.revisions import marks
@@ -249,7 +250,9 @@ class Engine:
             selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )
         if not rollout.is_stable:
-            local_nodes = local_nodes._replace(expects_nodes=nodes.expects_nodes(selection))
+            local_nodes = local_nodes._replace(
+                waits=list(describe_waits(state, rollout, selection))
+            )
         if local_nodes.failed and not (rollout.job or rollout.is_aborted):
             local_nodes = local_nodes._replace(
                 sample_failure=_describe_failure(state, run, local_nodes.failed[0])

@@ -15,7 +15,15 @@ import numpy as np
 
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, Counts
 from controller.features.rollouts.rollout import Rollout, get_step_restrictions, read_run_record
-from controller.features.rollouts.waves import Mask, Rows, Waves, is_permitted, is_reachable
+from controller.features.rollouts.verdict import count_open_waves
+from controller.features.rollouts.waves import (
+    MAX_WAVES,
+    Mask,
+    Rows,
+    Waves,
+    is_permitted,
+    is_reachable,
+)
 from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
@@ -38,7 +46,7 @@ from controller.fleet.state_view import StateView
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
-from souverix.internal.v1.facts_pb2 import CanaryCandidate
+from souverix.internal.v1.facts_pb2 import CanaryCandidate, WaveWait
 from souverix.v1 import node_pb2
 
 #: The maximum number of steps that one decision starts. It applies separately to steps with and without a new slot.
@@ -103,8 +111,8 @@ class LocalNodeSummary(NamedTuple):
     candidate: CanaryCandidate | None = None
     #: The IDs of the failed nodes, sorted.
     failed: Sequence[str] = ()
-    #: See `RolloutRun.expects_nodes`.
-    expects_nodes: bool = False
+    #: See `RolloutRun.waits`.
+    waits: Sequence[WaveWait] = ()
     #: See `RolloutRun.sample_failure`.
     sample_failure: str = ""
 
@@ -125,6 +133,10 @@ class RolloutSelection(NamedTuple):
     #: Indexes into `classes`.
     class_indexes: Rows
     classes: Sequence[NodeClass]
+    #: The indexes of the waiting nodes. See `WaveWait`.
+    waiting_indexes: Rows = np.empty(0, np.int64)
+    #: The result of `count_open_waves` for these nodes.
+    open_wave_count: int = MAX_WAVES + 1
 
     def flag_mask(self, name: str) -> Mask:
         """Returns the value of the boolean `NodeClass` field `name` for every node."""
@@ -173,7 +185,15 @@ class RolloutSelection(NamedTuple):
 
     def startable(self) -> Mask:
         """Returns a mask of the nodes that can start a step now, assuming that enough slots are free."""
-        return self.in_state("ready") & self.flag_mask("may_step")
+        return self.in_state("ready") & self.flag_mask("may_step") & ~self.awaits_earlier_wave()
+
+    def awaits_earlier_wave(self) -> Mask:
+        """Returns a mask of the nodes whose update must wait for an earlier wave of their own domain."""
+        is_later: Mask = self.waves >= self.open_wave_count
+        if not is_later.any():
+            return is_later
+        is_exempt = self.flag_mask("is_broken") | self.flag_mask("is_rollback")
+        return is_later & self.flag_mask("needs_update") & ~is_exempt
 
     def steps_to_start(self, slots: int, *, is_covered: bool) -> list[StepStart]:
         """Returns the node updates to start. At most `slots` of them need a new disruption budget slot.
@@ -245,7 +265,7 @@ class RolloutNodes:
         if rows is None:
             rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
         selection = self.classify(snapshot, rows)
-        if all(node_class.state != "ready" for node_class in selection.classes):
+        if not any(node_class.is_behind for node_class in selection.classes):
             return selection
         is_ready, is_rollback = selection.in_state("ready"), selection.flag_mask("is_rollback")
         # A node that holds a slot rolls back immediately, despite any freeze or window.
@@ -256,7 +276,18 @@ class RolloutNodes:
                     selection, group, is_rollback=rolls_back, obeys_windows=obeys_windows
                 )
                 selection.states[group[~can_step]] = NODE_STATES.index("deferred")
-        return selection
+        selection = selection._replace(
+            waiting_indexes=self._find_waiting(selection, obeys_windows=obeys_windows)
+        )
+        if self.wave_count == 1 or self.rollout.skips_waves:
+            return selection
+        waiting_counts = np.bincount(
+            selection.waves[selection.waiting_indexes], minlength=self.wave_count
+        )
+        open_wave_count = count_open_waves(
+            self.rollout.strategy, selection.counts(self.wave_count), waiting_counts.tolist()
+        )
+        return selection._replace(open_wave_count=open_wave_count)
 
     def classify(self, snapshot: Snapshot, rows: Rows) -> RolloutSelection:
         """Classifies the nodes in `rows`, without checking whether they are available for an update."""
@@ -316,15 +347,29 @@ class RolloutNodes:
             deadlines_ms.append(snapshot.now_ms + CONDITION_RECHECK_MS)
         return min(filter(None, deadlines_ms), default=None)
 
-    def expects_nodes(self, selection: RolloutSelection) -> bool:
-        """Returns whether a deferred node is expected to become ready without user action."""
-        if selection.flag_mask("is_busy").any():
-            return True
-        snapshot, rows = selection.snapshot, selection.rows[selection.in_state("deferred")]
-        if not len(rows := rows[is_reachable(snapshot, rows)]):
-            return False
-        verdict = check_levels(self._constraint_levels(snapshot, rows), snapshot.now_ms)
-        return bool(verdict.reasons and verdict.until_ms)
+    def _find_waiting(self, selection: RolloutSelection, *, obeys_windows: bool) -> Rows:
+        """Returns the indexes of the connected nodes whose update waits for a window, a freeze or another update.
+
+        A node that lacks battery charge or does not match the strategy's condition is not waiting, because it may never
+        become ready.
+        """
+        indexes = np.flatnonzero(selection.in_state("deferred"))
+        if len(indexes):
+            is_update = selection.flag_mask("changes") & ~selection.flag_mask("is_rollback")
+            indexes = indexes[is_update[indexes]]
+            indexes = indexes[is_reachable(selection.snapshot, selection.rows[indexes])]
+        if not len(indexes):
+            return indexes
+        levels, is_emergency = get_step_restrictions(self._state_view, self.rollout)
+        is_allowed_now = is_permitted(
+            selection.snapshot,
+            selection.rows[indexes],
+            levels,
+            is_emergency=is_emergency,
+            obeys_windows=obeys_windows,
+            checks_conditions=False,
+        )
+        return indexes[selection.flag_mask("is_busy")[indexes] | ~is_allowed_now]
 
     def _constraint_levels(self, snapshot: Snapshot, rows: Rows) -> list[ConstraintLevel]:
         """Returns the domain's inherited change constraints, followed by the distinct constraints of the given

@@ -102,3 +102,5 @@ def explain_wait(
     elif node_class.needs_update and not node_class.has_slot:
         delay.reason = drift_pb2.DELAY_REASON_SLOT
         delay.message += ": the node is waiting for a slot in the budget"
+        if selection.waves[0]:
+            delay.message += ", or for an earlier wave in its domain"

@@ -69,8 +69,14 @@ def plan_rollout(
     waves = Waves(name, strategy).assign(snapshot, rows)
     if not is_ready.any():
         blockers.append("no node can be updated now, so the rollout would wait for a canary")
-    elif not is_ready[waves == 0].any():
-        waves[is_ready.argmax()] = 0  # The rollout would pick a canary from a later wave.
+    elif not is_reachable(snapshot, rows[waves == 0]).any():
+        if strategy.waves[0].node_filter:
+            blockers.append(
+                f"{wave_display_name(strategy.waves[0], 0)} would stall, because its filter matches no connected "
+                "node that would change"
+            )
+        else:
+            waves[is_ready.argmax()] = 0  # The rollout would pick a canary from a later wave.
 
     node_times_s = (
         snapshot.column("usual_update_s", rows) + get_step_limits(strategy).soak_ms / 1000

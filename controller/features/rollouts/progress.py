@@ -1,8 +1,12 @@
 """Advances a rollout in its owner domain: opens waves, picks canaries, and decides when a revision is stable.
 
 Invariant: the second wave opens only after the revision has changed at least one node and that node has stayed healthy
-for the soak time. For example, if all nodes in the first wave are offline, a node from a later wave becomes the canary,
-and the remaining nodes wait for its result.
+for the soak time. For example, if all nodes in a first wave of 5 % are offline, a node from a later wave becomes the
+canary, and the remaining nodes wait for its result. A first wave with a filter never borrows a canary, because its
+author has chosen which nodes may take the risk.
+
+Invariant: a wave that cannot start has not passed. For example, the lab is updated at noon, and production only at
+night. The pilot wave holds the later waves and the promotion until one of its nodes has soaked.
 
 A revision that changes no nodes cannot be tested this way. It becomes stable only when it is assigned to every node,
 because until then another policy's rollout could expose its untested values.
@@ -25,6 +29,7 @@ from controller.features.rollouts.states import AWAITING_USER, RolloutConditions
 from controller.features.rollouts.verdict import (
     explain_unfinished_wave,
     format_other_counts,
+    is_held_by_waiting_nodes,
     wave_display_name,
 )
 from controller.fleet.rollouts.strategy import disruption_budget
@@ -49,16 +54,20 @@ def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
         return _advance_before_canary(run, rollout)
     waves = rollout.strategy.waves
     for index in range(run.released_waves - 1, len(waves)):
+        if _hold_for_waiting_nodes(run, rollout, index):
+            return False
         shortfall = explain_unfinished_wave(waves[index], run.waves[index])
         # Ignore a wave's unmet minimum if there are no more nodes to update.
         if shortfall and (
             run.has_changes or run.silent_domains or count_nodes(run.waves, *IN_PROGRESS)
         ):
             run.reason = f"{wave_display_name(waves[index], index)}: {shortfall}"
-            run.is_stalled = not (run.expects_nodes or count_nodes(run.waves[: index + 1], *ACTIVE))
+            run.is_stalled = not count_nodes(run.waves[: index + 1], *ACTIVE)
             return False
         run.released_waves += 1
-    return not count_nodes(run.waves, *ACTIVE)
+    if count_nodes(run.waves, *ACTIVE):
+        return False
+    return rollout.skips_waves or not _hold_for_waiting_nodes(run, rollout, len(waves))
 
 
 def has_successful_canary(run: RolloutRun) -> bool:
@@ -71,25 +80,73 @@ def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
     is stable because it changes no nodes.
     """
     waves, candidate = rollout.strategy.waves, run.candidate
-    if candidate.node:
-        if candidate.wave >= run.released_waves and candidate.node not in run.canaries:
-            run.canaries[:] = [*run.canaries, candidate.node][-MAX_CANARIES:]
-        if candidate.is_unreachable:
-            run.reason = f"the canary {candidate.node} is in a disconnected domain"
-        elif waves:
-            run.reason = (
-                f"{wave_display_name(waves[0], 0)}: waiting for the first node to update and soak"
-            )
+    needs_borrowing = candidate.wave >= run.released_waves and candidate.node not in run.canaries
+    if candidate.node and not needs_borrowing:
+        _await_canary(run, rollout)
         return False
-    if not (run.has_changes or run.silent_domains or count_nodes(run.waves, *FAILED)):
+    if not (
+        candidate.node or run.has_changes or run.silent_domains or count_nodes(run.waves, *FAILED)
+    ):
         run.changes_nothing = True
-        if not count_nodes(run.waves, "deferred"):
-            return not count_nodes(run.waves, *UNFINISHED)
-    run.reason = f"no node is available as a canary{format_other_counts(run.waves)}"
+        if deferred_count := count_nodes(run.waves, "deferred"):
+            run.reason = f"the revision changes no node, but {format_count(deferred_count, 'node')} cannot take it now"
+        return not count_nodes(run.waves, *UNFINISHED)
+    may_borrow = rollout.skips_waves or not (waves and waves[0].node_filter)
+    # A borrowed canary must not overtake the waiting nodes of an earlier wave.
+    earlier_wave_count = (candidate.wave if candidate.node else len(run.waves)) if may_borrow else 1
+    if any(_hold_for_waiting_nodes(run, rollout, index) for index in range(earlier_wave_count)):
+        return False
+    if candidate.node and may_borrow:
+        run.canaries[:] = [*run.canaries, candidate.node][-MAX_CANARIES:]
+        _await_canary(run, rollout)
+        return False
+    run.reason = "no node is available as a canary"
+    if not may_borrow:
+        run.reason = (
+            f"{wave_display_name(waves[0], 0)}: no node that matches the wave's filter is "
+            "available as a canary"
+        )
+    run.reason += format_other_counts(run.waves if may_borrow else run.waves[:1])
     if run.silent_domains:
         run.reason += f"; no report yet from {format_count(run.silent_domains, 'domain')}"
-    run.is_stalled = not run.expects_nodes
+    if not may_borrow:
+        run.reason += f"; to proceed without this wave, {_explain_skipping(rollout)}"
+    run.is_stalled = not count_nodes(run.waves, *IN_PROGRESS)
     return False
+
+
+def _await_canary(run: RolloutRun, rollout: Rollout) -> None:
+    """Sets the reason of a rollout whose canary is chosen."""
+    if run.candidate.is_unreachable:
+        run.reason = f"the canary {run.candidate.node} is in a disconnected domain"
+    elif waves := rollout.strategy.waves:
+        run.reason = (
+            f"{wave_display_name(waves[0], 0)}: waiting for the first node to update and soak"
+        )
+
+
+def _hold_for_waiting_nodes(run: RolloutRun, rollout: Rollout, index: int) -> bool:
+    """Returns whether waiting nodes hold the wave `index`, and if so, sets the rollout's reason."""
+    waves = rollout.strategy.waves
+    wave = waves[index] if index < len(waves) else rollout_pb2.RolloutWave()
+    wait = next((wait for wait in run.waits if wait.wave == index), None)
+    if wait is None or not is_held_by_waiting_nodes(wave, run.waves[index]):
+        return False
+    nodes = format_count(wait.node_count, "node")
+    run.reason = f"{wave_display_name(wave, index)}: {nodes} waiting, such as {wait.example}"
+    if index < len(waves):
+        run.reason += f"; to proceed without this wave, {_explain_skipping(rollout)}"
+    run.is_stalled = wait.needs_user and not count_nodes([run.waves[index]], *ACTIVE)
+    return True
+
+
+def _explain_skipping(rollout: Rollout) -> str:
+    if rollout.job:
+        return "abort the job and create one with other waves"
+    return (
+        "remove it from the strategy, or skip all waves with `souverixctl rollout undo "
+        f"{rollout.run.owner}/{rollout.run.id} --to-revision {rollout.target} --skip-waves`"
+    )
 
 
 def is_complete(run: RolloutRun) -> bool:

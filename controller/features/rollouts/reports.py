@@ -250,7 +250,7 @@ class _DomainReport(NamedTuple):
                     index, node_class, desired_states
                 )
             case "ready":
-                node.reason = self._explain_wait(node_class)
+                node.reason = self._explain_wait(index, node_class)
             case "blocked":
                 node.reason = policy_status.guarded
             case "overridden":
@@ -259,8 +259,10 @@ class _DomainReport(NamedTuple):
                 node.reason = self._get_step_reason(node)
         return node
 
-    def _explain_wait(self, node_class: NodeClass) -> str:
+    def _explain_wait(self, index: int, node_class: NodeClass) -> str:
         rollout, run = self.rollout, self.rollout.run
+        if node_class.may_step and self.selection.awaits_earlier_wave()[index]:
+            return f"waiting for wave {self.selection.open_wave_count} in {run.domain}"
         if node_class.may_step:
             return (
                 "waiting for a slot in the budget"

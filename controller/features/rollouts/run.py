@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
 from controller.features.rollouts.accounts import (
@@ -32,6 +32,7 @@ from controller.features.rollouts.rollout import (
 )
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
+from controller.features.rollouts.waits import merge_waits
 from controller.fleet.rollouts.gates import explain_missing_release, why_release_changed
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
@@ -159,7 +160,8 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
     for wave in record.waves:
         wave.deferred += count_nodes([wave], *ACTIVE)
         wave.ready = wave.updating = wave.soaking = 0
-    record.awaited_domains, record.expects_nodes = 0, False
+    record.awaited_domains = 0
+    del record.waits[:]
     if record.candidate.node:
         record.candidate.is_unreachable = True
     if not rollout.matches_record(record):
@@ -237,7 +239,8 @@ def _aggregate_counts(
         report.awaited_domains for report in reports
     )
     run.has_changes = local_nodes.has_changes or any(report.has_changes for report in reports)
-    run.expects_nodes = local_nodes.expects_nodes or any(report.expects_nodes for report in reports)
+    waits = chain(local_nodes.waits, *(report.waits for report in reports))
+    run.waits.extend(merge_waits(waits, len(run.waves)))
     run.is_stable = (
         rollout.is_stable
         and not tree_view.unreported_children

@@ -1,6 +1,7 @@
 """Evaluates a rollout's node counts against its strategy. Both the engine and `rollout status` use the result.
 
-Unavailable nodes do not delay a wave, and do not count as successes.
+Offline nodes do not delay a wave, and do not count as successes. Connected nodes that are *waiting*, for example for
+a maintenance window, hold their wave until it has evidence of its own.
 """
 
 from __future__ import annotations
@@ -41,6 +42,32 @@ def explain_unfinished_wave(wave: rollout_pb2.RolloutWave, counts: Counts) -> st
     if not wave.min_succeeded and (active := count_nodes([counts], *ACTIVE)):
         return f"{format_count(active, 'node')} not updated yet"
     return ""
+
+
+def is_held_by_waiting_nodes(wave: rollout_pb2.RolloutWave, counts: Counts) -> bool:
+    """Returns whether a wave that has waiting nodes has too few updated nodes to pass without them."""
+    return counts.succeeded < max(1, wave.min_succeeded)
+
+
+def count_open_waves(
+    strategy: rollout_pb2.RolloutStrategy, waves: Sequence[Counts], waiting_counts: Sequence[int]
+) -> int:
+    """Returns how many waves may update one domain's nodes, however far the rollout has advanced elsewhere.
+
+    For example, a zone reconnects after all waves have opened. It updates its nodes of the first wave before those of
+    the second. A wave in which the domain has nothing left to do does not delay it.
+
+    Args:
+        strategy: The rollout's strategy.
+        waves: The counts of the domain's own nodes, by wave.
+        waiting_counts: The number of waiting nodes among them, by wave.
+    """
+    for index, (wave, counts) in enumerate(zip(strategy.waves, waves, strict=False)):
+        if waiting_counts[index] and is_held_by_waiting_nodes(wave, counts):
+            return index + 1
+        if count_nodes([counts], *ACTIVE) and explain_unfinished_wave(wave, counts):
+            return index + 1
+    return len(waves)
 
 
 def advise(

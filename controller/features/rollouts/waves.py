@@ -138,6 +138,7 @@ def is_permitted(
     *,
     is_emergency: bool,
     obeys_windows: bool = True,
+    checks_conditions: bool = True,
 ) -> Mask:
     """Returns a mask of the nodes whose freezes and constraints allow an update now.
 
@@ -147,7 +148,10 @@ def is_permitted(
         levels: The freezes and constraints that the nodes inherit from their domains.
         is_emergency: Whether to ignore the nodes' own constraints and check only `levels`.
         obeys_windows: Whether to check maintenance windows. Ignored in an emergency.
+        checks_conditions: Whether to check the required battery charge and connectivity.
     """
     if is_emergency:
         return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
-    return can_start_update(snapshot, rows, levels, obeys_windows=obeys_windows)
+    return can_start_update(
+        snapshot, rows, levels, obeys_windows=obeys_windows, checks_conditions=checks_conditions
+    )

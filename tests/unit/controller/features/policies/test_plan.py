@@ -95,13 +95,16 @@ async def test_a_plan_includes_nodes_that_were_just_created(controller: Controll
     assert waves_in(await preview(controller)) == [(0, 100)]
 
 
-async def test_the_first_wave_always_has_an_available_node(controller: Controller) -> None:
+async def test_only_a_first_wave_without_a_filter_borrows_a_canary(controller: Controller) -> None:
     await add_nodes(controller, "away", is_live=False)
     waves = [{"node_filter": "id = away"}]
     (blocker,) = (await preview(controller, waves=waves)).blockers
     assert "wait for a canary" in blocker
     await add_nodes(controller, "n1", "n2")
-    assert waves_in(await preview(controller, waves=waves)) == [(1, 1), (1, 0)]
+    reply = await preview(controller, waves=waves)
+    assert waves_in(reply) == [(0, 1), (2, 0)]
+    assert "matches no connected node" in reply.blockers[0]
+    assert waves_in(await preview(controller, waves=[{"percent": 1}])) == [(1, 0), (1, 1)]
 
 
 async def test_unreachable_threshold_is_a_blocker(controller: Controller) -> None:

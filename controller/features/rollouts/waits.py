@@ -1,0 +1,67 @@
+"""Describes the connected nodes that hold their wave, because their update cannot start yet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+import numpy as np
+
+from controller.features.rollouts.nodes import RolloutSelection
+from controller.features.rollouts.rollout import Rollout
+from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.assignment.record import find_step_in_progress, read_assignment
+from controller.fleet.state_view import StateView
+from souverix.internal.v1.facts_pb2 import WaveWait
+
+#: The maximum length of `WaveWait.example`, which can contain a freeze's reason.
+MAX_EXAMPLE_LENGTH: Final = 400
+
+
+def describe_waits(
+    state_view: StateView, rollout: Rollout, selection: RolloutSelection
+) -> Iterator[WaveWait]:
+    """Yields a summary of each wave in which some of a domain's own nodes are waiting."""
+    indexes = selection.waiting_indexes
+    if not len(indexes):
+        return
+    groups = np.unique(selection.waves[indexes], return_index=True, return_counts=True)
+    for wave, first, node_count in zip(*(array.tolist() for array in groups), strict=True):
+        node = selection.node_id(indexes[first])
+        wait = _explain_node(state_view, rollout, node, selection.snapshot.now_ms)
+        wait.wave, wait.node_count = wave, node_count
+        yield wait
+
+
+def merge_waits(waits: Iterable[WaveWait], wave_count: int) -> list[WaveWait]:
+    """Combines the waits of several domains into one for each wave, in wave order.
+
+    Extra waves from an older strategy are added to the last wave. An example that will end by itself is preferred,
+    because one updated node lets the wave pass.
+    """
+    merged: dict[int, WaveWait] = {}
+    for wait in sorted(waits, key=lambda wait: wait.needs_user):
+        wave = min(wait.wave, wave_count - 1)
+        example = WaveWait(
+            wave=wave, example=wait.example[:MAX_EXAMPLE_LENGTH], needs_user=wait.needs_user
+        )
+        merged.setdefault(wave, example).node_count += wait.node_count
+    return [merged[wave] for wave in sorted(merged)]
+
+
+def _explain_node(state_view: StateView, rollout: Rollout, node: str, now_ms: int) -> WaveWait:
+    """Returns a wait with the fields that describe one waiting node."""
+    domain = rollout.run.domain
+    step = find_step_in_progress(read_assignment(state_view, domain, f"nodes/{node}"))
+    if step is not None and step.source != rollout.run.name:
+        return WaveWait(example=f"{node} until {step.source} has updated it")
+    reasons, until_ms = DesiredStates(state_view).check_change(domain, node, now_ms)
+    if not reasons:
+        return WaveWait(example=node)  # The wait has just ended.
+    if until_ms is None:
+        return WaveWait(example=f"{node}, because {'; '.join(reasons)}", needs_user=True)
+    until = datetime.fromtimestamp(until_ms // 1000, UTC)
+    return WaveWait(
+        example=f"{node} until {until:%Y-%m-%dT%H:%M:%SZ}, because {'; '.join(reasons)}"
+    )
