@@ -8,7 +8,7 @@ from souverix.formatting import enum_name, format_count
 from souverix.v1 import plan_pb2, rollout_pb2, supply_chain_pb2
 
 #: The `RolloutWaveCounts` fields that count nodes which are neither up to date nor making progress.
-_NOT_UPDATED = ("failed", "stuck", "silent", "deferred", "overridden", "blocked")
+_NOT_UPDATED = ("failed", "stuck", "silent", "deferred", "unapplied", "overridden", "blocked")
 
 _RESTART_PHRASES = {
     plan_pb2.RESTART_ACTION_RESTART: "restarts",

@@ -8,6 +8,7 @@ import pytest
 
 from tests.fleet.sites import RESTART_S, Sites, format_window
 
+ONE = {"maxUnavailable": 1, "soakTime": "10s"}
 LAB_WAVE = {"name": "lab", "nodeFilter": "id = lab"}
 LAB = {"waves": [LAB_WAVE], "soakTime": "10s"}
 RINGS = {"waves": [LAB_WAVE, {"name": "pilot", "nodeFilter": "id = pilot"}], "soakTime": "10s"}
@@ -105,3 +106,49 @@ def test_a_returning_zone_follows_the_waves(sites: Sites) -> None:
     sites.wait_until(lambda: second.restarts)
 
     assert second.restarts[0][0] - first.restarts[0][0] > RESTART_S
+
+
+def test_a_new_node_that_rolls_back_does_not_count_as_updated(sites: Sites) -> None:
+    sites.add_node("n1")
+    sites.start(ONE)
+    sites.push("2.0", ONE)
+    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+
+    new = sites.add_node("n2")
+    new.crashes_on = "2.0"
+    sites.wait_until(lambda: new.versions == ["2.0", "1.0"])
+    sites.wait(15)
+
+    status = sites.ctl("rollout status global/sip")
+    assert "updated: 1/2; 1 unapplied" in status.err
+    assert "SAFE" not in status.out
+    assert re.search("n2 .* UNAPPLIED +sip differs from its assigned spec", status.out)
+
+
+def test_a_node_without_the_component_does_not_count_as_updated(sites: Sites) -> None:
+    sites.add_node("n1")
+    sites.ctl("create policy global/typo --version sipp=2.0 --max-unavailable 1 --yes")
+    sites.wait_until(lambda: sites.get_state("global/typo") == "COMPLETED")
+
+    status = sites.ctl("rollout status global/typo")
+
+    assert "updated: 0/1; 1 unapplied" in status.err
+    assert "the node does not have the component sipp" in status.out
+
+
+@pytest.mark.parametrize(("state", "updated_count"), [("COMPLETED", 2), ("TAIL", 1)])
+def test_a_node_counts_as_updated_only_while_it_reports_the_revision(
+    sites: Sites, state: str, updated_count: int
+) -> None:
+    drifting, _, third = (sites.add_node(name) for name in ("n1", "n2", "n3"))
+    sites.start(ONE)
+    if state == "TAIL":
+        third.host.stop()
+        sites.wait(45)
+    sites.push("2.0", ONE)
+    sites.wait_until(lambda: sites.get_state() == state, step_s=10)
+
+    drifting.version = "1.5"
+    sites.wait(90)
+
+    assert f"updated: {updated_count}/3" in sites.ctl("rollout status global/sip").err

@@ -12,7 +12,7 @@ Counts = rollout_pb2.RolloutWaveCounts
 #: The `RolloutWaveCounts` fields that count nodes, with problem states first. Every node is in exactly one state.
 NODE_STATES: Final = (
     "stuck", "failed", "silent", "blocked", "updating", "soaking", "ready", "deferred",
-    "overridden", "unchanged", "succeeded",
+    "unapplied", "overridden", "unchanged", "succeeded",
 )  # fmt: skip
 
 FAILED: Final = ("stuck", "failed", "silent")

@@ -175,10 +175,13 @@ class Engine:
                 and change is not NodeChange.MEASUREMENTS
                 and self.roles.manages_rollouts(domain)
             ):
-                outdated_policies = find_policies_behind(
-                    columns.values["policy_statuses"].values[policy_statuses_code]
-                )
-                runs += [DomainRun(domain, *policy) for policy in outdated_policies]
+                statuses = columns.values["policy_statuses"].values[policy_statuses_code]
+                runs += [DomainRun(domain, *policy) for policy in find_policies_behind(statuses)]
+                runs += [
+                    run
+                    for run in self._active_runs.get(domain, ())
+                    if run.name in _find_unapplied_policies(statuses)
+                ]
         return runs
 
     def refresh(self, limit: int) -> bool:
@@ -512,7 +515,7 @@ def _wake_triggers(rollout: Rollout, selection: RolloutSelection) -> NodeChange:
     if (
         rollout.job
         or not rollout.is_stable
-        or (selection.in_state("deferred", "blocked") & ~is_behind).any()
+        or (selection.in_state("deferred", "blocked", "unapplied") & ~is_behind).any()
     ):
         wakes_on |= NodeChange.FACTS
     deferred_rows = selection.rows[selection.in_state("deferred") & is_behind]
@@ -529,3 +532,10 @@ def find_policies_behind(serialized_statuses: bytes) -> list[tuple[str, str]]:
         name.split("/", 2) for name, policy_status in policies if not policy_status.holds_target
     )
     return [(owner, subject) for _, owner, subject in names]
+
+
+@lru_cache(256)
+def _find_unapplied_policies(serialized_statuses: bytes) -> frozenset[str]:
+    """Returns the names of the policies whose target revision a node holds, but does not report."""
+    policies = NodePolicyStatuses.FromString(serialized_statuses).policies
+    return frozenset(name for name, policy_status in policies.items() if policy_status.unapplied)

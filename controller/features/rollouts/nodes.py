@@ -41,7 +41,7 @@ from controller.fleet.desired.change_rules import (
     without_windows,
 )
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.revisions.history import PolicyHistory, read_revision
+from controller.fleet.revisions.history import PolicyHistory, Revision, read_revision
 from controller.fleet.state_view import StateView
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
@@ -477,7 +477,7 @@ def _classify_for_policy(
         # The row is stale.
         return NodeClass("deferred", has_slot=has_slot, is_behind=True, changes=True)
     if policy_status is None or policy_status.holds_target:
-        return _classify_at_target(policy_status, step, target)
+        return _classify_at_target(policy_status, step, history.target)
     is_broken = step.state in BROKEN_PHASES
     assigned_revision = (
         read_revision(state_view, history, policy_status.pinned) if policy_status.pinned else None
@@ -509,14 +509,19 @@ def _classify_for_policy(
 
 
 def _classify_at_target(
-    policy_status: NodePolicyStatus | None, step: Step, target: str
+    policy_status: NodePolicyStatus | None, step: Step, target: Revision | None
 ) -> NodeClass:
     """Classifies a node that needs no further update. Only an update to the target revision counts as a success or a
     failure.
     """
     has_slot = step.state in UNAVAILABLE
-    if step.state and step.revision == target and step.state not in NO_VERDICT:
-        return _classify_by_step(step)
+    is_unapplied = policy_status is not None and bool(policy_status.unapplied)
+    if step.state and step.revision == id_or_empty(target) and step.state not in NO_VERDICT:
+        node_class = _classify_by_step(step)
+        # Before the revision is stable, the step itself follows the reports, and a difference is a failure.
+        if node_class.state == "succeeded" and is_unapplied and target and target.is_stable:
+            return node_class._replace(state="unapplied")
+        return node_class
     if step.state in step_states.IN_PROGRESS:
         return _classify_by_step(step)
     if has_slot or (policy_status is not None and policy_status.has_failed):
@@ -525,7 +530,9 @@ def _classify_at_target(
         return NodeClass()
     if policy_status.guarded:
         return NodeClass("blocked")
-    return NodeClass("overridden" if policy_status.overridden_by else "unchanged")
+    if policy_status.overridden_by:
+        return NodeClass("overridden")
+    return NodeClass("unapplied" if is_unapplied else "unchanged")
 
 
 def _classify_for_job(

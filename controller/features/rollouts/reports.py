@@ -133,7 +133,7 @@ class RolloutReports(ServicePart):
 def _iter_missing_components(domains: Sequence[_DomainReport]) -> Iterator[str]:
     """Yields a warning for each declared component that no selected node has installed.
 
-    Nodes ignore such a component and count as up to date, which would otherwise hide a misspelled name.
+    Nodes ignore such a component, and the usual cause is a misspelled name.
     """
     history = domains[0].rollout.history
     if history is None or history.target is None:
@@ -253,6 +253,8 @@ class _DomainReport(NamedTuple):
                 node.reason = self._explain_wait(index, node_class)
             case "blocked":
                 node.reason = policy_status.guarded
+            case "unapplied":
+                node.reason = policy_status.unapplied
             case "overridden":
                 node.reason = f"overridden by {policy_status.overridden_by}"
             case _:

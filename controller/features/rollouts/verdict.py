@@ -91,8 +91,11 @@ def advise(
     if stale_reasons:
         return advice_pb2.ADVICE_UNKNOWN, list(stale_reasons)
     updated_count = count_nodes(waves, "succeeded")
-    awaits_first_success = status.state == rollout_pb2.ROLLOUT_STATE_RUNNING and not updated_count
-    advice = advice_pb2.ADVICE_WAIT if awaits_first_success else advice_pb2.ADVICE_SAFE
+    if status.state == rollout_pb2.ROLLOUT_STATE_RUNNING:
+        lacks_evidence = not updated_count
+    else:
+        lacks_evidence = count_nodes(waves, "unapplied") > 0
+    advice = advice_pb2.ADVICE_WAIT if lacks_evidence else advice_pb2.ADVICE_SAFE
     return advice, [f"{format_count(updated_count, 'node')} updated{format_other_counts(waves)}"]
 
 
@@ -101,7 +104,10 @@ def format_other_counts(waves: Sequence[Counts]) -> str:
     counts = {
         "failed": count_nodes(waves, *FAILED),
         "cannot be updated now": count_nodes(waves, "deferred"),
-        **{state: count_nodes(waves, state) for state in ("blocked", "overridden", "unchanged")},
+        **{
+            state: count_nodes(waves, state)
+            for state in ("blocked", "unapplied", "overridden", "unchanged")
+        },
     }
     return "".join(f"; {count} {label}" for label, count in counts.items() if count)
 

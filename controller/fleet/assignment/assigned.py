@@ -456,6 +456,18 @@ class AssignedNode:
                 )
         return policy_statuses.SerializeToString(deterministic=True)
 
+    def _explain_unapplied(self, names: Iterable[str]) -> str:
+        """Returns why the report does not show the assigned spec of the named components, or an empty string."""
+        specs = self.rendered.components
+        for name in sorted(name for name in names if name in specs):
+            if not self.report.actual.ByteSize():
+                return "the node has not reported its state yet"
+            if (expected := self.report.expected_state(name, specs[name])) is None:
+                return f"the node does not have the component {name}"
+            if not self.is_running(expected):
+                return f"{name} differs from its assigned spec; see the node's drift"
+        return ""
+
     def _build_policy_status(
         self, policy: str, assigned_merge: _MergeResult, failed_names: Iterable[str]
     ) -> NodePolicyStatus:
@@ -488,6 +500,8 @@ class AssignedNode:
                 ),
                 "",
             )
+            if status.holds_target:
+                status.unapplied = self._explain_unapplied(declared_components)
             status.has_failed = any(name in declared_components for name in failed_names)
             source = target_result.overriding_source(policy)
             status.overridden_by = OVERRIDE if source == self.subject else source

@@ -27,6 +27,7 @@ WAVE_COLUMNS = {
     "SILENT": "silent",
     "STUCK": "stuck",
     "DEFERRED": "deferred",
+    "UNAPPLIED": "unapplied",
     "OVERRIDDEN": "overridden",
     "BLOCKED": "blocked",
 }
