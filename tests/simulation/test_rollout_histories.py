@@ -68,6 +68,13 @@ class Story(Rollouts):
         self.users.edit(policy, changes, **settings)
         self.settle()
 
+    def borrow_canaries(self, *policies: Policy) -> None:
+        """Gives policies an empty first wave without a filter, which borrows the first available node."""
+        for policy in policies:
+            self.users.strategies[policy.name] = strategy(rollout_pb2.RolloutWave(percent=1))
+            if policy in self.edits:
+                self.roll_out(policy, {}, staged=True)
+
     def control(self, policy: Policy, action: str) -> None:
         """Runs a `rollout` command, and waits until the fleet is at rest."""
         self.users.control(policy, action)
@@ -147,6 +154,7 @@ def test_an_unavailable_canary_wave_gains_only_one_node(story: Story) -> None:
 
 def test_two_policies_with_a_bad_value_each_can_both_be_fixed(story: Story) -> None:
     """A failed step restores the previous pin."""
+    story.borrow_canaries(SIP, TRIAL)
     story.roll_out(SIP, {"sip.password": FALLS_BACK}, staged=False)
     story.roll_out(TRIAL, {"sip.port": FALLS_BACK}, staged=False)
     story.users.edit(SIP, {"sip.password": 3}, staged=True)
@@ -157,6 +165,7 @@ def test_two_policies_with_a_bad_value_each_can_both_be_fixed(story: Story) -> N
 
 def test_a_broken_node_with_the_only_slot_is_repaired_before_its_wave(story: Story) -> None:
     """A node that is down waits for its wave."""
+    story.borrow_canaries(SIP)
     story.a.set_online(False)
     story.roll_out(SIP, {"sip.version": CRASHES})
     assert sorted(story.running()[1:], key=str) == [1, CRASHES]
@@ -273,6 +282,7 @@ def test_node_that_joins_during_a_pause_and_a_rename_gets_the_stable_revision(st
 
 def test_any_policy_can_lower_a_version(story: Story) -> None:
     """Only the policy that supplied a version may lower it."""
+    story.borrow_canaries(SIP, TRIAL, SITE)
     story.users.retag(story.b, "trial")
     story.roll_out(TRIAL, {"sip.version": 3}, tag="trial")
     story.roll_out(SITE, {"sip.version": 4})
@@ -348,6 +358,7 @@ def test_updating_node_waits_for_its_wave_when_a_revert_affects_no_other_node(
     story: Story,
 ) -> None:
     """A node's last report shows that a revert changes nothing, although the node is installing another version."""
+    story.borrow_canaries(SIP)
     story.a.set_online(False)
     story.c.set_online(False)
     story.settle()
@@ -377,6 +388,7 @@ def test_an_expired_job_stays_expired_when_the_clock_is_set_back(story: Story) -
 
 def test_unresponsive_node_that_returns_healthy_waits_for_its_wave(story: Story) -> None:
     """The engine starts a repair without checking that the node still needs one."""
+    story.borrow_canaries(SIP)
     story.a.set_online(False)
     story.c.set_online(False)
     story.users.edit(SIP, {"sip.version": 2})

@@ -14,8 +14,10 @@ from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.counts import Counted, describe
 from tests.simulation.rollouts.harness import Rollouts, Twin
 from tests.simulation.rollouts.model import (
+    CANARY,
     ROOT,
     VERSION,
+    Policy,
     Values,
     crosses_irreversible_reason,
 )
@@ -156,8 +158,21 @@ class AtRest:
             any(each.node.has_failed or not each.node.is_online for each in self.twins)
             or rollouts.checks.has_replaced_holder(policy.name)
             or rollouts.may_have_lost_writes
+            or self._lacks_tagged_canary(policy, status)
         )
         return may_be_stalled and bool(status.reason)
+
+    def _lacks_tagged_canary(self, policy: Policy, status: rollout_pb2.Rollout) -> bool:
+        """Returns whether the first wave has a filter, and no node that matches it can still test the target."""
+        waves, target = status.strategy.waves, status.target_revision
+        if not (waves and waves[0].node_filter) or target == status.stable_revision:
+            return False
+        edit = self._rollouts.edits[policy][target]
+        return all(
+            twin.pins.get(policy) == target or not twin.declaration.is_selected(policy, edit.spec)
+            for twin in self.twins
+            if CANARY in twin.declaration.tags
+        )
 
     def _is_guarded(self, twin: Twin, name: str, wanted: Values) -> bool:
         component = twin.node.components[name]

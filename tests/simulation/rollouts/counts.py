@@ -19,7 +19,7 @@ from controller.features.rollouts.verdict import advise
 from souverix.formatting import enum_field_name
 from souverix.v1 import advice_pb2, rollout_pb2
 from tests.simulation.rollouts.harness import Rollouts, Twin
-from tests.simulation.rollouts.model import CANARY, Policy
+from tests.simulation.rollouts.model import CANARY, VERSION, Policy, spec_of
 from tests.simulation.rollouts.nodes import Node
 from tests.simulation.world import InvariantViolated
 
@@ -144,11 +144,25 @@ class Counted:
                 assigned = twin.declaration.merge(rollouts.specs(twin.pins))
                 has_drifted = not all(node.components[n].runs(e) for n, e in assigned.items())
                 return node.has_failed or (has_drifted and rollouts.may_have_lost_writes)
+            case "unchanged" | "unapplied":
+                return holds_target and self._runs_target(twin) == (state == "unchanged")
             case "stuck" | "silent":
                 return node.is_down
             case "succeeded" if target := self._target:
                 return holds_target and any((node.name, e) in target.steps for e in node.soaked)
         return holds_target
+
+    def _runs_target(self, twin: Twin) -> bool:
+        """Returns whether a node runs the assigned values of the target's components."""
+        rollouts, target = self._rollouts, self._target
+        if target is None or not twin.declaration.is_selected(self._policy, target.spec):
+            return True
+        assigned = twin.declaration.merge(rollouts.specs(twin.pins))
+        components = {name: twin.node.components[name] for name in spec_of(target.spec)}
+        return all(
+            component.values == {VERSION: component.values[VERSION]} | assigned[name]
+            for name, component in components.items()
+        )
 
     def _holds(self, twin: Twin, revision: str) -> bool:
         edits, pinned = self._rollouts.edits[self._policy], twin.pins.get(self._policy)

@@ -176,7 +176,9 @@ class RandomHistory:
                 if fixes := _fixes(twin.declaration.override):
                     users.override(twin.node, fixes)
             for status in at_rest.unfinished():
-                if status.name in users.jobs:
+                if status.name in users.jobs and "abort the job" in status.reason:
+                    users.abort_job(status.name)
+                elif status.name in users.jobs:
                     users.retry_job(status.name)
             users.prune()
             self._repair_nodes(AtRest(rollouts))
@@ -189,6 +191,8 @@ class RandomHistory:
         rollouts, users = self._rollouts, self._users
         if fixes:
             users.edit(policy, fixes)
+        elif "--skip-waves" in status.reason:
+            users.control(policy, "undo", skip_waves=True, revision=status.target_revision)
         elif (
             status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
             or count_nodes(status.waves, "failed", "stuck")

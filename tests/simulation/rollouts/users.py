@@ -13,7 +13,7 @@ from controller.fleet.assignment.record import find_step_in_progress, read_assig
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_resume
-from controller.fleet.rollouts.controls import draft_policy_action
+from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import exists, timestamp
 from controller.fleet.twin.node import find_node
@@ -189,10 +189,12 @@ class Users:
         for policy in sorted(self.to_prune):
             self._submit(policy.owner, partial(self._prune, policy=policy))
 
-    def control(self, policy: Policy, action: str, *, skip_waves: bool = False) -> None:
+    def control(
+        self, policy: Policy, action: str, *, skip_waves: bool = False, revision: str = ""
+    ) -> None:
         """Runs a `rollout` command such as "pause", unless the rollout's state does not allow it."""
         request = rollout_pb2.ControlRolloutRequest(
-            action=f"ROLLOUT_ACTION_{action.upper()}", skip_waves=skip_waves
+            action=f"ROLLOUT_ACTION_{action.upper()}", skip_waves=skip_waves, revision=revision
         )
 
         def write(context: WriteContext) -> None:
@@ -298,6 +300,19 @@ class Users:
                 context.write(*key, marks)
 
         self.retried_jobs.add(name)
+        self._submit(name.split("/")[1], write)
+
+    def abort_job(self, name: str) -> None:
+        """Stops a job permanently."""
+        request = rollout_pb2.ControlRolloutRequest(action=rollout_pb2.ROLLOUT_ACTION_ABORT)
+
+        def write(context: WriteContext) -> None:
+            proposal = context.proposal
+            if (job := read_job(proposal, name)) and (
+                draft := draft_user_stop(proposal, job.rollout, request, AUTHOR, proposal.wall_ms)
+            ):
+                context.write(*draft[0], draft[1])
+
         self._submit(name.split("/")[1], write)
 
     # Nodes.

@@ -70,6 +70,9 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import until
 
+#: A node ID that a 1 % wave of the tests' policy includes.
+IN_FIRST_PERCENT = "canary-7"
+
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
@@ -171,17 +174,23 @@ async def test_the_next_wave_opens_when_the_canary_has_soaked(controller: Contro
     assert [(each.old_value, each.new_value) for each in progress[1].changes] == [("1", "2")]
 
 
+@pytest.mark.parametrize("has_filter", [False, True])
 @pytest.mark.parametrize("canary", ["offline", "overridden", "missing"])
-async def test_inconclusive_first_wave_gets_one_more_node(
-    controller: Controller, canary: str
+async def test_an_inconclusive_first_wave_borrows_a_node_unless_it_has_a_filter(
+    controller: Controller, canary: str, has_filter: bool
 ) -> None:
     await add_nodes(controller, "n1", "n2")
     if canary != "missing":
-        await add_nodes(controller, "canary", is_live=canary != "offline")
+        await add_nodes(controller, IN_FIRST_PERCENT, is_live=canary != "offline")
     if canary == "overridden":
-        await declare(controller, "canary", node_pb2.DesiredState(components=app("1.0")))
-    await start(controller, waves=[{"percent": 1} if canary == "missing" else CANARY])
+        await declare(controller, IN_FIRST_PERCENT, node_pb2.DesiredState(components=app("1.0")))
+    wave = {"node_filter": f"id = {IN_FIRST_PERCENT}"} if has_filter else {"percent": 1}
+    await start(controller, waves=[wave])
     await controller.clock.advance(seconds=10)
+    if has_filter:
+        assert updating(controller) == []
+        assert "to proceed without this wave" in (await rollout(controller)).reason
+        return
     assert updating(controller) == ["n1"]
     assert (await rollout(controller)).waves[0].updating == 1
     await update(controller, "n1", "n2")

@@ -205,7 +205,7 @@ async def test_a_completed_rollout_counts_a_new_node_without_a_write(
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="late"))
     await controller.clock.advance(seconds=5)
     (counts,) = (await rollout(controller)).waves
-    assert (counts.succeeded, counts.unchanged) == (1, 1)
+    assert (counts.succeeded, counts.unapplied) == (1, 1)
     assert key.read(controller.replica.state) == record
 
 
