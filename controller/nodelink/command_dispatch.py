@@ -43,6 +43,7 @@ from controller.fleet.commands.messages import (
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
+from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import set_time
 from controller.fleet.supply.config_files import add_labels
 from controller.nodelink.incidents import is_isolated
@@ -265,6 +266,10 @@ class Dispatcher:
     def _may_change(self, command: CommandForNodes, node: str) -> bool:
         """Returns whether freezes and constraints currently allow a command to change a node."""
         domain, now_ms = command.domain, self._clock.now_ms()
+        if command.job:
+            restrictions = get_restrictions(self._replica.state, domain, command.job, now_ms)
+            if restrictions.has_exception:
+                return not check_levels(restrictions.levels, now_ms).reasons
         if command.obeys_constraints:
             return not self._desired_states.check_change(domain, node, now_ms).reasons
         levels = get_inherited_freezes(self._replica.state, domain, command.override_domain)

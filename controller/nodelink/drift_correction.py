@@ -39,6 +39,7 @@ from federation.events.aspects import (
     NODE_SPEC,
     PLACEMENT,
     RELEASE_CLAIM,
+    ROLLOUT_EXCEPTION,
     SUPPLY_POLICY,
     WRAPPED_SECRET_KEY,
 )
@@ -55,7 +56,7 @@ _NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ASSIGNMENT, PLACEMENT
 #: Aspects that affect all nodes in a domain and its subdomains.
 _DOMAIN_ASPECTS = (
     *REVISION_ASPECTS, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION, AUTHORITY, RELEASE_CLAIM,
-    WRAPPED_SECRET_KEY,
+    WRAPPED_SECRET_KEY, ROLLOUT_EXCEPTION,
 )  # fmt: skip
 
 #: Subject prefixes of the resources whose deletion affects desired state.

@@ -26,6 +26,7 @@ from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
 from controller.fleet.revisions.history import get_history_keys as policy_keys
+from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.state_view import get_subject_domains
 from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
@@ -534,7 +535,7 @@ def find_governing_keys(state: FederationState, domain: str) -> list[Key]:
         for aspect in (DOMAIN_SPEC, EXISTENCE, SUPPLY_POLICY)
     ]
     keys += (trust_key(domain), *policy_keys(state, domain))
-    for collection in ("artifacts", "releases", "revocations"):
+    for collection in ("artifacts", "releases", "revocations", EXCEPTIONS):
         for subject in state.iter_subjects(domain, collection):
             keys += (Key(domain, subject, aspect) for aspect in state.table.peek(domain, subject))
     return keys

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Sequence, Set
 
 from souverix.formatting import enum_name, format_count
@@ -25,6 +26,15 @@ def describe_restart(restart: plan_pb2.PlannedRestart) -> str:
         nodes += f" and {omitted_count} more"
     text = f"{restart.component} {phrase} on {format_count(restart.node_count, 'node')}: {nodes}"
     return f"{text} ({restart.reason})" if restart.reason else text
+
+
+def get_active_exceptions(rollout: rollout_pb2.Rollout) -> list[rollout_pb2.RolloutException]:
+    """Returns a rollout's exceptions that have neither been ended nor expired by the local clock."""
+    return [
+        exception
+        for exception in rollout.exceptions
+        if exception.freeze_domain and exception.expire_time.ToMilliseconds() > time.time() * 1000
+    ]
 
 
 def is_job(rollout: rollout_pb2.Rollout) -> bool:

@@ -133,7 +133,7 @@ def test_a_strategy_is_removed(fleet: Fleet) -> None:
 
     spec = fleet.root.ctl("get policy global/sip -o json").json["policy"]["spec"]
     assert spec == {"components": {"app": {"configuration": {"port": 1}}}}
-    assert not re.search("Remove strategy|Override freezes", console_page(fleet, PAGE).text)
+    assert "Remove strategy" not in console_page(fleet, PAGE).text
 
 
 def test_an_edit_without_a_plan_is_saved(fleet: Fleet) -> None:
@@ -144,15 +144,13 @@ def test_an_edit_without_a_plan_is_saved(fleet: Fleet) -> None:
     assert "Voice" in fleet.root.ctl("describe policy global/sip").out
 
 
-def test_a_freeze_is_overridden_with_a_reason_for_the_revision_shown(fleet: Fleet) -> None:
+def test_a_freeze_is_overridden_with_a_reason(fleet: Fleet) -> None:
     node = fleet.add_node("n1")
     fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s")
     fleet.advance(seconds=30)
     fleet.root.ctl("set domain global --freeze '2020-01-01/2099-01-01 audit' --yes")
-    outdated = button(fleet, "Override freezes")
     fleet.root.ctl("set policy global/sip --config app:port=2")
 
-    console_page(fleet, outdated, {"reason": "ticket 4711"})
     console_page(fleet, button(fleet, "Override freezes"), {})
     fleet.advance(seconds=30)
     assert config_of(node) == {"port": 1}

@@ -461,7 +461,6 @@ def test_a_dry_run_shows_the_plan_of_a_job(fleet: Fleet) -> None:
     assert "plan: runs on no node" in plan("--filter tags:lab")
     fleet.root.ctl("create policy global/window --maintenance-window 'Sun 02:00-02:01 UTC'")
     assert "blocker: no node can be updated now" in plan("")
-    assert "blocker" not in plan("--override-constraints outage")
 
 
 def test_options_edit_and_remove_the_strategy(fleet: Fleet) -> None:

@@ -37,6 +37,7 @@ from controller.fleet.lifecycle.stages import (
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
 )
+from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.state_view import (
     StateView,
     find_node_placement,
@@ -114,6 +115,7 @@ NodeFiller = Callable[[node_pb2.Node, Any, LocatedNode, Freshness], None]
 #: The collections from which a node's drift, target versions, authority and key storage are computed.
 _INPUT_COLLECTIONS = (
     *HISTORY_COLLECTIONS,
+    EXCEPTIONS,
     "domains",
     "artifacts",
     "releases",

@@ -52,7 +52,6 @@ def build_revision_message(
         approver=marks.approval.approver if marks.approval else "",
         release_digests=record.release_digests,
         is_undo_target=revision is undo_target(history),
-        emergency_reason=marks.emergency.reason if marks.emergency else "",
     )
 
 

@@ -19,6 +19,7 @@ from controller.features.rollouts.status import (
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
 )
+from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import exists
 from controller.fleet.twin.freshness import Freshness
@@ -90,7 +91,7 @@ class RolloutMethods(ServicePart):
         replica = self._replica
         scope = DomainScope(replica, request, include_deleted=bool(request.resume_token))
         view = _RolloutWatchView(self._state, scope)
-        inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs"), view.find_dependents)
+        inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs", EXCEPTIONS), view.find_dependents)
         watch = Watch(replica, view, request, shared_inputs=inputs)
         async for watch_event in watch.events(request.resume_token):
             yield to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
@@ -182,7 +183,7 @@ class _RolloutWatchView:
         yield from self.find_dependents(applied.non_node_keys())
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
-        """Yields the rollouts whose policy, job, approvals or pauses are affected by any of `keys`."""
+        """Yields the rollouts whose policy, job, approvals, pauses or exceptions are affected by any of `keys`."""
         state = self._state
         # Observe-only mode keeps the policies of a domain's ancestors and descendants from completing.
         for domain in {key.domain for key in keys if key.aspect == DOMAIN_SPEC}:

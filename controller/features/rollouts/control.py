@@ -6,22 +6,25 @@ from collections.abc import Collection
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
-from controller.features.rollouts.status import build_rollout_message
+from controller.features.rollouts.rollout import read_rollout
+from controller.features.rollouts.status import build_rollout_message, parse_run_name
 from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
-from controller.fleet.rollouts.jobs import Job, read_job
-from controller.fleet.state_view import StateView
+from controller.fleet.rollouts.exceptions import DEFAULT_TTL_MS, MAX_TTL_MS, exception_key
+from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
+from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import StateView, get_authority_table, timestamp
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
-from controller.replica.writes import WriteContext
+from controller.replica.writes import WriteContext, audit_override
 from controller.rpc.rules.autonomy_checks import permissions_to_roll_out, permissions_to_run
-from controller.rpc.rules.freeze_checks import authorize_emergency
+from controller.rpc.rules.freeze_checks import authorize_exception
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
-from federation.errors import InvalidField, WrongState
+from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import JOB
 from souverix.v1 import job_pb2
 from souverix.v1.rollout_pb2 import (
@@ -33,6 +36,7 @@ from souverix.v1.rollout_pb2 import (
     ROLLOUT_ACTION_UNDO,
     ControlRolloutRequest,
     ControlRolloutResponse,
+    RolloutException,
 )
 
 _JOB = ResourceKind(job_pb2.Job, "jobs", JOB)
@@ -47,25 +51,32 @@ class RolloutControl(ServicePart):
     async def control_rollout(
         self, request: ControlRolloutRequest, caller: Caller
     ) -> ControlRolloutResponse:
-        """Approves, pauses, resumes, aborts, retries, undoes or overrides a rollout.
+        """Approves, pauses, resumes, aborts, retries or undoes a rollout, or grants it an exception.
 
-        Raises `InvalidField`, `NotFound`, `EtagMismatch`, `AccessDenied` if an author tries to approve, and
-        `WrongState` if the action does not apply.
+        Raises `InvalidField`, `NotFound`, `EtagMismatch`, `AccessDenied` if an author tries to approve or the caller
+        may not override a freeze, and `WrongState` if the action does not apply.
         """
         is_job = request.name.split("/")[2:3] == [_JOB.collection]
         kind = _JOB if is_job else POLICY
-        domain, subject = kind.parse_name(request.name)
         _validate(request, is_job=is_job)
+        if request.action == ROLLOUT_ACTION_OVERRIDE:
+            run = parse_run_name(request.name)
+        else:
+            owner, subject = kind.parse_name(request.name)
+            run = DomainRun(owner, owner, subject)
+        domain, subject = run.domain, run.subject
         revision = ""
 
         def decide(context: WriteContext) -> None:
             nonlocal revision
             state_view = context.proposal
             check_domain(state_view, domain)
-            check_etag(request.etag, kind.etag(state_view, domain, subject), request.name)
-            if not is_job:
+            check_etag(request.etag, kind.etag(state_view, run.owner, subject), request.name)
+            if request.action == ROLLOUT_ACTION_OVERRIDE:
+                self._grant_exception(context, run, request, caller)
+            elif not is_job:
                 history = read_policy_history(state_view, domain, subject.partition("/")[2])
-                revision = self._control_policy(context, history, request, caller)
+                revision = _control_policy(context, history, request)
                 context.add_audit_details({"revision": revision})
             elif job := read_job(state_view, request.name):
                 _control_job(context, job, request)
@@ -75,54 +86,76 @@ class RolloutControl(ServicePart):
         def show(state_view: StateView, reply: ControlRolloutResponse) -> None:
             if rollout := build_rollout_message(state_view, request.name):
                 reply.rollout.CopyFrom(rollout)
-            reply.revision = revision or reply.rollout.revision
+            reply.revision = revision
 
         reply: ControlRolloutResponse = await write(
             self._replica, request, caller, domain, request.name, decide, show
         )
         return reply
 
-    def _control_policy(
-        self,
-        context: WriteContext,
-        history: PolicyHistory,
-        request: ControlRolloutRequest,
-        caller: Caller,
-    ) -> str:
-        """Authorizes and records a user action on a policy's rollout. Returns the ID of the affected revision."""
-        state_view, override_domain = context.proposal, ""
-        if request.action not in _STOP_ACTIONS:
-            check_autonomy(context, permissions_to_roll_out(history), history.owner)
-        if request.action == ROLLOUT_ACTION_APPROVE:
-            _require_second_user(caller.principal, history.authors, history.name)
-        elif request.action == ROLLOUT_ACTION_OVERRIDE:
-            override_domain = authorize_emergency(
-                context,
-                self._replica.authorizer,
-                caller,
-                history.owner,
-                history.name,
-                request.reason,
-            ).domain
-        return draft_policy_action(
-            state_view,
-            context.write,
-            history,
-            request,
-            caller.principal,
-            state_view.wall_ms,
-            override_domain,
-        )
+    def _grant_exception(
+        self, context: WriteContext, run: DomainRun, request: ControlRolloutRequest, caller: Caller
+    ) -> None:
+        """Authorizes, audits and records an exception in the run's domain. A TTL of zero ends the exception."""
+        state_view, now_ms = context.proposal, context.proposal.wall_ms
+        rollout = read_rollout(state_view, run)
+        if rollout is None or not get_authority_table(state_view).is_within(run.domain, run.owner):
+            raise NotFound(
+                f"domain {run.domain} neither declares nor inherits {run.name}",
+                subject=request.name,
+                domain=run.domain,
+            )
+        key = exception_key(run.domain, run.name)
+        ttl_ms = request.ttl.ToMilliseconds() if request.HasField("ttl") else DEFAULT_TTL_MS
+        exception = RolloutException(reason=request.reason, expire_time=timestamp(now_ms + ttl_ms))
+        if ttl_ms:
+            if rollout.job:
+                _require_running(rollout.job, now_ms)
+                check_autonomy(context, permissions_to_run(rollout.job.spec.action), run.domain)
+            elif rollout.history:
+                check_autonomy(context, permissions_to_roll_out(rollout.history), run.domain)
+            exception.freeze_domain = authorize_exception(
+                state_view, self._replica.authorizer, caller, run.domain, now_ms
+            )
+            audit_override(context, caller, [run.domain], request.name, request.reason)
+        elif (key.read(state_view) or RolloutException()).expire_time.ToMilliseconds() <= now_ms:
+            raise WrongState(
+                f"domain {run.domain} has no active exception for {run.name}", subject=request.name
+            )
+        context.write(*key, exception)
+
+
+def _control_policy(
+    context: WriteContext, history: PolicyHistory, request: ControlRolloutRequest
+) -> str:
+    """Authorizes and records a user action on a policy's rollout. Returns the ID of the affected revision."""
+    state_view, principal = context.proposal, context.principal
+    if request.action not in _STOP_ACTIONS:
+        check_autonomy(context, permissions_to_roll_out(history), history.owner)
+    if request.action == ROLLOUT_ACTION_APPROVE:
+        _require_second_user(principal, history.authors, history.name)
+    return draft_policy_action(
+        state_view, context.write, history, request, principal, state_view.wall_ms
+    )
 
 
 def _validate(request: ControlRolloutRequest, *, is_job: bool) -> None:
     check_text(request.reason, "reason")
     if not request.action:
         raise InvalidField("action", "is required")
-    if is_job and request.action in (ROLLOUT_ACTION_UNDO, ROLLOUT_ACTION_OVERRIDE):
+    if is_job and request.action == ROLLOUT_ACTION_UNDO:
         raise InvalidField("action", "applies only to policies; create another job instead")
-    if request.action == ROLLOUT_ACTION_OVERRIDE and not request.reason:
-        raise InvalidField("reason", "is required for an emergency override")
+    if request.action == ROLLOUT_ACTION_OVERRIDE:
+        if not request.reason:
+            raise InvalidField("reason", "is required for an exception")
+        if request.revision:
+            raise InvalidField(
+                "revision", "must be unset, because an exception covers all revisions"
+            )
+        if not 0 <= request.ttl.ToMilliseconds() <= MAX_TTL_MS:
+            raise InvalidField("ttl", f"must be between zero and {MAX_TTL_MS // DAY_MS} days")
+    elif request.HasField("ttl"):
+        raise InvalidField("ttl", "applies only to an override")
     if request.skip_waves and request.action != ROLLOUT_ACTION_UNDO:
         raise InvalidField("skip_waves", "applies only to an undo")
 
@@ -132,12 +165,7 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
     state_view, principal = context.proposal, context.principal
     if request.revision not in ("", job.revision):
         raise WrongState(f"{job.name} is now at revision {job.revision}", subject=job.name)
-    if job.marks.has_abort and request.action != ROLLOUT_ACTION_ABORT:
-        raise WrongState(
-            f"{job.name} was aborted and cannot be restarted; create a new job", subject=job.name
-        )
-    if job.has_expired(state_view.wall_ms):
-        raise WrongState(f"{job.name} has expired; create a new job", subject=job.name)
+    _require_running(job, state_view.wall_ms, may_be_aborted=request.action == ROLLOUT_ACTION_ABORT)
     if request.action in _STOP_ACTIONS:
         draft = draft_user_stop(state_view, job.rollout, request, principal, state_view.wall_ms)
     else:
@@ -153,6 +181,15 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
             )
     if draft is not None:
         context.write(*draft[0], draft[1])
+
+
+def _require_running(job: Job, now_ms: int, *, may_be_aborted: bool = False) -> None:
+    if job.marks.has_abort and not may_be_aborted:
+        raise WrongState(
+            f"{job.name} was aborted and cannot be restarted; create a new job", subject=job.name
+        )
+    if job.has_expired(now_ms):
+        raise WrongState(f"{job.name} has expired; create a new job", subject=job.name)
 
 
 def _require_second_user(principal: str, authors: Collection[str], name: str) -> None:

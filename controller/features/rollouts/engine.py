@@ -69,8 +69,8 @@ _NODE_ASPECTS: Final = (
     aspects.LIFECYCLE,
 )
 
-#: Aspects that can affect every run: freezes and domain ID collisions.
-_DOMAIN_ASPECTS: Final = (aspects.DOMAIN_SPEC, aspects.NAME_COLLISION)
+#: Aspects that can affect every run: freezes, exceptions to them, and domain ID collisions.
+_DOMAIN_ASPECTS: Final = (aspects.DOMAIN_SPEC, aspects.ROLLOUT_EXCEPTION, aspects.NAME_COLLISION)
 
 _JOB_ENDED: Final = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_EXPIRED)
 

@@ -14,12 +14,11 @@ from controller.fleet.resource import ResourceKind
 from controller.fleet.rollouts.jobs import DAY_MS, MAX_TTL_MS, read_job
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_size, check_text
+from controller.fleet.twin.fields import check_size
 from controller.readmodel.filter import build_rollout_filter
 from controller.replica.node_rules import get_current_freshness
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from federation.errors import InvalidField
 from federation.events.aspects import JOB
 from souverix.v1 import job_pb2
@@ -40,7 +39,6 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         if spec.strategy.component_order:
             raise InvalidField("spec.strategy.component_order", "applies only to policies")
         check_strategy(spec.strategy, "spec.strategy")
-        check_text(spec.override_constraints, "spec.override_constraints")
         if spec.HasField("ttl") and not 0 < spec.ttl.ToMilliseconds() <= MAX_TTL_MS:
             raise InvalidField(
                 "spec.ttl", f"must be positive and at most {MAX_TTL_MS // DAY_MS} days"
@@ -71,17 +69,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         snapshot = take_node_snapshot(replica, get_current_freshness(replica), subtree)
         rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
         rows = rows[build_rollout_filter(spec.node_filter, domain)(snapshot, rows)]
-        override_domain = replica.authorizer.find_highest_domain_with_role(
-            OVERRIDING_ROLE, caller, domain
-        )
-        plan, blockers = plan_rollout(
-            state,
-            snapshot,
-            request.name,
-            spec.strategy,
-            rows,
-            override_domain=override_domain if spec.override_constraints else None,
-        )
+        plan, blockers = plan_rollout(state, snapshot, request.name, spec.strategy, rows)
         if spec.strategy.needs_approval:
             blockers.append("the job requires another user's approval")
         warnings = [

@@ -42,6 +42,7 @@ from controller.fleet.desired.change_rules import (
 )
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_revision
+from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import StateView
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.snapshot import Snapshot, is_one_of
@@ -336,12 +337,16 @@ class RolloutNodes:
         )
 
     def deadline_ms(self, selection: RolloutSelection) -> int | None:
-        """Returns the next time that a window, freeze or strategy condition can change node readiness, or None."""
+        """Returns the next time that a window, freeze, exception or condition can change node readiness, or None."""
         snapshot, rows = selection.snapshot, selection.rows[selection.flag_mask("is_behind")]
         if not len(rows):
             return None
+        run = self.rollout.run
         deadlines_ms = [
-            check_levels(self._constraint_levels(snapshot, rows), snapshot.now_ms).until_ms
+            check_levels(self._constraint_levels(snapshot, rows), snapshot.now_ms).until_ms,
+            get_restrictions(
+                self._state_view, run.domain, run.name, snapshot.now_ms
+            ).exception_end_ms,
         ]
         if self.rollout.strategy.condition and is_reachable(snapshot, rows).any():
             deadlines_ms.append(snapshot.now_ms + CONDITION_RECHECK_MS)
@@ -360,12 +365,14 @@ class RolloutNodes:
             indexes = indexes[is_reachable(selection.snapshot, selection.rows[indexes])]
         if not len(indexes):
             return indexes
-        levels, is_emergency = get_step_restrictions(self._state_view, self.rollout)
+        restrictions = get_step_restrictions(
+            self._state_view, self.rollout, selection.snapshot.now_ms
+        )
         is_allowed_now = is_permitted(
             selection.snapshot,
             selection.rows[indexes],
-            levels,
-            is_emergency=is_emergency,
+            restrictions.levels,
+            has_exception=restrictions.has_exception,
             obeys_windows=obeys_windows,
             checks_conditions=False,
         )
@@ -388,12 +395,17 @@ class RolloutNodes:
         rollout step.
         """
         snapshot, rows = selection.snapshot, selection.rows[group]
-        levels, is_emergency = get_step_restrictions(
-            self._state_view, self.rollout, is_rollback=is_rollback
+        restrictions = get_step_restrictions(
+            self._state_view, self.rollout, snapshot.now_ms, is_rollback=is_rollback
         )
+        levels = restrictions.levels
         can_update = is_reachable(snapshot, rows)
         can_update &= is_permitted(
-            snapshot, rows, levels, is_emergency=is_emergency, obeys_windows=obeys_windows
+            snapshot,
+            rows,
+            levels,
+            has_exception=restrictions.has_exception,
+            obeys_windows=obeys_windows,
         )
         if not is_rollback:
             can_update &= self._condition(snapshot, rows) | selection.flag_mask("is_broken")[group]

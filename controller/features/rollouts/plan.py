@@ -9,8 +9,8 @@ import numpy as np
 
 from controller.features.rollouts.verdict import explain_unfinished_wave, wave_display_name
 from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
-from controller.fleet.desired.change_rules import get_inherited_constraints, get_inherited_freezes
 from controller.fleet.domain_rules import find_observe_only_domains
+from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.rollouts.strategy import disruption_budget, get_step_limits
 from controller.fleet.state_view import StateView
 from controller.readmodel.columns import NodeColumns
@@ -33,13 +33,8 @@ def plan_rollout(
     name: str,
     strategy: RolloutStrategy,
     rows: Rows,
-    *,
-    override_domain: str | None = None,
 ) -> tuple[RolloutPlan, list[str]]:
-    """Returns the plan for updating `rows` under the policy or job `name`, and the blockers to that rollout.
-
-    In an emergency, `override_domain` is the topmost domain whose freezes are overridden.
-    """
+    """Returns the plan for updating `rows` under the policy or job `name`, and the blockers to that rollout."""
     plan, blockers, owner = RolloutPlan(), list[str](), name.split("/")[1]
     if not len(rows):
         return plan, blockers
@@ -55,13 +50,9 @@ def plan_rollout(
     for domain in state.authority.list_subtree(owner):
         if (members := by_domain.get(domain)) is None:
             continue
-        levels = (
-            get_inherited_freezes(state, domain, override_domain)
-            if override_domain
-            else get_inherited_constraints(state, domain)
-        )
+        restrictions = get_restrictions(state, domain, name, snapshot.now_ms)
         is_ready[members] &= is_permitted(
-            snapshot, rows[members], levels, is_emergency=bool(override_domain)
+            snapshot, rows[members], restrictions.levels, has_exception=restrictions.has_exception
         )
         ready_count = int(is_ready[members].sum())
         plan.domains.add(name=domain, ready=ready_count, deferred=len(members) - ready_count)

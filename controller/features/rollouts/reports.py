@@ -281,11 +281,11 @@ class _DomainReport(NamedTuple):
         """Explains why the node at `index` cannot be updated now."""
         rollout, snapshot, domain = self.rollout, self.selection.snapshot, self.rollout.run.domain
         node, row = self.selection.node_id(index), self.selection.rows[index : index + 1]
-        levels, is_emergency = get_step_restrictions(
-            self.state, rollout, is_rollback=node_class.is_rollback
+        restrictions = get_step_restrictions(
+            self.state, rollout, snapshot.now_ms, is_rollback=node_class.is_rollback
         )
-        reasons = list(check_levels(levels, snapshot.now_ms).reasons)
-        if not is_emergency:
+        reasons = list(check_levels(restrictions.levels, snapshot.now_ms).reasons)
+        if not restrictions.has_exception:
             reasons += desired_states.check_change(domain, node, snapshot.now_ms).reasons
         if snapshot.column("report_ms", row)[0] == NEVER:
             reasons.append("the node has not reported its state yet")

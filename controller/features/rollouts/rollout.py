@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.desired.change_rules import ConstraintLevel, get_inherited_constraints
 from controller.fleet.revisions.history import (
     PolicyHistory,
     get_policy_for_key,
@@ -14,6 +12,11 @@ from controller.fleet.revisions.history import (
 )
 from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
+from controller.fleet.rollouts.exceptions import (
+    Restrictions,
+    get_restrictions,
+    parse_exception_subject,
+)
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.events.identifiers import Key
@@ -55,14 +58,6 @@ class Rollout:
         )
 
 
-class Restrictions(NamedTuple):
-    """The freezes and constraints that restrict node updates in a domain."""
-
-    levels: list[ConstraintLevel]
-    #: Whether the nodes' own constraints are overridden.
-    is_emergency: bool = False
-
-
 def read_rollout(state_view: StateView, run: DomainRun) -> Rollout | None:
     """Returns a run's rollout, or None if the job does not exist or the policy has never existed."""
     if run.is_job:
@@ -74,6 +69,8 @@ def read_rollout(state_view: StateView, run: DomainRun) -> Rollout | None:
 
 def owner_run_for_key(key: Key) -> DomainRun | None:
     """Returns the owner domain's run for the policy or job that a key belongs to, or None for unrelated keys."""
+    if run := parse_exception_subject(key.domain, key.subject):
+        return run._replace(domain=run.owner)
     if job := jobs.job_for_key(key):
         return DomainRun(job[0], job[0], f"jobs/{job[1]}")
     if policy := get_policy_for_key(key):
@@ -89,20 +86,18 @@ def read_run_record(state_view: StateView, run: DomainRun, domain: str) -> Rollo
 
 
 def get_step_restrictions(
-    state_view: StateView, rollout: Rollout, *, is_rollback: bool = False
+    state_view: StateView, rollout: Rollout, now_ms: int, *, is_rollback: bool = False
 ) -> Restrictions:
-    """Returns the freezes and constraints that apply to a node's update to the target revision, or to its rollback."""
+    """Returns the freezes and constraints that apply to a node's update to the target revision, or to its rollback.
+
+    `now_ms` is the current time in milliseconds since the epoch, which determines whether an exception applies.
+    """
     domain, history = rollout.run.domain, rollout.history
     if job := rollout.job:
-        return Restrictions(
-            jobs.job_constraints(state_view, job, domain), job.emergency is not None
-        )
+        return jobs.get_job_restrictions(state_view, job, domain, now_ms)
     if history is None or history.target is None or is_rollback:
-        return Restrictions(get_inherited_constraints(state_view, domain))
-    target = history.target
-    return Restrictions(
-        gates.get_revision_constraints(state_view, target, domain), target.emergency is not None
-    )
+        return get_restrictions(state_view, domain, rollout.run.name, now_ms)
+    return gates.get_revision_restrictions(state_view, history.target, domain, now_ms)
 
 
 def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:

@@ -22,6 +22,7 @@ from controller.features.rollouts.states import AWAITING_USER, RolloutConditions
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.history import Revision
+from controller.fleet.rollouts.exceptions import list_exceptions
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
 from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.state_view import StateView, get_authority_table
@@ -74,7 +75,7 @@ def build_rollout_status(
 
 def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.Rollout:
     """Builds the overall status of a rollout from the record of the domain that owns it."""
-    run, status = rollout.run, _build_base_status(rollout)
+    run, status = rollout.run, _build_base_status(state_view, rollout)
     owner_record = read_run_record(state_view, run, run.owner)
     approval_blocker = rollout.approval_blocker
     status.state, status.reason = _get_current_state(rollout, owner_record)
@@ -134,7 +135,7 @@ def _build_share_status(
     state_view: StateView, rollout: Rollout, record: RolloutRun
 ) -> rollout_pb2.Rollout:
     """Builds the status of one descendant domain's part of a rollout, without revealing other domains' data."""
-    run, share = rollout.run, _build_base_status(rollout)
+    run, share = rollout.run, _build_base_status(state_view, rollout)
     share.name = f"domains/{run.domain}/{run.subject.partition('/')[0]}/{run.owner}.{run.id}"
     share.share_domain, share.awaits_approval, share.approver = (
         run.domain,
@@ -162,13 +163,14 @@ def _build_share_status(
     return share
 
 
-def _build_base_status(rollout: Rollout) -> rollout_pb2.Rollout:
+def _build_base_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.Rollout:
     """Returns a status with only the fields that do not depend on run records."""
     run, history, job = rollout.run, rollout.history, rollout.job
     status, latest = (
         rollout_pb2.Rollout(name=run.name, id=run.id, domain=run.owner),
         history and history.latest,
     )
+    status.exceptions.extend(list_exceptions(state_view, run))
     if rollout.is_staged or (latest and latest.is_staged):
         status.strategy.CopyFrom(rollout.strategy)
     if job:

@@ -111,9 +111,8 @@ def start_job_steps(
         expire_time=timestamp(now_ms + min(ttl_ms, MAX_TTL_S * 1000)),
         issuing_controller=controller,
         reason=job.name,
+        job=job.name,
     )
-    if emergency := job.emergency:
-        command.override_constraints, command.override_domain = emergency.reason, emergency.domain
     proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)
 
 

@@ -136,7 +136,7 @@ def is_permitted(
     rows: Rows,
     levels: Sequence[ConstraintLevel],
     *,
-    is_emergency: bool,
+    has_exception: bool,
     obeys_windows: bool = True,
     checks_conditions: bool = True,
 ) -> Mask:
@@ -146,11 +146,11 @@ def is_permitted(
         snapshot: The read model and the current time.
         rows: The nodes to check.
         levels: The freezes and constraints that the nodes inherit from their domains.
-        is_emergency: Whether to ignore the nodes' own constraints and check only `levels`.
-        obeys_windows: Whether to check maintenance windows. Ignored in an emergency.
+        has_exception: Whether to ignore the nodes' own constraints and check only `levels`.
+        obeys_windows: Whether to check maintenance windows. Ignored if there is an exception.
         checks_conditions: Whether to check the required battery charge and connectivity.
     """
-    if is_emergency:
+    if has_exception:
         return np.full(len(rows), not check_levels(levels, snapshot.now_ms).reasons)
     return can_start_update(
         snapshot, rows, levels, obeys_windows=obeys_windows, checks_conditions=checks_conditions

@@ -24,11 +24,11 @@ from controller.fleet.desired.change_rules import (
     check_change_allowed,
     check_levels,
     get_inherited_constraints,
-    get_inherited_freezes,
 )
 from controller.fleet.desired.effective import get_policy_to_follow
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.lifecycle.transitions import accepts_desired_state
+from controller.fleet.rollouts.exceptions import get_exception_end_times, get_restrictions
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.admitted_content import admission_rejection_reason, specifies_software
@@ -66,6 +66,8 @@ class _DomainCache(NamedTuple):
     assignments: Assignments
     corrects_drift: bool
     levels: list[ConstraintLevel]
+    #: See `get_exception_end_times`.
+    exception_end_times_ms: dict[str, int]
 
 
 class DesiredStates:
@@ -129,13 +131,12 @@ class DesiredStates:
         )
         until_ms = verdict.until_ms
         if verdict.reasons:
-            until_ms = until_ms or now_ms + RECHECK_INTERVAL_MS
-            exemption = self._check_exemption(assigned_node, steps[-1], now_ms) if steps else None
-            if exemption is not None:
-                until_ms = min(until_ms, exemption.until_ms or until_ms)
-            if exemption is None or exemption.reasons:
+            exempt_names, until_ms = self._find_exempt_components(
+                assigned_node, names, now_ms, until_ms or now_ms + RECHECK_INTERVAL_MS
+            )
+            if not exempt_names:
                 return self._waiting_state(assigned_node, names, now_ms, until_ms)
-            names = {component.name for component in steps[-1].components}
+            names = exempt_names
         config = self._resolve(assigned_node, names, steps)
         # A release has both a digest and a rejection only if it has no content for the node's platform.
         is_platform_unsupported = any(
@@ -222,6 +223,7 @@ class DesiredStates:
                 effective_drift_correction(self._state_view, domain)
                 == domain_pb2.DRIFT_CORRECTION_CORRECT,
                 get_inherited_constraints(self._state_view, domain),
+                get_exception_end_times(self._state_view, domain),
             )
         return self._domains[domain]
 
@@ -271,16 +273,41 @@ class DesiredStates:
             obeys_windows=obeys_windows,
         )
 
-    def _check_exemption(self, node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict | None:
-        """Checks whether an urgent rollback or an emergency update may proceed. Returns None for any other step."""
-        if step.is_urgent:
-            return ChangeVerdict((), None)
-        revision = node.assignments.revision(step.source, step.revision)
-        if revision is None or revision.emergency is None:
-            return None
-        return check_levels(
-            get_inherited_freezes(self._state_view, node.domain, revision.emergency.domain), now_ms
-        )
+    def _find_exempt_components(
+        self, node: AssignedNode, names: set[str], now_ms: int, until_ms: int
+    ) -> tuple[set[str], int]:
+        """Returns the components among `names` that may change although a freeze or constraint blocks the node.
+
+        These are the components of an urgent rollback, and of the policies that have an exception. The second value is
+        `until_ms`, lowered to the time at which the result may change.
+        """
+        excepted_policies = set()
+        for name, end_ms in self._get_domain_cache(node.domain).exception_end_times_ms.items():
+            if now_ms >= end_ms or name not in node.assignments.histories:
+                continue
+            restrictions = get_restrictions(self._state_view, node.domain, name, now_ms)
+            if restrictions.exception_end_ms is not None:
+                verdict = check_levels(restrictions.levels, now_ms)
+                until_ms = min(
+                    until_ms, restrictions.exception_end_ms, verdict.until_ms or until_ms
+                )
+                if not verdict.reasons:
+                    excepted_policies.add(name)
+        # An unstaged edit has no step. Earlier revisions count, because withdrawing a value also changes the node.
+        exempt_names = {
+            component
+            for policy in excepted_policies.difference(node.assignments.staged)
+            for revision in node.assignments.histories[policy].revisions
+            if revision.is_approved and node.is_selected_by(policy, revision.id)
+            for component in revision.spec.components
+        }
+        for step in open_steps(node.record)[-1:]:
+            step_names = {component.name for component in step.components}
+            if step.is_urgent or step.source in excepted_policies:
+                exempt_names |= step_names
+            elif not step_names <= exempt_names:
+                exempt_names -= step_names  # A step's components change together.
+        return exempt_names & names, until_ms
 
     def _waiting_state(
         self, node: AssignedNode, names: Collection[str], now_ms: int, until_ms: int

@@ -61,6 +61,8 @@ class CommandForNodes:
     traceparent: str = ""
     #: For an emergency command, the topmost domain whose freezes it overrides. None for other commands.
     override_domain: str | None = None
+    #: The name of the job that issued the command; empty if a user issued it.
+    job: str = ""
 
     @property
     def needs_permission(self) -> bool:
@@ -108,6 +110,7 @@ def command_from_fact(
         timestamp_ms,
         fact.traceparent,
         fact.override_domain if fact.override_constraints else None,
+        fact.job,
     )
 
 

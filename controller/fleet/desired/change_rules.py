@@ -1,8 +1,8 @@
 """Decides whether a change to a node may start.
 
 The node's own constraints and the constraints and freezes of every domain on its path must all allow the change, and
-the change must be expected to finish in time. An emergency change overrides all constraints, as well as the freezes of
-domains in which its author has a role.
+the change must be expected to finish in time. An emergency command, or an exception for a policy or job, lifts all
+constraints, as well as the freezes of domains in which its author has a role.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ def get_inherited_freezes(
 ) -> list[ConstraintLevel]:
     """Returns the change freezes of a domain and its ancestors, without their other constraints.
 
-    For an emergency change, pass `override_domain`. The result then contains only the freezes that are set by an
-    ancestor of `override_domain` and that disallow local emergencies.
+    For an emergency command or an exception, pass `override_domain`. The result then contains only the freezes that are
+    set by an ancestor of `override_domain` and that disallow local emergencies.
     """
     levels = []
     for ancestor in takewhile(

@@ -48,7 +48,7 @@ from federation.events.merge import Siblings
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.state.table import SubjectTable
-from souverix.internal.v1.revisions_pb2 import EmergencyOverride, RevisionIndex, RevisionRecord
+from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
@@ -141,7 +141,7 @@ class Revision:
 
     @property
     def is_under_review(self) -> bool:
-        """Whether changes to the strategy and emergency overrides take effect only with an approval."""
+        """Whether changes to the strategy take effect only with an approval."""
         return self.needs_approval or self.marks.approval is not None
 
     @cached_property
@@ -163,11 +163,6 @@ class Revision:
     def is_paused(self) -> bool:
         """Whether a pause or an abort keeps further nodes from starting the revision."""
         return self.marks.is_paused
-
-    @property
-    def emergency(self) -> EmergencyOverride | None:
-        """The effective emergency override, if any."""
-        return self.marks.approved_emergency if self.is_under_review else self.marks.emergency
 
 
 @dataclass(frozen=True, eq=False)
@@ -246,12 +241,10 @@ class PolicyHistory:
 
     @cached_property
     def awaits_approval(self) -> bool:
-        """Whether the latest revision, its strategy or its emergency override is waiting for approval."""
+        """Whether the latest revision or its strategy is waiting for approval."""
         latest = self.latest
         return latest is not None and (
-            not latest.is_approved
-            or self.strategy != self.last_spec.strategy
-            or latest.emergency != latest.marks.emergency
+            not latest.is_approved or self.strategy != self.last_spec.strategy
         )
 
     @property
@@ -263,11 +256,8 @@ class PolicyHistory:
     def authors(self) -> set[str]:
         """The principals who cannot approve the policy, because they have changed it since its last approval."""
         authors, latest = set(self.index.authors), self.latest
-        if latest is None:
-            return authors
-        if (emergency := latest.marks.emergency) and emergency != latest.marks.approved_emergency:
-            authors.add(emergency.principal)
-        if not latest.is_approved:  # The index retains a limited number of authors.
+        # The index retains only a limited number of authors.
+        if latest is not None and not latest.is_approved:
             authors.add(latest.record.author)
         return authors
 

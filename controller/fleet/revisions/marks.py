@@ -24,12 +24,7 @@ from controller.fleet.state_view import (
 )
 from federation.events.aspects import ROLLOUT_MARKS
 from federation.events.identifiers import Aspect, Key
-from souverix.internal.v1.revisions_pb2 import (
-    EmergencyOverride,
-    RolloutApproval,
-    RolloutMarks,
-    RolloutStop,
-)
+from souverix.internal.v1.revisions_pb2 import RolloutApproval, RolloutMarks, RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 #: The maximum length of the reason in a downstream domain's stop.
@@ -78,7 +73,6 @@ class Marks(NamedTuple):
     resumed_stops: tuple[int, ...]
     resumes: int
     retries: int
-    emergency: EmergencyOverride | None
 
     @property
     def is_paused(self) -> bool:
@@ -89,12 +83,6 @@ class Marks(NamedTuple):
     def has_abort(self) -> bool:
         """Whether an abort is active."""
         return any(stop.abort for stop in self.stops)
-
-    @property
-    def approved_emergency(self) -> EmergencyOverride | None:
-        """The emergency override that the approval covers, if any."""
-        approval = self.approval
-        return approval.emergency if approval and approval.HasField("emergency") else None
 
 
 def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> Marks:
@@ -116,7 +104,6 @@ def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> M
         resumed_stops=tuple(marks.resumed_stops),
         resumes=marks.resumes,
         retries=marks.retries,
-        emergency=marks.emergency if marks.HasField("emergency") else None,
     )
 
 
@@ -198,24 +185,14 @@ def draft_promotion(state_view: StateView, rollout: RolloutId, now_ms: int) -> M
 def draft_approval(
     state_view: StateView, rollout: RolloutId, approver: str, strategy: RolloutStrategy, now_ms: int
 ) -> MarksDraft:
-    """Drafts an approval that covers the rollout, `strategy`, and the current emergency override."""
+    """Drafts an approval that covers the rollout and `strategy`."""
     key, marks = _owner_marks(state_view, rollout)
     approval = RolloutApproval(
         approver=approver,
         approve_time=timestamp(max(now_ms, marks.approval.approve_time.ToMilliseconds() + 1)),
         strategy=strategy,
-        emergency=marks.emergency if marks.HasField("emergency") else None,
     )
     marks.approval.CopyFrom(approval)
-    return key, marks
-
-
-def draft_emergency_override(
-    state_view: StateView, rollout: RolloutId, emergency: EmergencyOverride
-) -> MarksDraft:
-    """Drafts an emergency override for a rollout."""
-    key, marks = _owner_marks(state_view, rollout)
-    marks.emergency.CopyFrom(emergency)
     return key, marks
 
 
@@ -252,7 +229,6 @@ def _merge_marks(state_view: StateView, key: Key[RolloutMarks]) -> RolloutMarks:
         resumed_stops=sorted({stop for value in values for stop in value.resumed_stops}),
         resumes=max(value.resumes for value in values),
         retries=max(value.retries for value in values),
-        emergency=next(reversed(collect_field("emergency")), None),
     )
     _add_stops(merged_marks, (stop for value in values for stop in value.stops))
     return merged_marks

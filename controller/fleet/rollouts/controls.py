@@ -1,4 +1,4 @@
-"""User actions on a policy rollout: approve, pause, resume, abort, retry, undo and override."""
+"""User actions on a policy rollout: approve, pause, resume, abort, retry and undo."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from controller.fleet.revisions.marks import MarksDraft, RolloutId, Writer
 from controller.fleet.rollouts.gates import describe_changed_release
 from controller.fleet.state_view import StateView
 from federation.errors import NotFound, WrongState
-from souverix.internal.v1.revisions_pb2 import EmergencyOverride
 from souverix.v1 import rollout_pb2
 
 
@@ -27,11 +26,10 @@ def draft_policy_action(
     request: rollout_pb2.ControlRolloutRequest,
     principal: str,
     now_ms: int,
-    override_domain: str = "",
 ) -> str:
     """Drafts a user's action on a policy, and returns the ID of the revision that it affects or creates.
 
-    The caller authorizes the action. `override_domain` is the topmost domain whose freezes the user may override.
+    The caller authorizes the action.
     Raises `NotFound` for an unknown policy or revision, and `WrongState` if the action would have no effect.
     """
     if history.latest is None:
@@ -48,7 +46,6 @@ def draft_policy_action(
         rollout_pb2.ROLLOUT_ACTION_RESUME: action.resume,
         rollout_pb2.ROLLOUT_ACTION_RETRY: action.retry,
         rollout_pb2.ROLLOUT_ACTION_UNDO: action.undo,
-        rollout_pb2.ROLLOUT_ACTION_OVERRIDE: lambda: action.override(override_domain),
     }
     return handlers[request.action]()
 
@@ -126,28 +123,6 @@ class _PolicyAction:
             self.state_view, self.latest.rollout, self.principal, strategy, self.now_ms
         )
         return self._write_marks(self.latest, draft)
-
-    def override(self, domain: str) -> str:
-        """Declares an emergency for the latest revision."""
-        self._require_latest()
-        if not self.latest.is_staged:
-            raise self._wrong_state_error(
-                "an emergency override requires a rollout strategy; add a strategy to the policy, "
-                f"run {self._format_command('retry')}, and override the new revision"
-            )
-        if self.latest.is_aborted:
-            raise self._wrong_state_error(
-                f"revision {self.latest.id} was aborted; run {self._format_command('undo')} or "
-                f"{self._format_command('retry')}, and override the new revision"
-            )
-        self._invalidate_reviews()
-        emergency = EmergencyOverride(
-            reason=self.request.reason, domain=domain, principal=self.principal
-        )
-        return self._write_marks(
-            self.latest,
-            marks.draft_emergency_override(self.state_view, self.latest.rollout, emergency),
-        )
 
     def stop(self, default: Revision | None) -> str:
         """Pauses or aborts the requested revision, or `default` if the request specifies none.

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
-    get_inherited_constraints,
-    get_inherited_freezes,
 )
 from controller.fleet.revisions.edits import release_digests
 from controller.fleet.revisions.history import PolicyHistory, Revision
+from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.missing_content import (
@@ -23,20 +22,17 @@ from controller.fleet.supply.release_index import ReleaseIndex
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 
-def get_revision_constraints(
-    state_view: StateView, revision: Revision, domain: str
-) -> list[ConstraintLevel]:
-    """Returns the freezes, constraints and blockers that delay a revision in a domain."""
-    if revision.emergency is None:
-        levels = get_inherited_constraints(state_view, domain)
-    else:
-        levels = get_inherited_freezes(state_view, domain, revision.emergency.domain)
+def get_revision_restrictions(
+    state_view: StateView, revision: Revision, domain: str, now_ms: int
+) -> Restrictions:
+    """Returns the freezes, constraints and blockers that delay a revision in a domain at `now_ms`."""
+    name = get_resource_name(revision.owner, f"policies/{revision.policy}")
+    restrictions = get_restrictions(state_view, domain, name, now_ms)
     if blocker := why_release_changed(state_view, revision) or explain_missing_release(
         state_view, revision, domain
     ):
-        name = get_resource_name(revision.owner, f"policies/{revision.policy}")
-        levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
-    return levels
+        restrictions.levels.append(ConstraintLevel(name, node_pb2.Constraints(), blocker=blocker))
+    return restrictions
 
 
 def why_unapproved(history: PolicyHistory) -> str:
@@ -45,7 +41,7 @@ def why_unapproved(history: PolicyHistory) -> str:
         return ""
     change = f"revision {history.latest.id}"
     if history.latest.is_approved:
-        change = f"the new strategy or emergency override of {change}"
+        change = f"the new strategy of {change}"
     approval_domain = history.latest.record.approval_domain
     suffix = f", as required by domains/{approval_domain}" if approval_domain else ""
     return f"another user must approve {change}{suffix}"

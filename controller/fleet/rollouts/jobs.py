@@ -7,14 +7,12 @@ from typing import Final, NamedTuple
 
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
-    get_inherited_constraints,
-    get_inherited_freezes,
 )
 from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
+from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, exists
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
-from souverix.internal.v1.revisions_pb2 import EmergencyOverride
 from souverix.v1 import job_pb2, node_pb2
 
 DAY_MS: Final = 86_400_000
@@ -40,11 +38,6 @@ class Job(NamedTuple):
     def expire_ms(self) -> int:
         """The deadline, in milliseconds since the epoch."""
         return self.create_ms + min(self.spec.ttl.ToMilliseconds() or DEFAULT_TTL_MS, MAX_TTL_MS)
-
-    @property
-    def emergency(self) -> EmergencyOverride | None:
-        """The emergency override, unless it was declared after the job's approval."""
-        return self.marks.approved_emergency if self.marks.approval else self.marks.emergency
 
     @property
     def revision(self) -> str:
@@ -84,17 +77,14 @@ def why_unapproved(job: Job) -> str:
     return "another user must approve the job" if is_waiting else ""
 
 
-def job_constraints(state_view: StateView, job: Job, domain: str) -> list[ConstraintLevel]:
-    """Returns the constraints, freezes and missing approvals that can delay a job in a domain."""
-    emergency = job.emergency
-    levels = (
-        get_inherited_freezes(state_view, domain, emergency.domain)
-        if emergency
-        else get_inherited_constraints(state_view, domain)
-    )
+def get_job_restrictions(state_view: StateView, job: Job, domain: str, now_ms: int) -> Restrictions:
+    """Returns the constraints, freezes and missing approvals that delay a job in a domain at `now_ms`."""
+    restrictions = get_restrictions(state_view, domain, job.name, now_ms)
     if reason := why_unapproved(job):
-        levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
-    return levels
+        restrictions.levels.append(
+            ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason)
+        )
+    return restrictions
 
 
 def job_for_key(key: Key) -> tuple[str, str] | None:

@@ -11,7 +11,7 @@ from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.desired.change_rules import check_change_allowed, check_levels
 from controller.fleet.revisions.history import Revision
-from controller.fleet.rollouts.gates import get_revision_constraints, why_release_changed
+from controller.fleet.rollouts.gates import get_revision_restrictions, why_release_changed
 from controller.fleet.twin.compliance import find_drift_sources
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import MAX_DETAILS, NodeDrift
@@ -85,8 +85,9 @@ def _explain_policy_lag(
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
     blocker = node.explain_blocked_update(policy, revision.id)
     if not blocker:
-        levels = get_revision_constraints(state_view, revision, domain)
-        if revision.emergency is not None:
+        restrictions = get_revision_restrictions(state_view, revision, domain, now_ms)
+        levels = restrictions.levels
+        if restrictions.has_exception:
             verdict = check_levels(levels, now_ms)
         else:
             verdict = check_change_allowed(

@@ -17,13 +17,9 @@ from controller.fleet.desired.change_rules import (
     get_inherited_freezes,
 )
 from controller.fleet.domain_rules import path_to
-from controller.fleet.revisions.edits import is_same_revision
-from controller.fleet.revisions.history import read_policy_history
-from controller.replica.writes import WriteContext, audit_override
+from controller.fleet.state_view import StateView
 from controller.rpc.rules.change import RecordChange
 from souverix.internal.v1 import facts_pb2
-from souverix.internal.v1.revisions_pb2 import EmergencyOverride
-from souverix.v1 import policy_pb2
 
 #: The role required to override a domain's freezes.
 OVERRIDING_ROLE = Role.OPERATOR
@@ -40,59 +36,22 @@ def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
             change.require_role(OVERRIDING_ROLE, domain, f"{_OVERRIDE_ACTION}; {reason}")
 
 
-def authorize_emergency(
-    context: WriteContext,
-    authorizer: Authorizer,
-    caller: Caller,
-    domain: str,
-    resource: str,
-    reason: str,
-) -> EmergencyOverride:
-    """Authorizes and audits an emergency override for a policy or job in `domain`, and returns the override.
+def authorize_exception(
+    state_view: StateView, authorizer: Authorizer, caller: Caller, domain: str, now_ms: int
+) -> str:
+    """Returns the topmost domain whose freezes the caller may lift with an exception in `domain`.
 
-    Raises `AccessDenied` if the caller may not override an active freeze. The freeze would block the change anyway, but
-    in an emergency the caller needs to know that immediately.
+    Raises `AccessDenied` if the caller may not override a freeze that is active at `now_ms`. The freeze would block the
+    change anyway, but in an emergency the caller needs to know that immediately.
     """
-    state_view, override_domain = (
-        context.proposal,
-        authorizer.find_highest_domain_with_role(OVERRIDING_ROLE, caller, domain),
-    )
+    freeze_domain = authorizer.find_highest_domain_with_role(OVERRIDING_ROLE, caller, domain)
     for frozen_domain, description in _iter_active_freezes(
-        get_inherited_freezes(state_view, domain, override_domain), state_view.wall_ms
+        get_inherited_freezes(state_view, domain, freeze_domain), now_ms
     ):
         authorizer.require(
             OVERRIDING_ROLE, f"{_OVERRIDE_ACTION} ({description})", caller, frozen_domain
         )
-    audit_override(context, caller, [domain], resource, reason)
-    return EmergencyOverride(reason=reason, domain=override_domain, principal=caller.principal)
-
-
-def check_strategy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
-    """Checks that the caller may edit the rollout strategy of a policy that has an emergency override.
-
-    A new strategy takes effect immediately and could extend the override to more nodes, so the edit requires the same
-    role as the override. Raises `AccessDenied`.
-    """
-    domain, spec = change.key.domain, change.new
-    history = read_policy_history(change.before, domain, change.key.subject.partition("/")[2])
-    if spec is None or spec.strategy == history.last_spec.strategy:
-        return
-    action = "changing the strategy under an emergency override"
-    latest, stable = history.latest, history.stable
-    if (
-        latest
-        and latest is not stable
-        and latest.marks.emergency
-        and is_same_revision(latest.spec, spec)
-    ):
-        change.require_role(OVERRIDING_ROLE, latest.marks.emergency.domain, action)
-    # Even after a new revision, an abort would make the stable revision the target again.
-    if stable and stable.marks.emergency:
-        freezes = get_inherited_freezes(change.after, domain, domain)
-        for _, reason in _iter_active_freezes(freezes, change.after.wall_ms):
-            change.require_role(
-                OVERRIDING_ROLE, stable.marks.emergency.domain, f"{action}; {reason}"
-            )
+    return freeze_domain
 
 
 def check_move(change: RecordChange[facts_pb2.Placement]) -> None:

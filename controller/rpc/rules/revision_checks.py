@@ -1,18 +1,15 @@
-"""Admission steps that record policy revisions and emergency overrides."""
+"""The admission step that records policy revisions."""
 
 from __future__ import annotations
 
 from controller.fleet.revisions.edits import describe_unstaged_hold, draft_revision
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
-from controller.fleet.revisions.marks import draft_emergency_override
-from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import get_resource_name
 from controller.rpc.rules.change import RecordChange
-from controller.rpc.rules.freeze_checks import authorize_emergency
 from federation.errors import WrongState
 from federation.events.aspects import POLICY_HISTORY
 from federation.events.identifiers import Key
-from souverix.v1 import job_pb2, policy_pb2
+from souverix.v1 import policy_pb2
 
 
 def history_before(change: RecordChange[policy_pb2.PolicySpec]) -> PolicyHistory:
@@ -45,14 +42,3 @@ def record_revision(change: RecordChange[policy_pb2.PolicySpec]) -> None:
             author=change.caller.principal,
             now_ms=change.after.wall_ms,
         )
-
-
-def record_job_emergency(change: RecordChange[job_pb2.JobSpec]) -> None:
-    """Records which freezes the author of an emergency job may override. Raises `AccessDenied`."""
-    job = read_job(change.after, get_resource_name(*change.key[:2]))
-    if job is not None and (reason := job.spec.override_constraints):
-        emergency = authorize_emergency(
-            change.context, change.authorizer, change.caller, change.key.domain, job.name, reason
-        )
-        key, marks = draft_emergency_override(change.after, job.rollout, emergency)
-        change.context.write(*key, marks)

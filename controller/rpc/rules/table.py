@@ -120,7 +120,6 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
     POLICY: (
         supply_checks.check_versions,
         policy_checks.check_policy,
-        freeze_checks.check_strategy,
         purge_checks.check_policy,
         secret_checks.check_domains,
         secret_checks.check_not_redacted,
@@ -137,7 +136,6 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
         severity_checks.check_command,
-        revision_checks.record_job_emergency,
     ),
     DOMAIN_SPEC: (fact_checks.check_domain_existence,),
     ROLE_BINDING: (fact_checks.check_binding,),

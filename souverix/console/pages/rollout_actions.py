@@ -100,9 +100,12 @@ ACTIONS = {
     ),
     "override-rollout": FormAction(
         "Override freezes",
-        "For emergencies: the latest revision ignores freezes, maintenance windows and other constraints.",
+        "For emergencies: grants a temporary exception from freezes, maintenance windows and other constraints.",
         "rollout override {name}",
-        (Field("revision"),),
+        (
+            Field("job"),
+            Field("ttl", "Duration", hint="Defaults to 24h. Use 0s to end the exception."),
+        ),
         needs_reason=True,
         preview=Panel("rollout-control", partial(_load_preview, "override")),
     ),

@@ -15,6 +15,7 @@ from souverix.client.rollouts import (
     count_updated_nodes,
     count_wave_nodes,
     describe_not_updated,
+    get_active_exceptions,
     is_job,
 )
 from souverix.console.display import enum_label, humanize_message
@@ -113,6 +114,7 @@ async def show_rollout(
         "is_job": is_job(rollout),
         "source": source,
         "revisions": revisions,
+        "exceptions": get_active_exceptions(rollout),
         "report": nodes.reply,
         "nodes": nodes,
         "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),
@@ -152,9 +154,9 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
     state = enum_label(rollout, "state")
     if action == "approve":
         return "" if rollout.awaits_approval else "it is not awaiting approval"
-    if action in ("undo", "override") and is_job(rollout):
+    if action == "undo" and is_job(rollout):
         return "jobs do not support this action"
-    if action == "undo":
+    if action == "undo" or (action == "override" and not is_job(rollout)):
         return ""
     if not rollout.HasField("strategy"):
         return "the policy has no strategy"
@@ -164,7 +166,7 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
     has_job_ended = is_job(rollout) and state in ("aborted", "expired")
     is_effective = {
         "pause": state in ("", "running", "tail"),
-        "override": state != "aborted",
+        "override": not has_job_ended and (state != "completed" or has_failures),
         "resume": state == "paused",
         "retry": (has_failures or state in ("paused", "aborted")) and not has_job_ended,
         "abort": state in ("", "running", "paused")

@@ -54,6 +54,15 @@ def test_a_wave_can_end_with_a_threshold() -> None:
     [
         ("approve a/r --revision 2-ab", {"action": "ROLLOUT_ACTION_APPROVE", "revision": "2-ab"}),
         ("override a/r --reason CVE", {"action": "ROLLOUT_ACTION_OVERRIDE", "reason": "CVE"}),
+        (
+            "override --job a/r --in b --ttl 2h --reason CVE",
+            {
+                "action": "ROLLOUT_ACTION_OVERRIDE",
+                "name": "domains/b/jobs/a.r",
+                "reason": "CVE",
+                "ttl": "7200s",
+            },
+        ),
         ("retry --job a/r", {"action": "ROLLOUT_ACTION_RETRY", "name": "domains/a/jobs/r"}),
         (
             "undo a/r --to-revision 1-cd --skip-waves",

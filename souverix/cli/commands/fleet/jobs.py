@@ -63,7 +63,6 @@ JOBS = Resource(
             "Time until the job expires. An expired job does not start on any more nodes. Default: 7d.",
             type=parse_duration,
         ),
-        option("--override-constraints REASON", options.OVERRIDE_HELP),
         options.set_labels_option,
     ),
     preview=preview_job,

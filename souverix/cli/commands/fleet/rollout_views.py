@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from souverix.cli.output.times import format_time
 from souverix.cli.results import Columns, enum_cell, format_row, scoped_id, show_table
 from souverix.cli.session import Session
 from souverix.client.rollouts import (
@@ -11,6 +12,7 @@ from souverix.client.rollouts import (
     count_wave_nodes,
     describe_not_updated,
     disconnected_domain_warnings,
+    get_active_exceptions,
     is_job,
 )
 from souverix.formatting import format_count
@@ -66,6 +68,11 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
         )
     elif rollout.approver:
         output.note(f"approved by {rollout.approver}")
+    for exception in get_active_exceptions(rollout):
+        output.note(
+            f"{exception.principal} granted an exception from freezes and maintenance windows in "
+            f"{exception.domain} until {format_time(exception.expire_time)}: {exception.reason}"
+        )
     if not (is_job(rollout) or rollout.HasField("strategy")):
         output.note(
             "the policy has no rollout strategy, so each node is updated as soon as it is connected and "

@@ -21,6 +21,7 @@ from souverix.cli.confirmation import yes_option
 from souverix.cli.errors import RolloutStopped
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor, Wide
+from souverix.cli.output.times import parse_duration
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, present_details, present_rows, present_write, scoped_id
@@ -36,7 +37,7 @@ from souverix.client.rollouts import (
     is_rollout_stopped,
 )
 from souverix.formatting import enum_field_name
-from souverix.settings.options import Decorator, option
+from souverix.settings.options import option
 from souverix.v1 import policy_pb2, rollout_pb2
 
 ROLLOUTS = Resource(
@@ -196,9 +197,7 @@ def history(session: Session, name: str, revision: str | None) -> None:
     present_details(session, matching_revision, matching_revision)
 
 
-def _add_control_command(
-    verb: str, outcome: str, help_text: str, reason: Decorator = options.reason_option
-) -> None:
+def _add_control_command(verb: str, outcome: str, help_text: str) -> None:
     """Registers a `rollout` subcommand, such as `pause`. `outcome` is the past-tense verb for its success message."""
     action = f"ROLLOUT_ACTION_{verb.upper()}"
     example = f"souverixctl rollout {verb} global/sip --reason 'ticket 4711'"
@@ -210,7 +209,7 @@ def _add_control_command(
         "--revision REVISION",
         "Expected revision. The command fails if it would apply to a different revision.",
     )
-    @reason
+    @options.reason_option
     @options.change_options
     def run(session: Session, name: str, targets_job: bool, **option_values: Any) -> None:
         name = _get_rollout_name(name, targets_job)
@@ -269,14 +268,48 @@ _add_control_command(
     "Stop a rollout, and roll its nodes back to the stable revision. The policy is unchanged, and is shown as degraded"
     " until you edit, undo or retry it. Aborting a stable revision only pauses it.",
 )
-_add_control_command(
-    "override",
-    "marked as an emergency",
-    "Let the latest revision ignore maintenance windows, constraints and freezes. Overriding a "
-    "freeze requires the operator role in the domain that declared the freeze, unless the freeze "
-    "allows local emergency overrides.",
-    options.required_reason_option,
+
+
+@group.command("override")
+@POLICIES.argument
+@_job_option
+@option(
+    "--ttl DURATION",
+    "How long the exception lasts, at most 30d. Use 0s to end an exception. Default: 24h.",
+    type=parse_duration,
 )
+@option(
+    "--in DOMAIN",
+    "Grant the exception only in this subdomain. This needs no role in the domain of the policy or "
+    "job, and works in a disconnected site.",
+    "subdomain",
+)
+@options.required_reason_option
+@options.change_options
+def override(
+    session: Session, name: str, targets_job: bool, subdomain: str | None, **option_values: Any
+) -> None:
+    """Grant a policy or job a temporary exception from freezes, maintenance windows and other constraints.
+
+    The exception is audited, and covers all of the policy's revisions until it expires. Lifting a freeze requires the
+    operator role in the domain that declared the freeze, unless the freeze allows local emergencies.
+
+    \b
+    souverixctl rollout override global/sip --ttl 4h --reason 'CVE-2026-1234'
+    souverixctl rollout override global/sip --in zone-1 --reason 'ticket 4711'
+    """
+    name, short_name = _get_rollout_name(name, targets_job), options.short_name(name)
+    _, owner, collection, resource_id = name.split("/")
+    domain = subdomain or owner
+    if domain != owner:
+        name = f"domains/{domain}/{collection}/{owner}.{resource_id}"
+    request = rollout_pb2.ControlRolloutRequest(
+        name=name, action=rollout_pb2.ROLLOUT_ACTION_OVERRIDE
+    )
+    reply = send(session, request, option_values)
+    is_ended = request.HasField("ttl") and not request.ttl.ToMilliseconds()
+    noun, outcome = "job" if targets_job else "policy", "ended" if is_ended else "granted"
+    present_write(session, reply, f"exception for {noun} {short_name} in {domain} {outcome}")
 
 
 @group.command("undo")

@@ -26,7 +26,6 @@ from tests.unit.controller.features.rollouts.two_people import (
     edit,
     get_policy,
     offer,
-    override,
     serving_people,
     start,
     write,
@@ -105,14 +104,6 @@ async def test_a_repeated_pause_replaces_only_the_same_users_pause(served: Contr
         await served.clock.advance(seconds=1)
     stops = read_policy_history(served.replica.state, "zone", "r1").revisions[0].marks.stops
     assert {each.reason for each in stops} == {"other", "second"}
-
-
-async def test_an_emergency_override_without_effect_is_rejected(served: Controller) -> None:
-    await start(served, strategy=None)
-    assert "add a strategy" in (await refusal(override(served, ALICE, "urgent")))[2]
-    await edit(served, components=app("3.0"), strategy={})
-    await control(served, rollout_pb2.ROLLOUT_ACTION_ABORT, ALICE)
-    assert "rollout undo" in (await refusal(override(served, ALICE, "urgent")))[2]
 
 
 @pytest.mark.parametrize(

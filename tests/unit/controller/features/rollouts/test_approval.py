@@ -1,4 +1,4 @@
-"""An approval needs a second user, and covers the revision, its strategy and its emergency override."""
+"""An approval needs a second user, and covers the revision and its strategy."""
 
 from __future__ import annotations
 
@@ -133,16 +133,12 @@ async def test_an_earlier_approval_does_not_cover_a_revert(served: Controller) -
     assert (await shown(served)).awaits_approval
 
 
-async def test_an_emergency_takes_effect_only_with_an_approval(served: Controller) -> None:
+async def test_an_exception_does_not_replace_an_approval(served: Controller) -> None:
     await approved_for_one_node(served)
-    read = await get_policy(served)
-    await override(served, BOB, "urgent")
-    assert (await refusal(approve(served, ADMIN, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
-    history = read_policy_history(served.replica.state, "zone", "r1")
-    assert (history.awaits_approval, history.revisions[0].emergency) == (True, None)
-    assert (await refusal(approve(served, BOB)))[0] is DENIED
-    await approve(served, ALICE)
-    assert read_policy_history(served.replica.state, "zone", "r1").revisions[0].emergency
+    await edit(served, components=app("3.0"))
+    await override(served, ALICE, "urgent")
+    await until_shown(served, waits)
+    assert version_of(served, "n1") == "2.0"
 
 
 async def test_approval_does_not_cover_an_edit_made_after_review(served: Controller) -> None:

@@ -12,8 +12,7 @@ import pytest
 from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.control import RolloutControl
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.revisions.marks import draft_promotion
+from controller.fleet.rollouts.exceptions import exception_key
 from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC, POLICY
@@ -24,13 +23,15 @@ from tests.federation_fixture import ROOT
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,
+    JOB,
+    NAME,
     OLGA,
     add_node,
-    edit,
     move,
     override,
     serving_people,
     set_domain,
+    shown,
     start,
     start_job,
     until_shown,
@@ -43,6 +44,7 @@ from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zo
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
+UPSTREAM, SHARE = "domains/global/policies/up", "domains/zone/policies/global.up"
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 
 
@@ -71,10 +73,13 @@ async def test_overriding_a_freeze_requires_a_role_in_its_domain(served: Control
     await freeze(served, "region")
     await freeze(served, "zone", allows_local_emergencies=True)
     await start(served)
+    await start_job(served, action={"restart": {}})
+    await start(served, ADMIN, UPSTREAM, components={"db": {"target_version": "1"}})
     for call in (
         restart(served, ALICE),
         override(served, ALICE, "mine"),
-        start_job(served, action={"restart": {}}, override_constraints="mine"),
+        override(served, ALICE, "mine", JOB),
+        override(served, ALICE, "mine", SHARE),
     ):
         code, info, text = await refusal(call)
         assert (code, info.metadata["domain"]) == (DENIED, "region")
@@ -102,57 +107,58 @@ async def test_earlier_override_does_not_bypass_a_later_freeze(served: Controlle
     await until(lambda: version_of(served, "n1") == "2.0")
     await freeze(served, "region")
     kept = DesiredStates(served.replica.state).maintained_state("zone", "n1", wall_clock_ms())
-    assert (list(kept.apply.components), kept.until_ms) == ([], 2**41)
+    [exception] = (await shown(served)).exceptions
+    assert (list(kept.apply.components), kept.until_ms) == (
+        [],
+        exception.expire_time.ToMilliseconds(),
+    )
     await add_node(served, "n2")
     await until_shown(served, lambda each: each.waves[0].deferred == 1)
     assert not version_of(served, "n2")
 
 
-async def test_an_emergency_does_not_cover_the_next_revision(served: Controller) -> None:
+async def test_an_exception_covers_only_the_policy_that_it_names(served: Controller) -> None:
     await freeze(served, "global")
+    await start(served, ADMIN, UPSTREAM, components={"db": {"target_version": "1"}})
     await start(served, ADMIN)
     await override(served, ADMIN, "CVE-2026-1")
     await until(lambda: version_of(served, "n1") == "2.0")
-    await edit(served, ALICE, components=app("3.0"))
-    await until_shown(served, lambda each: each.waves and each.waves[0].deferred == 1)
-    assert version_of(served, "n1") == "2.0"
+    kept = DesiredStates(served.replica.state).maintained_state("zone", "n1", wall_clock_ms())
+    assert list(kept.apply.components) == ["app"]
 
 
-async def test_an_emergency_does_not_cover_a_wider_selector(served: Controller) -> None:
-    await add_node(served, "exposed", spec={"tags": ["exposed"]})
-    await freeze(served, "global")
-    await start(served, ADMIN, tags=["exposed"])
-    await override(served, ADMIN, "CVE-2026-1")
-    await until(lambda: version_of(served, "exposed") == "2.0")
-    await edit(served, ALICE, tags=[])
-    await until_shown(served, lambda each: each.waves and each.waves[0].deferred)
-    assert not version_of(served, "n1")
-
-
-async def test_editing_the_strategy_of_an_emergency_revision_requires_the_same_role(
+async def test_a_site_grants_an_exception_for_an_inherited_policy_only_to_itself(
     served: Controller,
 ) -> None:
-    await start(served, ADMIN, strategy={"condition": "version = 0.1"})
-    await override(served, ADMIN, "CVE-2026-1")
-    code, info, _ = await refusal(edit(served, ALICE, strategy={}))
-    assert (code, info.metadata["domain"]) == (DENIED, "global")
-    await edit(served, ADMIN, strategy={"condition": "version = 0.2"})
-    await edit(served, ALICE, strategy={}, components=app("3.0"))
+    await add_node(served, "n2", "other")
+    await freeze(served, "global", allows_local_emergencies=True)
+    await start(served, ADMIN, UPSTREAM)
+    for name in (UPSTREAM, "domains/region/policies/global.up"):
+        assert (await refusal(override(served, ALICE, "mine", name)))[0] is DENIED
+    await override(served, ALICE, "mine", SHARE)
+    await until(lambda: version_of(served, "n1") == "2.0")
+    assert not version_of(served, "n2", "other")
+    [exception] = (await shown(served, UPSTREAM)).exceptions
+    assert (exception.domain, exception.principal) == ("zone", "user:alice")
+    assert not (await shown(served, "domains/other/policies/global.up")).exceptions
 
 
-async def test_strategy_of_a_stable_emergency_revision_is_protected_only_during_a_freeze(
-    served: Controller,
+@pytest.mark.parametrize(
+    ("name", "fields", "code"),
+    [
+        ("domains/other/policies/zone.r1", {}, grpc.StatusCode.NOT_FOUND),
+        ("domains/zone/policies/typo", {}, grpc.StatusCode.NOT_FOUND),
+        (NAME, {"ttl": {"seconds": 31 * 86_400}}, grpc.StatusCode.INVALID_ARGUMENT),
+        (NAME, {"ttl": {"seconds": -1}}, grpc.StatusCode.INVALID_ARGUMENT),
+        (NAME, {"revision": "1-a"}, grpc.StatusCode.INVALID_ARGUMENT),
+        (NAME, {"ttl": {}}, grpc.StatusCode.FAILED_PRECONDITION),
+    ],
+)
+async def test_an_invalid_exception_is_rejected(
+    served: Controller, name: str, fields: Any, code: grpc.StatusCode
 ) -> None:
-    await start(served, ADMIN, strategy={"condition": "version = 0.1"})
-    await override(served, ADMIN, "CVE-2026-1")
-    state = served.replica.state
-    draft = draft_promotion(state, read_policy_history(state, "zone", "r1").revisions[0].rollout, 1)
-    assert draft is not None
-    await write(served, *draft)
-    await edit(served, ALICE, strategy={"condition": "version = 0.2"})
-    await freeze(served, "global")
-    await edit(served, ALICE, components=app("3.0"))
-    assert (await refusal(edit(served, ALICE, strategy={})))[0] is DENIED
+    await start(served)
+    assert (await refusal(override(served, ALICE, "urgent", name, **fields)))[0] is code
 
 
 async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Controller) -> None:
@@ -181,9 +187,7 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
         with pytest.raises(AccessDenied, match="overriding a freeze"):
             await above.control_rollout(request, ZONE_ADMIN)
         await above.control_rollout(request, FLEET_ADMIN)
-        emergency = read_policy_history(zone.here.state, ZONE, "r1").revisions[0].emergency
-        assert emergency is not None
-        assert emergency.domain == ROOT
+        assert exception_key(ZONE, request.name).require(zone.here.state).freeze_domain == ROOT
 
 
 async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Controller) -> None:

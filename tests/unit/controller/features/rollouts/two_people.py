@@ -133,8 +133,10 @@ async def approve(served: Controller, by: Any = BOB, name: str = NAME, **fields:
     await control(served, rollout_pb2.ROLLOUT_ACTION_APPROVE, by, name, **fields)
 
 
-async def override(served: Controller, by: Any, reason: str) -> None:
-    await control(served, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, by, reason=reason)
+async def override(
+    served: Controller, by: Any, reason: str, name: str = NAME, **fields: Any
+) -> None:
+    await control(served, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, by, name, reason=reason, **fields)
 
 
 async def offer(served: Controller, domain: str, artifact: str, version: str, digit: str) -> None:

@@ -21,6 +21,7 @@ from controller.fleet.revisions import marks
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action
+from controller.fleet.rollouts.exceptions import exception_key
 from controller.fleet.state_view import timestamp
 from controller.replica.node_rules import draft_node
 from controller.replica.writes import WriteContext
@@ -116,9 +117,15 @@ class Site:
                 request,
                 USER,
                 p.wall_ms,
-                ROOT,
             )
         )
+
+    def grant_exception(self, ttl_ms: int) -> None:
+        key = exception_key(ROOT, self.history().name)
+        exception = rollout_pb2.RolloutException(
+            freeze_domain=ROOT, expire_time=timestamp(self.root.now_ms + ttl_ms)
+        )
+        self.submit(lambda p: p.write(*key, exception, principal=USER))
 
     # The node.
 

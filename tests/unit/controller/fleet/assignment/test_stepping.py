@@ -129,7 +129,7 @@ def test_fix_also_delivers_the_components_that_rolled_back_with_the_failed_one()
 
 
 @pytest.mark.parametrize(("action", "expected"), [("ABORT", V1), ("OVERRIDE", V2)])
-def test_urgent_rollback_or_emergency_bypasses_a_freeze_only_for_its_own_changes(
+def test_urgent_rollback_or_exception_bypasses_a_freeze_only_for_its_own_changes(
     action: str, expected: object
 ) -> None:
     site = updating()
@@ -137,7 +137,10 @@ def test_urgent_rollback_or_emergency_bypasses_a_freeze_only_for_its_own_changes
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(site.root.now_ms + SOAK_MS))
     site.configure(freezes=[freeze], drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     assert not site.delivered()
-    site.control(action)
+    if action == "OVERRIDE":
+        site.grant_exception(SOAK_MS)
+    else:
+        site.control(action)
     site.step(has_free_slot=False)
     assert site.delivered() == expected
 

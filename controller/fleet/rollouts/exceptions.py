@@ -1,0 +1,125 @@
+"""Exceptions let one policy or job change nodes despite freezes, maintenance windows and other constraints.
+
+An exception is stored in a domain, and covers the nodes in that domain's subtree until it expires. The domain is either
+the policy's or job's own domain or a descendant, so a disconnected site can grant an exception for an inherited policy.
+A domain has at most one exception for each policy or job, and a new one replaces it.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from controller.fleet.desired.change_rules import (
+    ConstraintLevel,
+    get_inherited_constraints,
+    get_inherited_freezes,
+)
+from controller.fleet.domain_rules import path_to
+from controller.fleet.revisions.marks import MAX_REASON_LENGTH
+from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
+from federation.events.aspects import ROLLOUT_EXCEPTION
+from federation.events.identifiers import Key
+from souverix.v1.rollout_pb2 import RolloutException
+
+EXCEPTIONS: Final = "exceptions"
+
+DEFAULT_TTL_MS: Final = 24 * 3_600_000
+MAX_TTL_MS: Final = 30 * DEFAULT_TTL_MS
+
+#: The maximum number of exceptions in a rollout's status.
+MAX_LISTED: Final = 20
+
+
+class Restrictions(NamedTuple):
+    """The freezes and constraints that restrict the changes of one policy or job in a domain."""
+
+    levels: list[ConstraintLevel]
+    #: When the exception that applies expires, in milliseconds since the epoch. None if no exception applies.
+    exception_end_ms: int | None = None
+
+    @property
+    def has_exception(self) -> bool:
+        """Whether an exception applies, in which case the nodes' own constraints are lifted too."""
+        return self.exception_end_ms is not None
+
+
+def exception_key(domain: str, name: str) -> Key[RolloutException]:
+    """Returns the key of a domain's exception for the policy or job with the resource name `name`."""
+    return Key(domain, f"{EXCEPTIONS}/{'.'.join(name.split('/')[1:])}", ROLLOUT_EXCEPTION)
+
+
+def parse_exception_subject(domain: str, subject: str) -> DomainRun | None:
+    """Returns the run that an exception in `domain` applies to, or None for any other subject."""
+    collection, _, name = subject.partition("/")
+    match name.split("."):
+        case [owner, kind, source_id] if collection == EXCEPTIONS and kind in RUN_COLLECTIONS:
+            return DomainRun(domain, owner, f"{kind}/{source_id}")
+    return None
+
+
+def get_restrictions(state_view: StateView, domain: str, name: str, now_ms: int) -> Restrictions:
+    """Returns the inherited freezes and constraints that restrict a policy or job, less those that an exception lifts.
+
+    If several domains on the path have an exception, the one that lifts the most freezes applies.
+
+    Args:
+        state_view: The state to read.
+        domain: The domain of the nodes to change.
+        name: The resource name of the policy or job.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
+    path = path_to(state_view, domain)
+    active_exceptions = [
+        exception
+        for ancestor in path
+        if (exception := exception_key(ancestor, name).read(state_view))
+        and exception.freeze_domain in path
+        and now_ms < exception.expire_time.ToMilliseconds()
+    ]
+    if not active_exceptions:
+        return Restrictions(get_inherited_constraints(state_view, domain))
+    widest = min(active_exceptions, key=lambda exception: path.index(exception.freeze_domain))
+    return Restrictions(
+        get_inherited_freezes(state_view, domain, widest.freeze_domain),
+        widest.expire_time.ToMilliseconds(),
+    )
+
+
+def get_exception_end_times(state_view: StateView, domain: str) -> dict[str, int]:
+    """Maps each policy and job that has an exception on a domain's path to the time when its last exception expires.
+
+    Policies and jobs are identified by resource name. Times are in milliseconds since the epoch, and may have passed.
+    """
+    end_times_ms: dict[str, int] = {}
+    for ancestor in path_to(state_view, domain):
+        for subject in committed_state(state_view).iter_subjects(ancestor, EXCEPTIONS):
+            run = parse_exception_subject(ancestor, subject)
+            if run and (exception := ROLLOUT_EXCEPTION.read(state_view, ancestor, subject)):
+                end_times_ms[run.name] = max(
+                    end_times_ms.get(run.name, 0), exception.expire_time.ToMilliseconds()
+                )
+    return end_times_ms
+
+
+def list_exceptions(state_view: StateView, run: DomainRun) -> list[RolloutException]:
+    """Returns up to `MAX_LISTED` exceptions in the subtree of a run's domain, including expired ones.
+
+    The exception that expires last comes first.
+    """
+    tree, subject = get_authority_table(state_view), exception_key(run.domain, run.name).subject
+    domains = {run.domain, *committed_state(state_view).domains_of_subject.get(subject, ())}
+    exceptions = [
+        RolloutException(
+            reason=write.body().reason[:MAX_REASON_LENGTH],
+            expire_time=timestamp(write.body().expire_time.ToMilliseconds()),
+            freeze_domain=write.body().freeze_domain,
+            domain=domain,
+            principal=write.principal,
+        )
+        for domain in sorted(domains)
+        if tree.is_within(domain, run.domain)
+        and (write := state_view.winner(exception_key(domain, run.name)))
+    ]
+    exceptions.sort(key=lambda exception: -exception.expire_time.ToMilliseconds())
+    return exceptions[:MAX_LISTED]
