@@ -246,6 +246,8 @@ class NodeSummary(NamedTuple):
     ] = ("",) * 5
     #: True if a component's last update failed and could not be rolled back.
     update_stuck: bool = False
+    #: True if a component is draining for any kind of change, and so may be rejecting new work.
+    is_draining: bool = False
     #: True if a component's last update did not succeed.
     update_unsuccessful: bool = False
     #: True if the node has rejected a release and has not accepted one since.
@@ -467,6 +469,9 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
             latest_states = {
                 update.state for component in actual.components for update in component.updates[:1]
             }
+            fields["is_draining"] = any(
+                component.HasField("drain") for component in actual.components
+            )
             fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in latest_states
             fields["update_unsuccessful"] = not latest_states.isdisjoint(UNSUCCESSFUL_STATES)
             fields["release_rejected"] = any(

@@ -371,6 +371,8 @@ class Agent:
             case "command":
                 self._commands.receive(frame.command, delay_s)
             case "desired_state":
+                self._commands.receive_postponed(frame.desired_state.postponed_command)
+                frame.desired_state.ClearField("postponed_command")
                 self._applier.receive(frame.desired_state)
             case "upcoming":
                 self._prefetcher.receive(frame.upcoming)

@@ -51,6 +51,10 @@ class UpdateFailed(AgentError):
     """A component could not be updated to its desired state. The message describes its current state."""
 
 
+class ChangeWithdrawn(AgentError):
+    """A command's change was withdrawn while a hook was postponing it. The component is unchanged."""
+
+
 class StepFailed(AgentError):
     """A decommissioning step failed and must be completed manually."""
 

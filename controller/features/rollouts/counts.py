@@ -11,12 +11,12 @@ Counts = rollout_pb2.RolloutWaveCounts
 
 #: The `RolloutWaveCounts` fields that count nodes, with problem states first. Every node is in exactly one state.
 NODE_STATES: Final = (
-    "stuck", "failed", "silent", "blocked", "updating", "soaking", "ready", "deferred",
+    "stuck", "failed", "silent", "blocked", "draining", "updating", "soaking", "ready", "deferred",
     "unapplied", "overridden", "unchanged", "succeeded",
 )  # fmt: skip
 
 FAILED: Final = ("stuck", "failed", "silent")
-IN_PROGRESS: Final = ("updating", "soaking")
+IN_PROGRESS: Final = ("draining", "updating", "soaking")
 #: A wave is not finished while any of its nodes is in one of these states.
 ACTIVE: Final = ("ready", *IN_PROGRESS)
 #: The states that keep a rollout from completing.

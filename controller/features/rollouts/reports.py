@@ -31,7 +31,7 @@ from controller.features.rollouts.status import parse_run_name
 from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.evidence import get_reported_reason
+from controller.fleet.assignment.evidence import find_drain_reason, get_reported_reason
 from controller.fleet.assignment.record import (
     Step,
     find_step,
@@ -304,10 +304,14 @@ class _DomainReport(NamedTuple):
         step = (
             find_step(read_assignment(state, node.domain, subject), self.rollout.run.name) or Step()
         )
-        if node.state in ("updating", "silent"):
+        if node.state == "draining":
+            detail = find_drain_reason(step, read_latest_report(state, node.domain, subject))
+        elif node.state in ("updating", "silent"):
             detail = get_reported_reason(step, read_latest_report(state, node.domain, subject))
         elif step.reason == StepObservation.NOT_DONE.value:
             detail = get_delivery(
                 state, DeliveryTarget(node.domain, step.command_id, node.node)
             ).error_message
-        return ": ".join(filter(None, (step.reason, detail)))
+        reason = ": ".join(filter(None, (step.reason, detail)))
+        withdrawal = step.withdrawal_reason and f"withdrawing the update: {step.withdrawal_reason}"
+        return "; ".join(filter(None, (reason, withdrawal)))

@@ -159,7 +159,7 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
     """Adjusts a copy of a disconnected domain's record, so that no wave waits for the domain."""
     for wave in record.waves:
         wave.deferred += count_nodes([wave], *ACTIVE)
-        wave.ready = wave.updating = wave.soaking = 0
+        wave.ready = wave.draining = wave.updating = wave.soaking = 0
     record.awaited_domains = 0
     del record.waits[:]
     if record.candidate.node:

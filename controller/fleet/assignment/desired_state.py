@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
-from controller.fleet.assignment.record import Step, open_steps
+from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
 from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.assignment.states import StepPhase
@@ -120,7 +120,17 @@ class DesiredStates:
         outside the maintenance window, but the node still completes an update in progress.
         """
         assigned_node = self._read_node(domain, node)
-        names = self._find_components_to_maintain(assigned_node)
+        state = self._build_maintained_state(assigned_node, now_ms)
+        for step in assigned_node.record.steps:
+            if step.command_id and is_withdrawable(step):
+                state = state._replace(apply=deepcopy(state.apply))
+                instructions = state.apply.postponed_command
+                instructions.command_id = step.command_id
+                instructions.is_withdrawn = bool(step.withdrawal_reason)
+        return state
+
+    def _build_maintained_state(self, assigned_node: AssignedNode, now_ms: int) -> MaintainedState:
+        domain, names = assigned_node.domain, self._find_components_to_maintain(assigned_node)
         if names is None or assigned_node.blocker:
             return MaintainedState(_EMPTY_CONFIG)
         steps = open_steps(assigned_node.record)
@@ -342,8 +352,15 @@ class DesiredStates:
     ) -> action_pb2.ResolvedConfig:
         """Builds the resolved spec for the named components, with the attempt ID and soak time of the latest step."""
         config = action_pb2.ResolvedConfig()
+        # Without a target, the node cancels a postponed update, but completes one that has started.
+        withdrawn_names = {
+            component.name
+            for step in steps
+            if step.withdrawal_reason
+            for component in step.components
+        }
         for name, spec in node.rendered.components.items():
-            if name in names:
+            if name in names and name not in withdrawn_names:
                 resolved_component = config.components[name]
                 resolved_component.target_version, resolved_component.updater = (
                     spec.target_version,

@@ -179,6 +179,39 @@ def is_idle(step: Step, report: LatestReport, now_ms: int, live_since_ms: int | 
     )
 
 
+def find_drain_reason(step: Step, report: LatestReport) -> str:
+    """Returns the reason of the hook that is postponing a step, or an empty string if none is.
+
+    A withdrawn step drains until the hook has confirmed the cancellation. The drain of a component with unknown health
+    is ignored, because the updater service may have stopped.
+    """
+    for component in report.actual.components:
+        drain = component.drain
+        if not drain.reason or component.health == node_pb2.RUNTIME_HEALTH_UNKNOWN:
+            continue
+        if step.command_id:
+            is_for_step = drain.is_for_command
+        elif drain.is_ending:
+            is_for_step = bool(step.withdrawal_reason) and any(
+                expected.name == component.name for expected in step.components
+            )
+        else:
+            is_for_step = any(update.attempt == step.id for update in component.updates[:1])
+        if is_for_step:
+            return drain.reason
+    return ""
+
+
+def list_attempt_states(step: Step, report: LatestReport) -> list[node_pb2.UpdateState]:
+    """Returns the states of all updates that the node reports for a policy step, including finished ones."""
+    return [
+        update.state
+        for expected in step.components
+        for update in report.get_component_state(expected.name).updates
+        if update.attempt == step.id
+    ]
+
+
 def is_changing(report: LatestReport) -> bool:
     """Returns whether the node is updating any component."""
     return any(

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Final
 
-from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, StepPhase
+from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNAVAILABLE, StepPhase
 from controller.fleet.domain_rules import path_to
 from controller.fleet.state_view import StateView
 from federation.events.aspects import NODE_ASSIGNMENT
@@ -44,6 +44,7 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
     latest_steps: dict[str, Step] = {}
     for record in records:
         merged_record.required_revisions.update(record.required_revisions)
+        merged_record.replaced_steps.MergeFrom(record.replaced_steps)
         for source in {*record.pins, *(step.source for step in record.steps)}:
             step = find_step(record, source)
             if source in latest_steps and (
@@ -82,6 +83,10 @@ def write_assignment(
 ) -> None:
     """Increments the generation of `record`, and adds the record to the proposal as the node's assignment."""
     record.generation += 1
+    if record.replaced_steps:
+        open_ids = {step.id for step in record.steps if step.state in AWAITING_RESULT}
+        for step_id in record.replaced_steps.keys() - open_ids:
+            del record.replaced_steps[step_id]
     proposal.write(
         domain, subject, NODE_ASSIGNMENT, record, principal=principal, unconfirmed=unconfirmed
     )
@@ -116,6 +121,16 @@ def open_steps(record: Assignment) -> list[Step]:
         for step in record.steps
         if step.state in UNAVAILABLE and not (step.has_succeeded or step.command_id)
     ]
+
+
+def is_withdrawable(step: Step) -> bool:
+    """Returns whether a hook has postponed a step, and the node is not known to have started it."""
+    return step.was_postponed and step.state in AWAITING_RESULT
+
+
+def get_replaced_revision(step: Step) -> str:
+    """Returns the ID of the revision that the node held before a policy step, or an empty string for none."""
+    return step.replaced_revision if step.HasField("replaced_revision") else step.previous_revision
 
 
 def is_in_transit(record: Assignment, placement: facts_pb2.Placement | None) -> bool:

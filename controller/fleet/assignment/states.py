@@ -1,7 +1,7 @@
 """The state machine of a step: the update of one node by a policy revision or a job.
 
 A step succeeds when the node reports the target and stays healthy for the soak time. It can still fail after that,
-until its revision is stable.
+until its revision is stable. A step that a hook postpones has not started, and can be withdrawn (see `draining.py`).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ class StepPhase(enum.IntEnum):
     DRIFTED = 7
     INCONCLUSIVE = 8
     FAILURE_IGNORED = 9
+    DRAINING = 10
 
 
 class StepObservation(enum.Enum):
@@ -43,6 +44,8 @@ class StepObservation(enum.Enum):
     OVERDUE = "timed out waiting for the node to report a result"
     TARGET_LOST = "the node has drifted since it was updated"
     RECOVERED = "the node has recovered"
+    POSTPONED = "the node is draining"
+    DRAIN_ENDED = "the node has stopped draining"
 
 
 _SOAKING = Transition(StepPhase.SOAKING, "a failure can appear after the update has succeeded")
@@ -64,6 +67,9 @@ _STUCK = Transition(StepPhase.STUCK, "the node counts against `maxUnavailable` u
 _SILENT = Transition(
     StepPhase.SILENT, "the node may be down, so it still counts against `maxUnavailable`"
 )
+_DRAINING = Transition(
+    StepPhase.DRAINING, "the node keeps its slot, but `nodeTimeout` does not run"
+)
 
 TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     (StepPhase.UPDATING, StepObservation.TARGET_RUNNING): _SOAKING,
@@ -75,6 +81,11 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     (StepPhase.UPDATING, StepObservation.RESULT_LOST): _FAILED,
     (StepPhase.UPDATING, StepObservation.UNHEALTHY): _STUCK,
     (StepPhase.UPDATING, StepObservation.OVERDUE): _SILENT,
+    (StepPhase.UPDATING, StepObservation.POSTPONED): _DRAINING,
+    (StepPhase.DRAINING, StepObservation.DRAIN_ENDED): Transition(
+        StepPhase.UPDATING, "`nodeTimeout` starts again"
+    ),
+    (StepPhase.DRAINING, StepObservation.OVERDUE): _SILENT,
     (StepPhase.SOAKING, StepObservation.SOAKED): Transition(
         StepPhase.SUCCEEDED, "the node no longer counts against `maxUnavailable`"
     ),
@@ -83,6 +94,7 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     (StepPhase.SOAKING, StepObservation.ALREADY_FAILED): _FAILURE_IGNORED,
     (StepPhase.SOAKING, StepObservation.UNHEALTHY): _STUCK,
     (StepPhase.SOAKING, StepObservation.OVERDUE): _SILENT,
+    (StepPhase.SOAKING, StepObservation.POSTPONED): _DRAINING,
     (StepPhase.SUCCEEDED, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
     (StepPhase.SUCCEEDED, StepObservation.UNHEALTHY): _STUCK,
     (StepPhase.SUCCEEDED, StepObservation.TARGET_LOST): _DRIFTED,
@@ -96,6 +108,7 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
     (StepPhase.SILENT, StepObservation.NOT_DONE): _FAILED,
     (StepPhase.SILENT, StepObservation.RESULT_LOST): _FAILED,
     (StepPhase.SILENT, StepObservation.UNHEALTHY): _STUCK,
+    (StepPhase.SILENT, StepObservation.POSTPONED): _DRAINING,
     (StepPhase.STUCK, StepObservation.TARGET_RUNNING): _REPAIRED,
     (StepPhase.STUCK, StepObservation.FELL_BACK): _FAILED,
     (StepPhase.STUCK, StepObservation.OVERRIDDEN): _INCONCLUSIVE,
@@ -111,7 +124,14 @@ TRANSITIONS: Final[Transitions[StepPhase, StepObservation]] = {
 }
 
 #: States in which no other policy or job may start a step on the node.
-IN_PROGRESS: Final[frozenset[int]] = frozenset({StepPhase.UPDATING, StepPhase.SOAKING})
+IN_PROGRESS: Final[frozenset[int]] = frozenset(
+    {StepPhase.DRAINING, StepPhase.UPDATING, StepPhase.SOAKING}
+)
+
+#: States in which the node has reported no result for the step.
+AWAITING_RESULT: Final[frozenset[int]] = frozenset(
+    {StepPhase.DRAINING, StepPhase.UPDATING, StepPhase.SILENT}
+)
 
 #: States in which the node is, or may be, down because of the step.
 BROKEN_PHASES: Final[frozenset[int]] = frozenset({StepPhase.SILENT, StepPhase.STUCK})

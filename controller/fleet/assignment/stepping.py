@@ -15,13 +15,19 @@ from controller.fleet.assignment.record import (
     drop_steps,
     find_step,
     find_step_in_progress,
+    get_replaced_revision,
+    is_withdrawable,
     read_assignment,
 )
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL_PHASES
 from controller.fleet.state_view import committed_state, set_time
 from federation.events.aspects import PLACEMENT
-from souverix.internal.v1.assignment_pb2 import STEP_STATE_UPDATING, StepComponent
+from souverix.internal.v1.assignment_pb2 import (
+    STEP_STATE_SUCCEEDED,
+    STEP_STATE_UPDATING,
+    StepComponent,
+)
 
 
 class StartResult(enum.Enum):
@@ -105,6 +111,10 @@ def start_step(
         ),
         is_urgent=is_rollback and has_slot,
     )
+    is_pin_unapplied = is_withdrawable(last_step) and last_step.revision == pinned_id
+    replaced_id = get_replaced_revision(last_step) if is_pin_unapplied else pinned_id
+    if replaced_id != step.previous_revision:
+        step.replaced_revision = replaced_id
     node.pin(policy, revision)
     return _add_step(node, step, now_ms)
 
@@ -164,6 +174,11 @@ def _add_step(node: AssignedNode, step: Step, now_ms: int) -> StartResult:
     step.id = f"{step.source}/{step.revision}/{node.record.generation}"
     step.state = STEP_STATE_UPDATING
     step.known_health = last_step.known_health if has_slot else node.report.actual.runtime.health
+    replaced_steps, replaced_step = node.record.replaced_steps, last_step
+    if is_withdrawable(last_step):
+        replaced_step = replaced_steps.get(last_step.id, Step())
+    if replaced_step.state and replaced_step.state != STEP_STATE_SUCCEEDED:
+        replaced_steps[step.id].CopyFrom(replaced_step)
     set_time(step.start_time, now_ms)
     set_time(step.update_time, now_ms)
     drop_steps(

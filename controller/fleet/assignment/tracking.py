@@ -7,8 +7,15 @@ from typing import Final, NamedTuple, cast
 
 from controller.fleet.assignment import evidence
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.record import Assignment, Step, find_step_in_progress
+from controller.fleet.assignment.draining import check_may_start, undo_step
+from controller.fleet.assignment.record import (
+    Assignment,
+    Step,
+    find_step_in_progress,
+    is_withdrawable,
+)
 from controller.fleet.assignment.states import (
+    AWAITING_RESULT,
     TRANSITIONS,
     UNAVAILABLE,
     UNSUCCESSFUL_PHASES,
@@ -16,7 +23,7 @@ from controller.fleet.assignment.states import (
     StepPhase,
 )
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import get_delivery, iter_command_facts
+from controller.fleet.commands.messages import get_answered_state, get_delivery, iter_command_facts
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.runs import DomainRun
@@ -26,7 +33,7 @@ from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
 from federation.events.aspects import LINK_STATE
 from federation.events.clock import MAX_AHEAD_MS
 from souverix.internal.v1.assignment_pb2 import StepComponent, StepState
-from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
+from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, rollout_pb2
 
 #: The maximum length of a node's own explanation in a step's reason.
 MAX_DETAIL_LENGTH: Final = 400
@@ -123,7 +130,7 @@ class _StepTracker:
 
     def advance_all(self) -> StepProgress:
         record = self._node.record
-        for step in record.steps:
+        for step in list(record.steps):
             if not _is_active(step, self._node.assignments):
                 continue
             if step.state in (StepPhase.FAILED.value, StepPhase.FAILURE_IGNORED.value):
@@ -146,7 +153,14 @@ class _StepTracker:
         step.state = cast("StepState", transition.to.value)
         step.reason = observation.value
         set_time(step.update_time, self._now_ms)
-        if transition.to is StepPhase.SUCCEEDED:
+        if step.state not in AWAITING_RESULT:
+            step.ClearField("withdrawal_reason")
+        if observation is StepObservation.POSTPONED:
+            step.was_postponed = not self._has_started(step)
+            step.ClearField("reason")
+        elif observation is StepObservation.DRAIN_ENDED:
+            set_time(step.start_time, self._now_ms)
+        elif transition.to is StepPhase.SUCCEEDED:
             step.has_succeeded = True
             step.ClearField("reason")
         elif transition.to in UNSUCCESSFUL_PHASES and (
@@ -172,6 +186,15 @@ class _StepTracker:
             if live_since_ms > now_ms + MAX_AHEAD_MS:
                 live_since_ms = start_ms
             self._deadlines_ms.append(max(live_since_ms, start_ms) + evidence.REACTION_MS)
+        if self._withdraw_if_needed(step, link, live_since_ms):
+            return None
+        is_postponed = self._is_postponed(step)
+        if step.state == StepPhase.DRAINING.value:
+            if not is_postponed:
+                return StepObservation.DRAIN_ENDED
+            return None if live_since_ms is not None else self._observe_offline_drain(step, link)
+        if is_postponed and (live_since_ms is not None or step.state != StepPhase.SILENT.value):
+            return StepObservation.POSTPONED
         if not (step.command_id or self._refresh_expectations(step)):
             evaluation_times = evidence.last_scheduled_connection(step, link) or (
                 now_ms,
@@ -190,6 +213,107 @@ class _StepTracker:
             )
             return observation if has_reconnected else None
         return observation
+
+    # Draining.
+
+    def _is_postponed(self, step: Step) -> bool:
+        """Returns whether a hook is postponing a step."""
+        if not evidence.find_drain_reason(step, self._report):
+            return False
+        if not step.command_id:
+            return step.state != StepPhase.STUCK.value
+        delivery = self._read_delivery(step)
+        return (
+            step.state in AWAITING_RESULT
+            and delivery.HasField("dispatch_time")
+            and get_answered_state(delivery) is None
+        )
+
+    def _has_started(self, step: Step) -> bool:
+        """Returns whether the node's report shows that a policy step is past the point where it can be withdrawn."""
+        if step.command_id:
+            return False  # Only the command's result tells.
+        states = evidence.list_attempt_states(step, self._report)
+        if not states:
+            return self._report.matches_all(step.components)
+        return any(state != node_pb2.UPDATE_STATE_STAGING for state in states)
+
+    def _observe_offline_drain(
+        self, step: Step, link: connectivity_pb2.LinkState
+    ) -> StepObservation | None:
+        """Times out a draining node that stays offline, because its update may have started and brought it down."""
+        limits = get_limits(step, self._node.assignments)
+        offline_ms = max(link.since.ToMilliseconds(), step.update_time.ToMilliseconds())
+        overdue_ms = offline_ms + limits.timeout_ms + limits.soak_ms
+        self._deadlines_ms.append(overdue_ms)
+        return StepObservation.OVERDUE if self._now_ms >= overdue_ms else None
+
+    def _withdraw_if_needed(
+        self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None
+    ) -> bool:
+        """Requests, abandons or completes the withdrawal of a postponed step. Returns whether the step is gone."""
+        if self._is_cancelled(step, link, live_since_ms):
+            undo_step(self._node, step, self._now_ms)
+            self._is_changed = True
+            return True
+        if not is_withdrawable(step):
+            return False
+        if self._has_started(step):
+            step.was_postponed, step.withdrawal_reason = False, ""
+            self._is_changed = True
+        elif not step.withdrawal_reason:
+            verdict = check_may_start(self._node, step, self._now_ms)
+            if verdict.reasons:
+                step.withdrawal_reason = "; ".join(verdict.reasons)[:MAX_DETAIL_LENGTH]
+                set_time(step.update_time, self._now_ms)
+                self._is_changed = True
+            elif verdict.until_ms is not None:
+                self._deadlines_ms.append(max(verdict.until_ms, self._now_ms) + 1)
+        return False
+
+    def _is_cancelled(
+        self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None
+    ) -> bool:
+        """Returns whether the node has confirmed that it dropped a postponed step without starting it."""
+        if step.state not in AWAITING_RESULT:
+            return False
+        if step.command_id:
+            delivery = self._read_delivery(step)
+            state = get_answered_state(delivery)
+            # The agent explains only the cancellation of a postponed command. It does not resume an expired command
+            # after a restart.
+            return (
+                bool(delivery.error_message)
+                if state == command_pb2.DELIVERY_STATE_CANCELLED
+                else state == command_pb2.DELIVERY_STATE_EXPIRED and step.was_postponed
+            )
+        if not step.withdrawal_reason:
+            return False
+        # The node must have had time to report an update that it started just before the withdrawal arrived.
+        requested_ms = step.update_time.ToMilliseconds()
+        last_connection = evidence.last_scheduled_connection(step, link)
+        has_reacted = last_connection is not None and last_connection[0] > requested_ms
+        if live_since_ms is not None:
+            reaction_ms = max(live_since_ms, requested_ms) + evidence.REACTION_MS
+            self._deadlines_ms.append(reaction_ms)
+            has_reacted |= self._now_ms >= reaction_ms
+        return has_reacted and not (
+            evidence.list_attempt_states(step, self._report)
+            or self._has_started(step)
+            or self._is_postponed(step)
+        )
+
+    # Reports and command results.
+
+    def _read_delivery(self, step: Step) -> command_pb2.Delivery:
+        """Returns the delivery of a job's command. If the node has moved, the command is still in its former domain."""
+        node, domains = self._node, self._list_command_domains(step)
+        domain = node.domain if node.domain in domains or not domains else domains[0]
+        target = DeliveryTarget(domain, step.command_id, node.subject.partition("/")[2])
+        return get_delivery(node.facts, target)
+
+    def _list_command_domains(self, step: Step) -> list[str]:
+        return [domain for domain, _ in iter_command_facts(self._node.facts, step.command_id)]
 
     def _observe_report(
         self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None
@@ -222,18 +346,17 @@ class _StepTracker:
     def _observe_command(
         self, step: Step, observation: StepObservation | None, *, is_live: bool
     ) -> StepObservation | None:
-        """Checks the delivery of a job's command. If the node has moved, the command is still in its former domain."""
-        node = self._node
-        domains = [domain for domain, _ in iter_command_facts(node.facts, step.command_id)]
-        domain = node.domain if node.domain in domains or not domains else domains[0]
-        target = DeliveryTarget(domain, step.command_id, node.subject.partition("/")[2])
-        delivery = get_delivery(node.facts, target)
+        """Checks the delivery of a job's command."""
+        node, delivery = self._node, self._read_delivery(step)
+        if step.was_postponed and delivery.state == command_pb2.DELIVERY_STATE_EXPIRED:
+            # A drain can outlast the command's lifetime, so only the node's answer counts.
+            delivery.state = get_answered_state(delivery) or command_pb2.DELIVERY_STATE_DISPATCHED
         observation = evidence.observe_command(step, delivery, observation, is_live=is_live)
         is_awaiting_result = step.state != StepPhase.SOAKING.value and observation in (
             None,
             StepObservation.OVERDUE,
         )
-        if is_awaiting_result and is_live and node.domain not in domains:
+        if is_awaiting_result and is_live and node.domain not in self._list_command_domains(step):
             result_deadline_ms = (
                 step.start_time.ToMilliseconds() + get_limits(step, node.assignments).timeout_ms
             )

@@ -6,6 +6,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from typing import cast
 
 from controller.fleet.commands.delivery import (
     ANSWER_TRIGGERS,
@@ -186,6 +187,9 @@ FINISHED = frozenset(int(state) for state in TERMINAL_STATES)
 
 _OUTCOMES = frozenset(map(int, ANSWER_TRIGGERS))
 _KNOWN_STATES = frozenset(map(int, DeliveryState))
+_STATES_BY_NAME = {
+    state.name: cast("command_pb2.DeliveryState", state.value) for state in DeliveryState
+}
 
 
 def iter_command_facts(
@@ -249,6 +253,13 @@ def get_delivery(state_view: StateView, target: DeliveryTarget) -> command_pb2.D
     if delivery.state not in FINISHED and is_retired(state_view, target.domain):
         delivery.state, delivery.reason = command_pb2.DELIVERY_STATE_INDETERMINATE, "DOMAIN_RETIRED"
     return delivery
+
+
+def get_answered_state(delivery: command_pb2.Delivery) -> command_pb2.DeliveryState | None:
+    """Returns the state that the node itself reported for a delivery, even if late, or None if it has not answered."""
+    if delivery.late_result and "THEN_" in delivery.reason:
+        return _STATES_BY_NAME.get(delivery.reason.rpartition("THEN_")[2])
+    return delivery.state if delivery.state in _OUTCOMES and not delivery.reason else None
 
 
 def get_delivery_state(

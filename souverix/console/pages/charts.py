@@ -39,7 +39,7 @@ def draw_progress_bar(done: int, failed: int, in_progress: int, total: int) -> M
     Args:
         done: The number of updated nodes.
         failed: The number of nodes whose update failed.
-        in_progress: The number of nodes that are updating or soaking.
+        in_progress: The number of nodes that are draining, updating or soaking.
         total: The number of all nodes, including those that have not started.
     """
     remaining_count = total - done - failed - in_progress

@@ -89,9 +89,9 @@ class ApplicationRunner(UpdaterRunner):
         """Calls the updater of the installed release, if there is one."""
         return self._use_installed_release() and super().restart_with_secrets(record)
 
-    def run_before_change_hook(self, version: str) -> str:
-        """Runs the before-change hook of the installed release, not of the staged one."""
-        return super().run_before_change_hook(version) if self._use_installed_release() else ""
+    def has_hook(self) -> bool:
+        """Selects the hook of the installed release, not of the staged one, and returns whether there is one."""
+        return self._use_installed_release() and super().has_hook()
 
     def _use_installed_release(self) -> bool:
         """Switches to the settings of the installed release. Returns False if there is none."""

@@ -4,6 +4,7 @@ Invariants:
 
 - Each state is written to disk before its work starts, so a crash or power loss only repeats that work.
 - An update succeeds only if an inspection confirms it. A zero exit code is never enough.
+- A hook that was called with `before-change` is later called with `after-change` or `cancel-change`, at least once.
 
 Example: an update from 1.0 to 2.0 runs `stage`, records APPLYING, and loses power during `apply`. After the reboot,
 `apply` runs again. If inspections then show 2.0 as healthy for `healthy_s`, the update runs `commit`. If 2.0 is still
@@ -44,6 +45,7 @@ from souverix.node.updates.records import (
     RUNNING_FILE,
     TARGET_FILE,
     ComponentRecord,
+    Drain,
     Measurement,
     ReleaseRejection,
     Target,
@@ -83,13 +85,21 @@ MAX_TEMPFAIL_S = 86_400.0
 
 SHORT_TEMPFAIL_S = 600.0
 """The shorter limit for an update requested by a command, which blocks the node's other commands, and for an updater
-that keeps getting killed.
+that keeps getting killed. It does not apply to hooks, because the agent decides how long a postponed command waits.
 """
 
 MAX_INTERRUPTIONS = 5
 """Maximum number of times a verb is retried after this process was terminated while running it. Without a limit, an
 updater that restarts this process would loop forever.
 """
+
+#: The update states during which a drain continues. In any other state, the component can return to service.
+_DRAINED_STATES = (
+    UpdateState.STAGING,
+    UpdateState.APPLYING,
+    UpdateState.VERIFYING,
+    UpdateState.ROLLING_BACK,
+)
 
 T = TypeVar("T")
 
@@ -137,6 +147,8 @@ class Component:
         self._soak_monitor = SoakMonitor(settings, monotonic_s())
         #: When the next inspection is due while a staged update waits.
         self._next_inspection_s = 0.0
+        #: When the hook may next be told that its drain has ended.
+        self._next_drain_end_s = 0.0
         #: The target key and verification inputs of the last adoption attempt.
         self._last_adoption = ("", "")
         #: Progress in the current state: its start time, whether its verb has finished, and since when the component
@@ -173,11 +185,13 @@ class Component:
                 inputs_changed and not self._is_changing
             ):
                 self._next_step_s = self._monotonic_s() + self._reconcile(self.record.update)
+            self._end_drain_if_due()
             if self._soaking_update is not None:
                 self._soak(self._soaking_update)
         except (OSError, SecretUnreadable) as error:
             self._log.error("disk_write_failed", cause=error)
             self._next_step_s = self._soak_monitor.next_s = self._monotonic_s() + DISK_RETRY_S
+            self._next_drain_end_s = self._next_step_s
         next_s = (
             self._next_step_s
             if self._soaking_update is None
@@ -192,8 +206,25 @@ class Component:
 
     def run_before_change_hook(self) -> str:
         """Runs the before-change hook. Returns its reason for postponing, or an empty string. Raises OSError."""
-        update = self.record.update
-        return self._runner.run_before_change_hook(update.target.version if update else "")
+        update, drain = self.record.update, self.record.drain
+        if update is None or not self._runner.has_hook():
+            return ""
+        if drain is None or drain.is_ending:
+            self._write(replace(self.record, drain=Drain()))
+        self._next_drain_end_s = 0.0
+        reason = self._runner.run_hook("before-change", update.target.version)
+        self._write(replace(self.record, drain=Drain(reason=reason)))
+        return reason
+
+    def _end_drain_if_due(self) -> None:
+        """Tells the hook that its change is over or was cancelled, until the hook stops asking to be called again."""
+        drain, measurement = self.record.drain, self.record.measured
+        if drain is None or not drain.is_ending or self._monotonic_s() < self._next_drain_end_s:
+            return
+        verb = "after-change" if drain.has_started else "cancel-change"
+        reason = self._runner.run_hook(verb, measurement.version if measurement else "")
+        self._next_drain_end_s = self._monotonic_s() + TEMPFAIL_RETRY_S
+        self._write(replace(self.record, drain=replace(drain, reason=reason) if reason else None))
 
     def _restore_secrets(self) -> bool:
         """Restores secret files after a reboot, and returns whether they are available. Waiting resets the timeouts."""
@@ -303,23 +334,23 @@ class Component:
         if awaited_member := group.find_blocking_member(open_attempt=target.attempt):
             if group.is_busy(awaited_member):  # That member has its own, possibly longer, timeouts.
                 self._state_start_s = self._monotonic_s()
+            timeout_s = SHORT_TEMPFAIL_S if update.target.command else MAX_TEMPFAIL_S
             return self._postpone(
-                update, f"waiting for component {awaited_member}", CHECK_INTERVAL_S
+                update, f"waiting for component {awaited_member}", CHECK_INTERVAL_S, timeout_s
             )
-        if not group.has_started and (
-            reason := self.run_before_change_hook() or group.run_before_change_hooks()
-        ):
-            return self._postpone(update, reason, TEMPFAIL_RETRY_S)
+        if not group.has_started:
+            if reason := self.run_before_change_hook() or group.run_before_change_hooks():
+                return self._postpone(update, reason, TEMPFAIL_RETRY_S, MAX_TEMPFAIL_S)
+            if self._reload_target():  # The update may have been withdrawn while the hooks ran.
+                return 0.0
         # Exclude waiting time, because the controller uses update durations to estimate future updates.
         start_us = self._wall_us() if update.reason else update.start_us
         return self._advance_state(replace(update, reason="", start_us=start_us), StateOutcome.DONE)
 
-    def _postpone(self, update: Update, reason: str, pause_s: float) -> float:
-        """Postpones a staged update, and fails it once it has waited too long."""
+    def _postpone(self, update: Update, reason: str, pause_s: float, timeout_s: float) -> float:
+        """Postpones a staged update by `pause_s`, and fails it once it has waited longer than `timeout_s`."""
         now_s = self._monotonic_s()
-        if now_s - self._state_start_s > (
-            SHORT_TEMPFAIL_S if update.target.command else MAX_TEMPFAIL_S
-        ):
+        if now_s - self._state_start_s > timeout_s:
             return self._advance_state(
                 replace(update, reason=f"{reason}; timed out"), StateOutcome.FAILED
             )
@@ -599,6 +630,7 @@ class Component:
         is_inspected = record.measured is not self.record.measured
         record = replace(
             record,
+            drain=_advance_drain(record.drain, record.update),
             problem=self._runner.problem,
             verification=self._gate.report(record.measured),
             health_ttl_s=self._settings.inspect_interval_s + HEALTH_GRACE_S,
@@ -624,6 +656,15 @@ class Component:
         """Makes the agent report the health as unknown until the next inspection is recorded."""
         with suppress(OSError):  # On a read-only disk, the heartbeat expires instead.
             self._agent_files.remove(HEARTBEAT_FILE)
+
+
+def _advance_drain(drain: Drain | None, update: Update | None) -> Drain | None:
+    """Returns the drain to record together with `update`, so that a crash cannot separate the two."""
+    if drain is None or drain.is_ending:
+        return drain
+    if update is None or update.state not in _DRAINED_STATES:
+        return replace(drain, is_ending=True)
+    return drain if update.state is UpdateState.STAGING else Drain(has_started=True)
 
 
 def _without_staging(record: ComponentRecord) -> ComponentRecord:

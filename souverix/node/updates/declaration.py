@@ -73,6 +73,7 @@ class ComponentSettings:
     #: How long the component must stay healthy for an update to succeed.
     healthy_s: _Seconds = 10.0
     #: Optional hook that runs before the component is changed or restarted. Exit code 75 postpones the change.
+    #: The hook is called again when the change is over or cancelled.
     before_change: Annotated[str, Rule("an absolute path", lambda path: path[:1] in ("", "/"))] = ""
     #: The directory that templates are rendered into. Required if the component has templates.
     config_directory: Annotated[str, Rule("an absolute path", re.compile(r"/[^\0]+").fullmatch)] = (

@@ -400,6 +400,21 @@ class Verification:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Drain:
+    """The period from the first `before-change` call of a hook until the hook has been told that the change is over.
+
+    A drain is recorded before that first call, so the last call is made even after a crash.
+    """
+
+    #: Why the hook's last call asked for more time, or empty if it did not.
+    reason: str = ""
+    #: Whether the change has started. Otherwise, the end of the drain is a cancellation.
+    has_started: bool = False
+    #: Whether the change is over or was cancelled, so that only the last call remains.
+    is_ending: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ComponentRecord:
     """A component's observed state and update history. Fields are None or empty until known."""
 
@@ -420,6 +435,8 @@ class ComponentRecord:
     soaking: Update | None = None
     #: The last rollout attempt whose target the component was compared with.
     compared_attempt: str = ""
+    #: None unless the component's hook is owed an `after-change` or `cancel-change` call.
+    drain: Drain | None = None
 
     @property
     def updates(self) -> tuple[Update, ...]:

@@ -334,12 +334,16 @@ class UpdaterRunner:
             self._run_verb("adopt", replace(target, config=""), None, self._settings.verb_timeout_s)
         self._work.remove_copies()
 
-    def run_before_change_hook(self, version: str) -> str:
-        """Runs the before-change hook. Returns its reason for postponing the change, or an empty string to proceed.
+    def has_hook(self) -> bool:
+        """Returns whether the component has a `before_change` hook."""
+        return bool(self._settings.before_change)
+
+    def run_hook(self, verb: str, version: str) -> str:
+        """Calls the hook with `verb`. Returns its reason for asking to be called again, or an empty string.
 
         A failing hook does not block the change, because it may depend on the application that the update repairs.
         """
-        if not self._settings.before_change:
+        if not self.has_hook():
             return ""
         environment = {
             **self._settings.environment,
@@ -347,13 +351,13 @@ class UpdaterRunner:
             "SOUVERIX_VERSION": version,
         }
         hook, directory = Path(self._settings.before_change), self._work.updater_directory()
-        result = run_updater(hook, "before-change", environment, directory, INSPECT_TIMEOUT_S)
+        result = run_updater(hook, verb, environment, directory, INSPECT_TIMEOUT_S)
         result = replace(result, output=self._secrets.mask(result.output))
         if result.exit_code in (EXIT_TEMPFAIL, TIMED_OUT):
             last_line = replace(result, output=result.output.strip().rpartition("\n")[2])
             return f"postponed by {self._name}: {last_line.reason}"
         if result.exit_code != 0:
-            self._log.warning("hook_failed", reason=result.reason)
+            self._log.warning("hook_failed", verb=verb, reason=result.reason)
         return ""
 
     def _run_verb(

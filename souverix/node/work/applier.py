@@ -75,6 +75,8 @@ class Applier:
     ) -> None:
         self.reporter = reporter
         self._components = components
+        #: Whether the desired state has changed since the node last started to reconcile it.
+        self.has_new_state = False
         self.secrets = secrets or ReceivedSecrets(reporter.configuration, components)
         self._fetch = fetch
         self._is_linked = is_linked
@@ -167,6 +169,7 @@ class Applier:
     def receive(self, desired_state: action_pb2.ResolvedConfig) -> None:
         """Sets the desired state to enforce. An empty message stops enforcement."""
         if desired_state != self._desired_state:
+            self.has_new_state |= self.has_desired_state or bool(desired_state.ByteSize())
             self._desired_state = desired_state
             self._state_received.set()
 
@@ -179,6 +182,7 @@ class Applier:
                 cause = ""
                 try:
                     async with self._lock:
+                        self.has_new_state = False
                         # A download can take hours, so cancel it when the desired state changes.
                         interruption = wait_for_any(stop, self._state_received, timeout_s=None)
                         await first_done(self._reconcile(self._desired_state), interruption)

@@ -10,9 +10,10 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from souverix.agent.v1 import nodelink_pb2
+from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.node.clock import US_PER_S, timestamp, wait_for_any
 from souverix.node.errors import (
+    ChangeWithdrawn,
     CommandRejected,
     DiskUnwritable,
     StateUnavailable,
@@ -30,7 +31,9 @@ from souverix.node.storage.ledger import (
 )
 from souverix.node.work.actions import ActionHandler, Workers, get_handler
 from souverix.node.work.applier import Output
+from souverix.node.work.components import POLL_S
 from souverix.node.work.local_events import WARNING
+from souverix.tasks import first_done
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.documents import document_to_struct
@@ -49,6 +52,9 @@ command completes then.
 
 STORAGE_RETRY_S = 2.0
 """Delay before retrying a failed ledger write."""
+
+MAX_POSTPONED_S = 600.0
+"""How long a hook can postpone a command. A job's command waits longer, but only while it blocks no other work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +82,12 @@ class Commands:
         #: Commands, in arrival order, and cancellations that have not been written to the ledger yet.
         self._buffered_commands: dict[str, _ReceivedCommand] = {}
         self._pending_cancellations: set[str] = set()
+        #: The ID of the command that blocks the queue, and whether its cancellation has been requested.
+        self._running_id, self._is_running_cancelled = "", False
+        #: The controller's latest instructions for a job's postponed command.
+        self._postponed_command = action_pb2.PostponedCommand()
         self._reporter = self.workers.applier.reporter
+        self._components = self._reporter.components
         self._clock = self._reporter.clock
         self._node = self._reporter.identity.node
         self._log = EventLog(self._node)
@@ -89,6 +100,9 @@ class Commands:
         requeued. Raises StateUnavailable.
         """
         for entry in self.ledger.list_running():
+            will_resume = not entry.at_most_once and self._clock.wall_us() < entry.expire_us
+            if not will_resume and self._components.find_postponed_command():
+                self._withdraw(INTERRUPTED)  # Otherwise, the change would start unobserved.
             if not entry.at_most_once:
                 self.ledger.requeue(entry.command_id)
                 self._log.info("command_requeued", command=entry.command_id)
@@ -132,14 +146,19 @@ class Commands:
             )
 
     def cancel(self, command_id: str) -> None:
-        """Cancels a command if it is still pending. A command that has started is unaffected.
+        """Cancels a command if it is still pending, or postponed by a hook. A command that has started is unaffected.
 
         Raises StateUnavailable if the cancellation cannot be recorded. No command starts until it has been recorded.
         """
+        self._is_running_cancelled |= command_id == self._running_id
         if command_id in self._buffered_commands or self.ledger.has_command(command_id):
             self._pending_cancellations.add(command_id)
             self._wake.set()
             self._record_cancels()
+
+    def receive_postponed(self, instructions: action_pb2.PostponedCommand) -> None:
+        """Sets the controller's instructions for a job's postponed command. An empty message clears them."""
+        self._postponed_command.CopyFrom(instructions)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Runs commands in arrival order until `stop` is set. A running command gets a grace period to finish.
@@ -180,7 +199,40 @@ class Commands:
         if handler.is_long:
             long_running.create_task(self._perform(handler, entry, stop))
         else:
-            await self._perform(handler, entry, stop)
+            self._running_id, self._is_running_cancelled = entry.command_id, False
+            await first_done(self._perform(handler, entry, stop), self._watch_postponement())
+
+    async def _watch_postponement(self) -> None:
+        """Withdraws the running command if a hook postpones it and it may not wait. Runs until cancelled."""
+        waited_s = 0.0
+        while True:
+            await asyncio.sleep(POLL_S)
+            instructions = self._postponed_command
+            is_for_job = instructions.command_id == self._running_id
+            if is_for_job and instructions.is_withdrawn:
+                # After a restart of the agent, the hook may not have been called again yet.
+                self._withdraw("the job withdrew the command before the change started")
+                continue
+            if not (hook_reason := self._components.find_postponed_command()):
+                continue
+            waited_s += POLL_S
+            if self._is_running_cancelled:
+                self._withdraw(f"{hook_reason}; cancelled before the change started")
+            elif waited_s > MAX_POSTPONED_S and (not is_for_job or self._has_waiting_work()):
+                self._withdraw(f"{hook_reason}; timed out before the change started")
+
+    def _has_waiting_work(self) -> bool:
+        """Returns whether another command or a new desired state is waiting for the running command."""
+        try:
+            return self.workers.applier.has_new_state or self.ledger.next_pending() is not None
+        except StateUnavailable:
+            return False
+
+    def _withdraw(self, reason: str) -> None:
+        try:
+            self._components.withdraw_command(reason)
+        except DiskUnwritable as error:
+            self._log.error("disk_write_failed", cause=error)
 
     async def _perform(
         self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event
@@ -200,6 +252,9 @@ class Commands:
                 if output is None:
                     return
                 result.output.CopyFrom(document_to_struct(output))
+            except ChangeWithdrawn as withdrawal:
+                result.state = command_pb2.DELIVERY_STATE_CANCELLED
+                result.error_message = str(withdrawal)
             except CommandRejected as rejection:
                 result.state = command_pb2.DELIVERY_STATE_REJECTED
                 result.error_message = str(rejection)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from souverix.node.clock import timestamp, wait_for_any
-from souverix.node.errors import DiskUnwritable, StateUnavailable, UpdateFailed
+from souverix.node.errors import ChangeWithdrawn, DiskUnwritable, StateUnavailable, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.updates.declaration import (
     COMPONENTS_DIRECTORY,
@@ -34,6 +34,7 @@ from souverix.node.updates.records import (
     read_record,
     write_record,
 )
+from souverix.node.updates.states import UpdateState
 from souverix.node.work.applications import ApplicationNames
 from souverix.node.work.pins import verification_message
 from souverix.payloads.files import payload_file_name
@@ -99,6 +100,8 @@ class Components:
         self.upcoming: dict[str, Target] = {}
         #: The modification time of each component's heartbeat file, and the monotonic time when it was first seen.
         self._heartbeats: dict[str, tuple[int, float]] = {}
+        #: The components whose postponed command `withdraw_command` has withdrawn, with the reason.
+        self._withdrawal_reasons: dict[str, str] = {}
         self._log = EventLog()
 
     @property
@@ -277,13 +280,21 @@ class Components:
         Returns the finished update, if any. There is none if the component already matched the target.
 
         Raises:
+            ChangeWithdrawn: If `withdraw_command` stopped the update before it changed the component.
             DiskUnwritable: If the target cannot be written.
             UpdateFailed: If the update cannot be attempted now. The target is withdrawn, so it does not run later.
         """
+        self._withdrawal_reasons.pop(name, None)
         self.set_target(name, target)
         last_alive_s = time.monotonic()
         while True:
             record = self._read_raw_record(name)
+            if name in self._withdrawal_reasons and not _is_staging(record, target):
+                reason = self._withdrawal_reasons.pop(name)
+                if all(update.target.key != target.key for update in record.updates):
+                    raise ChangeWithdrawn(reason)
+                # The drain ended before the updater service saw the withdrawal, so wait for the result.
+                self.set_target(name, target)
             if record.compared_with == target.key and record.update is None:
                 update = record.find_last_update(target)
                 if update or record.measured is not None:
@@ -302,6 +313,23 @@ class Components:
             await asyncio.sleep(POLL_S)
         self.set_target(name, target.persistent or Target())
         raise UpdateFailed(problem)
+
+    def find_postponed_command(self) -> str:
+        """Returns a hook's reason for postponing the change that a command requested, or an empty string."""
+        drains = (_describe_drain(self._read_raw_record(name)) for name in self.names)
+        return next((drain.reason for drain in drains if drain and drain.is_for_command), "")
+
+    def withdraw_command(self, reason: str) -> None:
+        """Withdraws the changes that a command requested and that have not started. Raises DiskUnwritable.
+
+        Only the updater service can decide whether a change starts, so `update_to` reports the outcome.
+        """
+        for name in self.names:
+            target, record = self._get_target_or_empty(name), self._read_raw_record(name)
+            is_unseen = record.compared_with != target.key
+            if target.command and (is_unseen or _is_staging(record, target)):
+                self.set_target(name, target.persistent or Target())
+                self._withdrawal_reasons[name] = reason
 
     def is_updating(self) -> bool:
         """Returns whether the updater service is changing a component, or has a new target to process."""
@@ -326,6 +354,8 @@ class Components:
                 name=name, is_application=name not in self._configured_names
             )
             _fill_component_state(component, record)
+            if record.drain and (drain := _describe_drain(self._read_raw_record(name))):
+                component.drain.CopyFrom(drain)
             if not is_updater_running:
                 component.digest = ""  # A change would go undetected.
                 component.health = _UNKNOWN
@@ -400,6 +430,7 @@ class Components:
                 record.soaking and replace(record.soaking, soaked_s=0.0),
                 record.history,
                 record.verification,
+                record.drain if record.drain and record.drain.reason else None,
                 self._is_health_stale(name, record),
             )
             for name, record in records.items()
@@ -481,6 +512,28 @@ class StableValueWatcher:
                 changed_s = now_s
             self._previous_values[name] = value, changed_s
         return has_changed
+
+
+def _is_staging(record: ComponentRecord, target: Target) -> bool:
+    """Returns whether the component has an update to `target` that has not changed anything yet."""
+    update = record.update
+    return (
+        update is not None
+        and update.state is UpdateState.STAGING
+        and update.target.key == target.key
+    )
+
+
+def _describe_drain(record: ComponentRecord) -> node_pb2.Drain | None:
+    """Returns the drain to report, or None unless the hook has asked for more time."""
+    drain, update = record.drain, record.update
+    if drain is None or not drain.reason:
+        return None
+    return node_pb2.Drain(
+        reason=drain.reason,
+        is_ending=drain.is_ending,
+        is_for_command=not drain.is_ending and update is not None and bool(update.target.command),
+    )
 
 
 def _updates_since(history: Sequence[Update], reported_us: int | None) -> list[Update]:

@@ -23,6 +23,7 @@ BAR_WIDTH = 20
 #: Maps column headings to `RolloutWaveCounts` fields. A column is hidden if all its counts are zero.
 WAVE_COLUMNS = {
     "READY": "ready",
+    "DRAINING": "draining",
     "UPDATING": "updating",
     "SOAKING": "soaking",
     "FAILED": "failed",

@@ -67,8 +67,8 @@ strategy_options = combined(
     ),
     option(
         "--max-unavailable N",
-        "Maximum number of nodes that can be unavailable at once, counting nodes that are updating "
-        "or are down after an update. Default: 10.",
+        "Maximum number of nodes that can be unavailable at once, counting nodes that are draining, are "
+        "updating or are down after an update. Default: 10.",
         "strategy__max_unavailable",
         type=click.IntRange(min=1),
     ),

@@ -1,0 +1,78 @@
+"""Withdraws steps that a hook on the node has postponed.
+
+Invariant: a step keeps its pin and its slot until the node has confirmed that it did not start.
+
+A drain can end at any moment, so a withdrawal has two phases. First, `Step.withdrawal_reason` is recorded. The node's
+desired state then omits the step's components, or names its command as withdrawn. The request is thus derived from the
+log, and survives failovers and reconnections. Second, the node either confirms the cancellation, and the assignment
+returns to its state before the step, or reports that it has started, and the step continues.
+"""
+
+from __future__ import annotations
+
+from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.record import Step, drop_steps, get_replaced_revision
+from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.assignment.states import StepPhase
+from controller.fleet.desired.change_rules import (
+    ChangeVerdict,
+    check_change_allowed,
+    check_levels,
+    get_inherited_freezes,
+)
+from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.state_view import set_time
+
+
+def check_may_start(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
+    """Returns why a postponed step may no longer start, or else until when it may.
+
+    These rules must not be stricter than those for starting a step, or the step would start again immediately.
+    """
+    if step.is_urgent:
+        return ChangeVerdict((), None)
+    if step.command_id:
+        return _check_job(node, step, now_ms)
+    history = node.assignments.histories.get(step.source)
+    target = history.target if history else None
+    if step.revision == id_or_empty(target):
+        if target is not None and target.is_paused:
+            return ChangeVerdict(("the rollout is paused",), None)
+    elif history is None or step.revision != id_or_empty(history.stable):
+        return ChangeVerdict(("the revision was aborted or replaced",), None)
+    revision = node.assignments.revision(step.source, step.revision)
+    emergency = revision.emergency if revision else None
+    return _check_constraints(node, emergency.domain if emergency else None, now_ms)
+
+
+def undo_step(node: AssignedNode, step: Step, now_ms: int) -> None:
+    """Returns the node's record to its state before a step that never started. `step` must not be used afterwards."""
+    source = step.source
+    if source in node.assignments.staged and node.pinned_revision(source) == step.revision:
+        node.pin(source, get_replaced_revision(step))
+    if (replaced_step := node.record.replaced_steps.get(step.id)) is None:
+        drop_steps(node.record, lambda other: other.source == source)
+        return
+    step.CopyFrom(replaced_step)
+    step.source = source  # The policy's domain may have moved.
+    if step.state == StepPhase.UPDATING.value:
+        set_time(step.start_time, now_ms)
+
+
+def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
+    job = read_job(node.facts, step.source, node.domain)
+    if job is None or job.expire_ms != step.expire_time.ToMilliseconds() or job.has_expired(now_ms):
+        return ChangeVerdict(("the job has expired or was deleted",), None)
+    if job.marks.has_abort or job.marks.is_paused:
+        state = "aborted" if job.marks.has_abort else "paused"
+        return ChangeVerdict((f"the job is {state}",), None)
+    verdict = _check_constraints(node, job.emergency.domain if job.emergency else None, now_ms)
+    return ChangeVerdict(verdict.reasons, min(verdict.until_ms or job.expire_ms, job.expire_ms))
+
+
+def _check_constraints(
+    node: AssignedNode, override_domain: str | None, now_ms: int
+) -> ChangeVerdict:
+    if override_domain is not None:
+        return check_levels(get_inherited_freezes(node.facts, node.domain, override_domain), now_ms)
+    return check_change_allowed(node.facts, node.domain, node.subject, node.desired, now_ms)
