@@ -152,3 +152,22 @@ def test_a_node_counts_as_updated_only_while_it_reports_the_revision(
     sites.wait(90)
 
     assert f"updated: {updated_count}/3" in sites.ctl("rollout status global/sip").err
+
+
+def test_nodes_that_a_tag_adds_to_a_bad_release_respect_its_budget_and_pause_it(
+    sites: Sites,
+) -> None:
+    first, second = sites.add_node("n1"), sites.add_node("n2")
+    sites.ctl(
+        "create policy global/trial --node-tag trial --version sip=2.0-bad --max-unavailable 1 --yes"
+    )
+    sites.wait_until(lambda: sites.get_state("global/trial") == "COMPLETED")
+
+    for daemon in (first, second):
+        sites.ctl("set node", daemon.name, "--tag=trial")
+    sites.wait(60)
+
+    status = sites.ctl("rollout status global/trial")
+    assert sorted([first.versions, second.versions]) == [[], ["2.0-bad", "1.0"]]
+    assert "PAUSED" in status.out
+    assert "updated: 0/2; 1 failed" in status.err

@@ -332,7 +332,7 @@ def test_new_tag_does_not_assign_a_paused_revision(story: Story) -> None:
     story.roll_out(SIP, {"sip.version": CRASHES}, tag="trial")
     story.users.retag(story.a, "trial")
     story.settle()
-    assert (restarts(story.a), restarts(story.b)) == ([1, 3, 1], [1, CRASHES])
+    assert (restarts(story.a), restarts(story.b)) == ([1, 3], [1, CRASHES])
 
 
 def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None:

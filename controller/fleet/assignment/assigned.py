@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import cache, cached_property
+from typing import Final
 
 from controller.fleet.assignment.evidence import is_down
 from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render
@@ -51,6 +52,9 @@ from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent
+
+#: Marks a pin that withholds the baseline revision whose ID follows. See `NodeAssignment.pins`.
+_EXCLUSION_PREFIX: Final = "!"
 
 
 class Assignments:
@@ -151,6 +155,9 @@ class AssignedNode:
         pin, baseline = self.record.pins.get(policy, ""), history.baseline
         if not (pin and history.is_staged):
             return id_or_empty(baseline)
+        if pin.startswith(_EXCLUSION_PREFIX):
+            is_excluded = pin == _EXCLUSION_PREFIX + id_or_empty(baseline)
+            return "" if is_excluded else id_or_empty(baseline)
         revision = self.assignments.revision(policy, pin)
         return (
             baseline.id if baseline and revision and history.is_older(revision, baseline) else pin
@@ -163,6 +170,13 @@ class AssignedNode:
             self.record.pins.pop(policy, None)
         else:
             self.record.pins[policy] = revision
+
+    def unpin(self, policy: str) -> None:
+        """Leaves the node without any revision of a staged policy in `record`, not even the policy's baseline."""
+        baseline = id_or_empty(self.assignments.histories[policy].baseline)
+        self.record.pins.pop(policy, None)
+        if self.is_selected_by(policy, baseline):
+            self.record.pins[policy] = _EXCLUSION_PREFIX + baseline
 
     def is_selected_by(self, policy: str, revision: str) -> bool:
         """Returns whether a revision selects the node. Returns True for an unknown revision."""
@@ -276,8 +290,9 @@ class AssignedNode:
         if is_in_transit(record, PLACEMENT.read(self.facts, self.domain, self.subject)):
             return "the node has moved, and its assignment has not been replicated yet"
         for policy, revision in sorted((*record.pins.items(), *record.required_revisions.items())):
-            if self.assignments.is_awaiting_replication(policy, revision):
-                return _build_missing_revision_message(policy, revision)
+            revision_id = revision.removeprefix(_EXCLUSION_PREFIX)
+            if self.assignments.is_awaiting_replication(policy, revision_id):
+                return _build_missing_revision_message(policy, revision_id)
         return ""
 
     # Steps.

@@ -2,11 +2,14 @@
 
 The node gets the stable revision of every staged policy that starts or stops selecting it. This needs no slot, ignores
 pauses, and is part of the same commit as the change to the node, so a partial spec is never delivered.
+
+The exception is a running node that a retag adds to a policy. That node is serving, so it starts without a revision,
+and the rollout updates it in a step like any other late node: in wave order, within the budget, and counting a failure.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
@@ -19,6 +22,7 @@ from controller.fleet.assignment.record import (
     write_assignment,
 )
 from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import StateView, exists
@@ -50,6 +54,8 @@ def reassign_on_change(
     selection = {
         policy: _selection_flags(old_node, policy, old_node) for policy in assignments.staged
     }
+    is_running = not is_new and bool(old_node.report.actual.ByteSize())
+    old_policies = old_node.effective.policies if is_running else ()
     yield
     node = assignments.read_node(subject)
     drafted_record = deepcopy(node.record)
@@ -60,7 +66,12 @@ def reassign_on_change(
             return False
         return is_new or _selection_flags(node, policy, old_node) != selection[policy]
 
-    pin_stable(node, list(filter(needs_stable, assignments.staged)))
+    changed_policies = list(filter(needs_stable, assignments.staged))
+    pin_stable(node, changed_policies)
+    if is_running and changed_policies:
+        for policy in _find_additions(old_policies, node.effective.policies):
+            if policy in changed_policies:
+                node.unpin(policy)
     if node.record != drafted_record and exists(proposal, domain, subject):
         write_assignment(proposal, domain, subject, node.record, principal, unconfirmed=unconfirmed)
 
@@ -146,6 +157,30 @@ def _rename_policies(record: Assignment, source: str, successor: str) -> None:
     record.pins.update(pins)
     for step in record.steps:
         step.source = step.source.replace(old_prefix, new_prefix)
+
+
+def _find_additions(
+    old_policies: Sequence[PolicyAtRevision], new_policies: Sequence[PolicyAtRevision]
+) -> list[str]:
+    """Returns the names of the policies that start to apply to a node, unless they replace one that stops applying.
+
+    A replacement must take effect at once. Otherwise, the node would first restart with the values that the old policy
+    had hidden, such as a default password.
+    """
+    old_names, new_names = (
+        {policy.name for policy in each} for each in (old_policies, new_policies)
+    )
+    released_components = {
+        name
+        for policy in old_policies
+        if policy.name not in new_names
+        for name in policy.spec.components
+    }
+    return [
+        policy.name
+        for policy in new_policies
+        if policy.name not in old_names and released_components.isdisjoint(policy.spec.components)
+    ]
 
 
 def _selection_flags(node: AssignedNode, policy: str, old_node: AssignedNode) -> list[bool]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
 from federation.events.aspects import NODE_ASSIGNMENT
 from souverix.internal.v1 import assignment_pb2
@@ -42,19 +44,46 @@ def test_unstaged_and_unrelated_policies_need_no_write() -> None:
     assert not site.node.serialize_policy_statuses()
 
 
-def test_a_tag_starts_and_ends_a_trial_at_its_stable_revision() -> None:
+@pytest.mark.parametrize("has_baseline", [False, True])
+def test_a_running_node_joins_a_trial_in_a_step_and_leaves_it_at_once(has_baseline: bool) -> None:
     site = running()
+    if has_baseline:
+        site.edit(V3, "trial", tags=["trial"], strategy=None)
     site.edit(V2, "trial", tags=["trial"])
     site.promote("trial")
-    site.edit(V3, "trial", tags=["trial"])
     site.retag("trial")
+    assert site.node.rendered.components == V1
+    assert not site.node.blocker
+    site.step("trial")
     assert site.delivered() == V2
     site.report(V2)
     site.retag()
-    assert site.delivered() == V1
+    assert site.node.rendered.components == V1
 
 
-def test_referencing_a_policy_assigns_its_stable_revision() -> None:
+def test_an_unstaged_edit_reaches_a_node_that_waits_to_join_the_policy() -> None:
+    site = running()
+    site.edit(V2, "trial", tags=["trial"], strategy=None)
+    site.edit(V3, "trial", tags=["trial"])
+    site.retag("trial")
+    site.edit(V3, "trial", tags=["trial"], strategy=None)
+    site.promote("trial")
+    site.edit(V2, "trial", tags=["trial"], strategy=None)
+    site.edit(V3, "trial", tags=["trial"])
+    assert site.node.rendered.components == V2
+
+
+def test_a_node_that_has_not_reported_gets_a_new_tags_stable_revision() -> None:
+    site = Site()
+    site.edit(V2, "trial", tags=["trial"])
+    site.promote("trial")
+    site.edit(V3, "trial", tags=["trial"])
+    site.join()
+    site.retag("trial")
+    assert site.delivered() == V2
+
+
+def test_a_policy_that_replaces_another_assigns_its_stable_revision_at_once() -> None:
     site = running()
     site.edit(V2, "gold", tags=["gold"])
     site.promote("gold")
