@@ -136,6 +136,10 @@ def _hold_for_waiting_nodes(run: RolloutRun, rollout: Rollout, index: int) -> bo
     run.reason = f"{wave_display_name(wave, index)}: {nodes} waiting, such as {wait.example}"
     if index < len(waves):
         run.reason += f"; to proceed without this wave, {_explain_skipping(rollout)}"
+    else:
+        run.reason += (
+            "; to update them sooner, grant an exception with `souverixctl rollout override`"
+        )
     run.is_stalled = wait.needs_user and not count_nodes([run.waves[index]], *ACTIVE)
     return True
 
