@@ -98,7 +98,9 @@ async def test_a_controller_starts_with_only_its_keys_and_reopens_its_own_data(
 
 
 @pytest.mark.parametrize("open_state", [StateDir.open, open_read_only])
-@pytest.mark.parametrize(("version", "message"), [(None, PRE_RELEASE), ("3", "has format 3, but")])
+@pytest.mark.parametrize(
+    ("version", "message"), [(None, PRE_RELEASE), ("99", "has format 99, but")]
+)
 def test_agents_and_relays_reject_an_unsupported_format(
     data_dir: Path, open_state: Callable[[Path], object], version: str | None, message: str
 ) -> None:
