@@ -183,7 +183,6 @@ class Dispatcher:
             self._is_returning,
             self._may_change,
             has_recovered=self._has_recovered,
-            admits=lambda command: self._desired_states.admits(command.domain, command.action),
         )
         effects: list[Effect] = []
         commands = [(write.stamp, key) for key, write in _iter_commands(state, self._domains)]

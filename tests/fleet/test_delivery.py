@@ -97,3 +97,43 @@ def test_an_observe_only_domain_changes_no_node_and_completes_no_rollout(sites: 
     zone.ctl("set domain zone --no-observe-only --yes")
     sites.wait_until(lambda: sites.get_state("global/port") == "COMPLETED", step_s=10)
     assert (daemon.version, sites.get_state()) == ("2.0", "COMPLETED")
+
+
+def test_apply_desired_repairs_drift_once(sites: Sites) -> None:
+    daemon = sites.add_node("a")
+    sites.push("1.0", None)
+    sites.wait(60)
+    daemon.version = "0.9"
+    sites.ctl("command apply-desired a --wait")
+    assert daemon.versions == ["1.0"]
+
+    daemon.version = "0.9"
+    sites.wait(120)
+    assert daemon.versions == ["1.0"]
+
+
+def test_apply_desired_repeats_a_failed_edit(sites: Sites) -> None:
+    daemon = sites.add_node("a")
+    daemon.crashes_on = "2.0"
+    sites.push("2.0", None)
+    sites.wait(120)
+    assert "ROLLED_BACK" in sites.ctl("command apply-desired a --wait", code=1).out
+    assert daemon.versions == ["2.0", "1.0"] * 2
+
+    daemon.crashes_on = "never"
+    sites.ctl("command apply-desired a --wait")
+    assert daemon.version == "2.0"
+
+    # The earlier failures do not keep drift correction from installing the version.
+    sites.ctl("set domain global --drift-correction correct --yes")
+    daemon.version = "0.9"
+    sites.wait(120)
+    assert daemon.version == "2.0"
+
+
+def test_apply_desired_leaves_a_failed_rollout_to_retry(sites: Sites) -> None:
+    daemon = sites.add_node("a")
+    sites.push("2.0-bad", {"soakTime": "10s"})
+    sites.wait_until(lambda: sites.get_state() == "PAUSED", step_s=10)
+    assert "retry the rollout" in sites.ctl("command apply-desired a --wait", code=1).out
+    assert daemon.versions == ["2.0-bad", "1.0"]

@@ -5,28 +5,22 @@ The reported rollout status is compared with the files on the nodes.
 
 from __future__ import annotations
 
-import json
 import os
 import stat
 import tarfile
 from pathlib import Path
 
-import grpc
 import pytest
 import yaml
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.trust.documents import sha256_digest
-from souverix.v1 import command_pb2
 from tests.process.ctl import Ctl
 from tests.process.rollout_sites import TO_2
 from tests.process.rollout_sites import federation as federation
 from tests.process.rollout_sites import site as site
 from tests.process.shipped_updaters import updater_behind
 from tests.process.updated_nodes import CHECK, TOP, Node, Rollout, Site
-from tests.signers import Signer
-from tools.lab.clients import PRINCIPAL
-from tools.lab.waiting import DEADLINE_S, eventually, wait_until
+from tools.lab.waiting import eventually, wait_until
 
 #: A rollout with this condition passes over a node until its door is open.
 IF_OPEN = ("--condition", "labels.door != shut")
@@ -412,30 +406,6 @@ def test_node_receives_the_correct_component_content_and_corruption_is_repaired(
     node.file("what", "till").write_text("changed by hand")
     node.comes_to("2.0", "till")
     rollout.reaches("COMPLETED", succeeded=1)
-
-
-def test_commands_cannot_bypass_signature_verification(site: Site, tmp_path: Path) -> None:
-    node, build = site.add_node(), Signer("build")
-    signer = {"name": "build", "uses": ["SIGNER_USE_PAYLOAD"], "publicKeyPem": build.public_pem}
-    policy = {"enforcement": "ENFORCEMENT_MODE_ENFORCE", "signers": [signer]}
-    (tmp_path / "policy").write_text(json.dumps(policy))
-    site.ctl("set", "supply-policy", site.domain, "-f", str(tmp_path / "policy"))
-    signed = sha256_digest(Path(site.pack("2.0")).read_bytes())
-    (tmp_path / "signature").write_bytes(build.raw_signature(signed))
-    site.offer("2.0", "app", "--payload-signature", str(tmp_path / "signature"))
-    unsigned = Path(site.pack("6.6"))
-    site.ctl("create", "payload", str(unsigned))
-    site.await_reports()
-
-    request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=[node.id]))
-    app = request.action.apply_config.components["app"]
-    app.target_version, app.payload_digest = "2.0", sha256_digest(unsigned.read_bytes())
-    with site.federation.clients(TOP.domain) as controller:
-        with pytest.raises(grpc.RpcError, match="does not match the release"):
-            controller.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
-        app.payload_digest = signed
-        controller.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
-    assert wait_until(node.starts, "the signed content") == ["app 2.0"]
 
 
 def test_approval_covers_only_the_nodes_selected_at_the_time(site: Site) -> None:

@@ -19,7 +19,7 @@ from controller.fleet.desired.change_rules import (
     get_required_battery_pct,
     without_windows,
 )
-from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
+from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES, ISOLATED, MAINTENANCE
 from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
 from controller.fleet.state_view import StateView
 from controller.readmodel.filter import compile_filter
@@ -46,7 +46,8 @@ def forecast_targets(
     """Counts how many of a command's targets in one domain are ready, blocked, offline or isolated."""
     domain, action = command.domain, command.action.WhichOneof("action")
     rows = snapshot.columns.ids.find_rows(command.nodes).astype(np.int64)
-    is_isolated = snapshot.in_stages(ISOLATED, rows) & (action not in ALLOWED_IN_ISOLATION)
+    rejecting_stages = COMMAND_ONLY_STAGES if action == "apply_desired_state" else ISOLATED
+    is_isolated = snapshot.in_stages(rejecting_stages, rows) & (action not in ALLOWED_IN_ISOLATION)
     is_connected = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~is_isolated
     is_ready = is_connected.copy()
     if command.obeys_constraints:

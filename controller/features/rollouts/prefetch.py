@@ -195,14 +195,13 @@ class ReleasePrefetcher:
         state, plan = self._state, self._plans[run]
         is_waiting = self._is_master_of_record(run.domain) and self._has_waiting_nodes(run)
         rollout = (plan.nodes.rollout if plan else read_rollout(state, run)) if is_waiting else None
-        job = rollout.job if rollout else None
-        if rollout is None or (job and (rollout.is_aborted or job.has_expired(wall_clock_ms()))):
+        if rollout is None or rollout.job:  # A job installs no releases.
             del self._plans[run]
             return None
         plan = self._plans[run] = plan or _PrefetchPlan(RolloutNodes(state, rollout))
         index = ReleaseIndex(state)
         has_artifacts = any(any(index.all_artifacts(domain)) for domain in index.path(run.domain))
-        return plan if has_artifacts and not (job and rollout.approval_blocker) else None
+        return plan if has_artifacts else None
 
     async def _find_recipients(self, plan: _PrefetchPlan) -> tuple[Rows, Rows]:
         """Returns the rows of the nodes that will receive a release, and the subset that is waiting only for a
@@ -281,11 +280,6 @@ def _digests_in(content: bytes) -> tuple[str, ...]:
 
 def _get_next_versions(node: AssignedNode, rollout: Rollout) -> dict[str, str]:
     """Returns the version of each component that the node's next step would update."""
-    if rollout.job:
-        return {
-            name: spec.target_version
-            for name, spec in rollout.job.spec.action.apply_config.components.items()
-        }
     return {
         component.name: component.version
         for component in node.find_components_to_update(rollout.run.name, rollout.target)

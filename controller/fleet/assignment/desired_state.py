@@ -1,4 +1,4 @@
-"""Builds the spec that is sent to a node, either in a command or as the state that the node maintains.
+"""Builds the spec that is sent to a node as the state that it maintains.
 
 Only the node's assigned state is ever delivered, and only after it has passed the safety checks in `guard.py`.
 """
@@ -15,8 +15,7 @@ from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
 from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
-from controller.fleet.assignment.states import StepPhase
-from controller.fleet.assignment.tracking import comparable_specs, get_limits
+from controller.fleet.assignment.tracking import get_limits
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.change_rules import (
     ChangeVerdict,
@@ -31,7 +30,6 @@ from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.exceptions import get_exception_end_times, get_restrictions
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.admitted_content import admission_rejection_reason, specifies_software
 from controller.fleet.supply.platforms import read_node_platform
 from controller.fleet.supply.releases import NodeRelease, release_message
 from federation.errors import InvalidWrite
@@ -89,27 +87,20 @@ class DesiredStates:
         assigned_node = self._read_node(domain, node)
         if assigned_node.blocker:
             return action_pb2.ResolvedConfig()
-        # A failed step keeps its pin. Sending its attempt ID stops the agent from repeating the failed update.
-        steps = open_steps(assigned_node.record) or _failed_steps(assigned_node)
-        return self._resolve(assigned_node, assigned_node.effective.desired.components, steps)
+        return self._resolve(assigned_node, assigned_node.effective.desired.components, [])
 
     def action_for(
         self, domain: str, node: str, action: command_pb2.Action
     ) -> action_pb2.ResolvedAction:
-        """Returns a command's action as it is sent to a node, with the release of each version.
+        """Returns a command's action as it is sent to a node.
 
-        `apply_desired_state` becomes an `apply_config` action with the assigned spec. If there is nothing to deliver,
-        the action is unchanged, and the node rejects it.
+        `apply_desired_state` only names the components to repair. Their specs follow through `maintained_state`.
         """
-        if (
-            action.HasField("apply_desired_state")
-            and (config := self.resolve_spec(domain, node)).ByteSize()
-        ):
-            config.is_desired_state = True
-            return action_pb2.ResolvedAction(apply_config=config)
         resolved_action = _copy_client_fields(action)
-        if specifies_software(action):
-            self._add_releases(resolved_action.apply_config, domain, f"nodes/{node}")
+        if action.HasField("apply_desired_state"):
+            assigned_node = self._read_node(domain, node)
+            names = () if assigned_node.blocker else assigned_node.rendered.components
+            resolved_action.apply_desired_state.components.extend(sorted(names))
         return resolved_action
 
     def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
@@ -193,12 +184,6 @@ class DesiredStates:
         """Returns whether freezes and constraints allow a node to start a change."""
         return self._check_change(self._read_node(domain, node), now_ms)
 
-    def admits(self, domain: str, action: command_pb2.Action) -> bool:
-        """Returns whether the versions and payloads in an action may be sent to a domain's nodes."""
-        if not specifies_software(action):
-            return True
-        return not admission_rejection_reason(self._supply_policy, domain, action.apply_config)
-
     def planned_updates(
         self, domain: str, node: str, config: action_pb2.ResolvedConfig
     ) -> Iterator[attestation_pb2.PlannedUpdate]:
@@ -259,7 +244,8 @@ class DesiredStates:
         """Decides whether a node without an open rollout step may receive its assigned spec now.
 
         Every change that is not a step passes through here: an unstaged policy edit, a node override, the first spec
-        of a new node, and a drift repair. If the verdict has reasons, the node's spec is withdrawn.
+        of a new node, and a drift repair, whether automatic or requested with `apply-desired`. If the verdict has
+        reasons, the node's spec is withdrawn.
         """
         return self._check_change(node, now_ms)
 
@@ -402,22 +388,11 @@ class DesiredStates:
                 ):
                     component.irreversible_versions[irreversible_version] = reason
             release = self._resolve_release(domain, subject, name, version)
-            if release is None:
-                if is_enforced and component.payload_digest:
-                    component.release.digest = component.release.content.digest = (
-                        component.payload_digest
-                    )
-                    component.release.content_required = True
-                elif is_enforced and version:
-                    component.release.rejection = f"{name} {version} has no artifact"
-            # Keep a command's explicit payload digest, unless the release is rejected or has per-platform content.
-            elif (
-                component.payload_digest in ("", release.spec.digest)
-                or release.spec.platforms
-                or release.rejection
-            ):
+            if release is not None:
                 component.release.CopyFrom(release_message(supply_policy, domain, release))
                 component.payload_digest = component.release.content.digest
+            elif is_enforced and version:
+                component.release.rejection = f"{name} {version} has no artifact"
 
     def _resolve_release(
         self, domain: str, subject: str, name: str, version: str
@@ -425,24 +400,6 @@ class DesiredStates:
         if not version:
             return None
         return resolve_node_release(self._supply_policy, domain, subject, name, version)
-
-
-def _failed_steps(node: AssignedNode) -> list[Step]:
-    """Returns the failed steps whose spec is still assigned to a node."""
-
-    def is_assigned(step: Step) -> bool:
-        expected_states = node.expected_components(
-            node.rendered, [component.name for component in step.components]
-        )
-        return bool(expected_states) and comparable_specs(expected_states) == comparable_specs(
-            step.components
-        )
-
-    return [
-        step
-        for step in node.record.steps
-        if step.state == StepPhase.FAILED.value and is_assigned(step)
-    ]
 
 
 def _copy_client_fields(action: command_pb2.Action) -> action_pb2.ResolvedAction:

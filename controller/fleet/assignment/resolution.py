@@ -6,7 +6,6 @@ from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import GovernedField, get_declared_versions
 from controller.fleet.drift_waivers import VERSION_FIELD
-from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import (
     format_platform,
@@ -85,16 +84,11 @@ def _rejected_release(reason: str) -> NodeRelease:
 def _declaring_domain(
     supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
 ) -> str:
-    """Returns the domain of the policy or job that declares a node's version, or else the node's own domain."""
+    """Returns the domain of the policy that declares a node's version, or else the node's own domain."""
     node = Assignments(supply_policy.state_view, domain, supply_policy).read_node(subject)
     field = GovernedField(VERSION_FIELD, component)
     for state in (node.effective, node.desired):
         source = state.decided_by.get(str(field), subject)
         if source != subject and get_declared_versions(state.desired)[field] == version:
             return owner_domain(source)
-    for step in reversed(node.record.steps):
-        job = read_job(node.facts, step.source) if step.command_id else None
-        job_component = job.spec.action.apply_config.components.get(component) if job else None
-        if job_component is not None and job_component.target_version == version:
-            return owner_domain(step.source)
     return domain

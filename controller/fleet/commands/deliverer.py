@@ -173,7 +173,6 @@ class Deliverer:
         may_change: Returns whether constraints and freezes currently allow a command to change a node.
         has_recovered: False while a rolled-back log may still recover lost events. Until then, only a node's answer can
             finish a delivery. Create a new deliverer when this value changes.
-        admits: Returns whether the admission policy allows the software that a command refers to.
     """
 
     def __init__(
@@ -186,11 +185,9 @@ class Deliverer:
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
         *,
         has_recovered: bool = True,
-        admits: Callable[[CommandForNodes], bool] = lambda command: True,
     ) -> None:
         self._has_recovered = has_recovered
         self._accepts_action = accepts_action
-        self._admits = admits
         self._is_returning = is_returning
         self._may_change = may_change
         self._fencing_token = fencing_token
@@ -445,9 +442,6 @@ class Deliverer:
             return
         if is_first_attempt and self._is_blocked(open_delivery):
             yield from self._transition(open_delivery, DeliveryTrigger.NODE_ISOLATED, now_ms)
-        elif not self._admits(command):
-            # A command that is already dispatched is not resent, but keeps waiting for its answer.
-            yield from self._transition(open_delivery, DeliveryTrigger.NOT_ADMITTED, now_ms)
         elif (
             is_first_attempt
             and command.needs_permission

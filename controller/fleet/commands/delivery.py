@@ -52,7 +52,6 @@ class DeliveryTrigger(enum.Enum):
     EXPIRY_FORBIDDEN = "the command expired while changes to the node were blocked"
     CANCEL = "cancellation was requested"
     NODE_ISOLATED = "the node is isolated and the command is not read-only"
-    NOT_ADMITTED = "the supply policy does not admit the command's software"
     DISPATCH_UNCONFIRMED = "an at-most-once command may have been dispatched before a failover or an event log rollback"
 
 
@@ -95,11 +94,6 @@ TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
         DeliveryState.REJECTED,
         "nodes that are quarantined or out of service must not be changed",
         reason="NODE_ISOLATED",
-    ),
-    (DeliveryState.PENDING, DeliveryTrigger.NOT_ADMITTED): Transition(
-        DeliveryState.REJECTED,
-        "the supply policy or the trusted keys changed while the command was queued",
-        reason="VERSION_NOT_VERIFIED",
     ),
     (DeliveryState.PENDING, DeliveryTrigger.DISPATCH_UNCONFIRMED): Transition(
         DeliveryState.INDETERMINATE,

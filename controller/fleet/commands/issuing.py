@@ -137,9 +137,10 @@ def _check_apply_config(config: command_pb2.ApplyConfig) -> None:
     for name, component in config.components.items():
         if not name:
             raise InvalidWrite("action.apply_config.components: every component needs a name")
-        if not (component.HasField("document") or component.target_version or component.updater):
+        if not component.HasField("document"):
             raise InvalidWrite(
-                f"action.apply_config.components: {name[:80]!r} needs a document, a version or an updater"
+                f"action.apply_config.components: {name[:80]!r} needs a document; to change a version, "
+                "use a policy or a node override"
             )
         compute_configuration_hash(component.document)  # Rejects what an agent cannot hash.
     if config.policy and not is_valid_id(config.policy):

@@ -73,8 +73,10 @@ class CommandForNodes:
     @property
     def obeys_constraints(self) -> bool:
         """Whether maintenance windows and other constraints apply to the command, in addition to freezes."""
-        is_update = self.action.WhichOneof("action") in ("apply_config", "apply_desired_state")
-        return is_update and self.override_domain is None
+        # A repair is delivered like an edit, so overriding the constraints of its command would achieve nothing.
+        return self.action.HasField("apply_desired_state") or (
+            self.action.HasField("apply_config") and self.override_domain is None
+        )
 
 
 def changes_node(action: command_pb2.Action) -> bool:

@@ -13,7 +13,7 @@ from controller.fleet.desired.effective import (
     get_policies_on_path,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from souverix.v1 import artifact_pb2, command_pb2, node_pb2, plan_pb2
+from souverix.v1 import artifact_pb2, node_pb2, plan_pb2
 
 #: (component, version) pairs.
 Versions = set[tuple[str, str]]
@@ -64,12 +64,9 @@ class ReleaseReview(Protocol):
 
 
 def requested_versions(
-    supply_policy: AdmissionPolicy, domain: str, value: StateDeclaration | command_pb2.Action
+    supply_policy: AdmissionPolicy, domain: str, value: StateDeclaration
 ) -> Versions:
-    """Returns the versions that a declaration or command action requests, directly or through a referenced policy."""
-    if isinstance(value, command_pb2.Action):
-        parts = value.apply_config.components.items()
-        return {(name, part.target_version) for name, part in parts if part.target_version}
+    """Returns the versions that a declaration requests, directly or through a referenced policy."""
     declarations: list[StateDeclaration] = [value]
     if isinstance(value, node_pb2.DesiredState) and value.policy:
         policies = get_policies_on_path(supply_policy.state_view, domain)

@@ -167,6 +167,8 @@ def end_expired_maintenance(
 
 def accepts_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) -> bool:
     """Returns whether a node's stage allows a new command of type `action`, such as "ping"."""
+    if action == "apply_desired_state":
+        return accepts_desired_state(recorded)
     return get_lifecycle_stage(recorded) not in ISOLATED or action in ALLOWED_IN_ISOLATION
 
 

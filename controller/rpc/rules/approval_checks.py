@@ -7,8 +7,6 @@ back a change from an ancestor domain, a site declares a freeze.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from controller.auth.roles import Role
 from controller.fleet.desired.software import added_releases, get_declared_releases
 from controller.fleet.domain_rules import (
@@ -17,21 +15,13 @@ from controller.fleet.domain_rules import (
     path_to,
 )
 from controller.fleet.revisions.history import histories_on_path
-from controller.fleet.rollouts.jobs import Job, read_job
-from controller.fleet.state_view import StateView, committed_state, exists, get_resource_name
-from controller.fleet.supply.admitted_content import specifies_software
+from controller.fleet.state_view import exists
 from controller.fleet.supply.release_index import matches_version
-from controller.fleet.twin.drift import DriftAnalyzer
-from controller.fleet.twin.node import find_node
-from controller.readmodel.columns import NodeColumns
-from controller.readmodel.filter import build_rollout_filter
-from controller.readmodel.node_summary import summarize_node
-from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.rpc.rules.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import artifact_pb2, job_pb2, node_pb2
+from souverix.v1 import artifact_pb2, node_pb2
 
 
 def check_node(change: RecordChange) -> None:
@@ -74,28 +64,6 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
         _require_software_unchanged(change, target, approval_domain)
 
 
-def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
-    """Raises `WrongState` if a command specifies a version, payload or updater in a domain that requires approval."""
-    if specifies_software(change.new_value.action) and (
-        approval_domain := _get_approval_domain(change, change.key.domain)
-    ):
-        raise _build_approval_required_error(
-            approval_domain, "the command specifies a version, payload or updater"
-        )
-
-
-def check_job(change: RecordChange[job_pb2.JobSpec]) -> None:
-    """Raises `WrongState` if a job could change software without approval in a domain that requires approval."""
-    job = change.new
-    if job is None or job.strategy.needs_approval or not specifies_software(job.action):
-        return
-    if approval_domain := _get_approval_domain(change, change.key.domain):
-        raise WrongState(
-            f"domain {approval_domain} requires approval for software changes; create the job with --needs-approval",
-            domain=approval_domain,
-        )
-
-
 def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     """Raises `WrongState` if an artifact would change the content of a version that is subject to approval."""
     artifact = change.new
@@ -136,7 +104,7 @@ def _build_approval_required_error(approval_domain: str, problem: str) -> WrongS
 def _require_software_unchanged(
     change: RecordChange, target_domain: str, approval_domain: str
 ) -> None:
-    """Rejects a change that would install new software on a node, or add the node to an already approved job.
+    """Rejects a change that would install new software on a node.
 
     `target_domain` is the node's domain after the change.
     """
@@ -147,53 +115,6 @@ def _require_software_unchanged(
         raise _build_approval_required_error(
             approval_domain, f"{subject} would receive {min(new_releases)}"
         )
-    now_ms = change.after.wall_ms
-    for job in change.memoize(
-        (_approved_jobs, target_domain),
-        lambda: list(_approved_jobs(change.after, target_domain, now_ms)),
-    ):
-        was_selected, was_eligible = _evaluate_job_filters(
-            change.before, job, source_domain, subject, now_ms
-        )
-        is_selected, is_eligible = _evaluate_job_filters(
-            change.after, job, target_domain, subject, now_ms
-        )
-        if is_selected and (not was_selected or (is_eligible and not was_eligible)):
-            raise _build_approval_required_error(
-                approval_domain,
-                f"{subject} would join {job.name}, which was approved without this node",
-            )
-
-
-def _approved_jobs(state_view: StateView, domain: str, now_ms: int) -> Iterator[Job]:
-    """Yields the approved jobs that can still change the software of a domain's nodes."""
-    for job_domain in path_to(state_view, domain):
-        for subject in committed_state(state_view).iter_subjects(job_domain, "jobs"):
-            job = read_job(state_view, get_resource_name(job_domain, subject))
-            if job is None or job.marks.has_abort or job.expire_ms <= now_ms:
-                continue
-            if job.marks.approval is not None and specifies_software(job.spec.action):
-                yield job
-
-
-def _evaluate_job_filters(
-    state_view: StateView, job: Job, domain: str, subject: str, now_ms: int
-) -> tuple[bool, bool]:
-    """Returns whether a job selects a node, and whether the node meets the job's condition."""
-    node, job_domain = find_node(state_view, subject, within=domain), job.rollout.owner
-    if node is None or job_domain not in path_to(state_view, domain):
-        return False, False
-    columns = NodeColumns(state_view)
-    columns.put(
-        subject.partition("/")[2],
-        summarize_node(state_view, DriftAnalyzer(state_view, now_ms), node),
-    )
-    row = Snapshot(columns, now_ms, {})
-    is_selected, is_eligible = (
-        bool(build_rollout_filter(expression, job_domain)(row, ALL_ROWS)[0])
-        for expression in (job.spec.node_filter, job.spec.strategy.condition)
-    )
-    return is_selected, is_eligible
 
 
 def _content_identity(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:

@@ -20,7 +20,6 @@ from controller.fleet.desired.software import (
 from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stage
 from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.state_view import exists
-from controller.fleet.supply.admitted_content import specifies_software
 from controller.replica.node_rules import (
     OPERATE,
     POLICIES,
@@ -64,13 +63,7 @@ def check_change(change: RecordChange, default_flags: Permissions) -> None:
 
 def permissions_to_run(action: command_pb2.Action) -> Permissions:
     """Returns the autonomy flags that a command or job requires. Reapplying the desired state requires no flags."""
-    apply_config = action.apply_config
-    changes_configuration = apply_config.policy or any(
-        component.HasField("document") for component in apply_config.components.values()
-    )
-    return (POLICIES if changes_configuration else ()) + _version_flag_if(
-        specifies_software(action)
-    )
+    return POLICIES if action.HasField("apply_config") else ()
 
 
 def permissions_to_roll_out(history: PolicyHistory) -> Permissions:

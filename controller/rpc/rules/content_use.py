@@ -10,8 +10,6 @@ from controller.fleet.desired.effective import (
     StateDeclaration,
 )
 from controller.fleet.revisions.history import histories_in
-from controller.fleet.rollouts.jobs import read_job
-from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim, matches_version
 from controller.fleet.twin.domain import get_live_subtree, nodes_in
@@ -24,15 +22,14 @@ from federation.events.aspects import (
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
-from souverix.v1 import command_pb2
 
 
 def find_release_use(state: FederationState, release: VersionClaim) -> str:
-    """Returns a description of a policy revision, job or node that uses `release`, or "" if the release is unused."""
+    """Returns a description of a policy revision or node that uses `release`, or "" if the release is unused."""
     domains = get_live_subtree(state, release.domain)
     uses = (
         find(state, domains, release)
-        for find in (_uses_in_policies, _uses_in_jobs, _uses_in_nodes, _uses_in_assignments)
+        for find in (_uses_in_policies, _uses_in_nodes, _uses_in_assignments)
     )
     return next(chain.from_iterable(uses), "")
 
@@ -73,20 +70,6 @@ def _uses_in_policies(
                     "" if revision is history.latest else f"revision {revision.id} of "
                 )
                 yield f"{revision_prefix}{history.name} declares version {release.version}"
-
-
-def _uses_in_jobs(
-    state: FederationState, domains: list[str], release: VersionClaim
-) -> Iterator[str]:
-    for domain in domains:
-        for subject in state.iter_subjects(domain, "jobs"):
-            job = read_job(state, get_resource_name(domain, subject))
-            if (
-                job
-                and not job.marks.has_abort
-                and _references_release(job.spec.action.apply_config, release)
-            ):
-                yield f"{job.name} declares version {release.version}"
 
 
 def _uses_in_nodes(
@@ -141,9 +124,7 @@ def _find_revisions_using(state_view: StateScan, release: VersionClaim) -> Itera
                 yield subject.partition(".")[2]
 
 
-def _references_release(
-    spec: StateDeclaration | command_pb2.ApplyConfig, release: VersionClaim
-) -> bool:
+def _references_release(spec: StateDeclaration, release: VersionClaim) -> bool:
     return any(
         matches_version(release, spec.components[name].target_version, name)
         for name in spec.components

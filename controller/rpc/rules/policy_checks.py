@@ -7,7 +7,7 @@ They maintain two invariants:
   contents. This does not apply if the policy already covers another node in the same domain.
 
 For example, suppose that `global` enforces version 2.0 on nodes tagged `radio`. A zone operator can neither remove the
-tag from a node, nor send it a command to install 1.0, nor register different content as version 2.0.
+tag from a node, nor override the version, nor register different content as version 2.0.
 
 Every controller replicates its ancestors' policies and role bindings, so the checks also work while disconnected. They
 evaluate the nodes in the request and representative samples of the rest. This design is specific to Souverix.
@@ -48,7 +48,6 @@ from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan
 from souverix.internal.v1 import facts_pb2
-from souverix.settings.applications import REMOVALS
 from souverix.v1 import (
     artifact_pb2,
     command_pb2,
@@ -130,7 +129,7 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
 
 
 def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
-    """Rejects a command whose version or configuration contradicts an enforced policy."""
+    """Rejects a command whose configuration contradicts an enforced policy."""
     if change.new_value.action.HasField("apply_config"):
         nodes = [(change.key.domain, f"nodes/{node}") for node in change.new_value.nodes]
         _check_apply_config(change, change.new_value.action.apply_config, nodes)
@@ -353,18 +352,9 @@ def _find_governed_nodes(
 
 
 def _contradicts(apply_config: command_pb2.ApplyConfig, policy: PolicyAtRevision) -> bool:
-    """Returns whether a command's version, payload, configuration or updater contradicts a policy."""
+    """Returns whether a command's configuration contradicts a policy."""
     for name in set(apply_config.components) & set(policy.spec.components):
         requested, enforced = apply_config.components[name], policy.spec.components[name]
-        if requested.updater not in ("", enforced.updater) and (
-            enforced.updater or requested.updater in REMOVALS
-        ):
-            return True
-        if enforced.target_version and (
-            requested.payload_digest
-            or requested.target_version not in ("", enforced.target_version)
-        ):
-            return True
         has_documents = enforced.HasField("configuration") and requested.HasField("document")
         if has_documents and requested.document != _apply_configuration(
             requested.document, enforced.configuration, policy

@@ -15,15 +15,13 @@ from controller.fleet.desired.release_review import (
 )
 from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.admitted_content import specifies_software
 from controller.fleet.supply.platforms import release_contents, select_sbom
 from controller.fleet.supply.trust import effective_policy, has_severity_limit
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.rules.revision_checks import history_before
 from federation.errors import SeverityLimitExceeded
 from federation.events.aspects import POLICY
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import artifact_pb2, job_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, rollout_pb2
 
 
 class ReviewNeeded(Exception):
@@ -76,18 +74,6 @@ def check_versions(change: RecordChange[Any]) -> None:
     for spec in existing_specs:
         versions -= requested_versions(supply_policy, domain, spec)
     _check_releases(change, resolve_releases(supply_policy, domain, versions))
-
-
-def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
-    """Rejects a new command or job that specifies a version exceeding the severity limit."""
-    if (
-        change.old is None
-        and specifies_software(change.new_value.action)
-        and _has_severity_limit(change)
-    ):
-        supply_policy, domain = _supply_policy(change), change.key.domain
-        versions = requested_versions(supply_policy, domain, change.new_value.action)
-        _check_releases(change, resolve_releases(supply_policy, domain, versions))
 
 
 def _check_releases(

@@ -7,19 +7,8 @@ from __future__ import annotations
 
 from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.admitted_content import admission_rejection_reason, specifies_software
 from controller.rpc.rules.change import RecordChange
 from federation.errors import NotVerified
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import job_pb2
-
-
-def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
-    """Raises `NotVerified` if a command or job uses a version or payload that the supply policy does not allow."""
-    if change.new is not None and specifies_software(change.new.action):
-        domain, apply = change.key.domain, change.new.action.apply_config
-        if reason := admission_rejection_reason(_supply_policy(change), domain, apply):
-            raise NotVerified(reason, domain=domain)
 
 
 def check_versions(change: RecordChange[StateDeclaration]) -> None:

@@ -100,13 +100,10 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
     ENDORSEMENT_KEY: (policy_checks.check_endorsement_key,),
     LIFECYCLE: (fact_checks.check_lifecycle,),
     COMMAND: (
-        supply_checks.check_command,
         policy_checks.check_command,
-        approval_checks.check_command,
         freeze_checks.check_command,
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
-        severity_checks.check_command,
     ),
     RELATIONSHIP: (fact_checks.check_edge,),
     ARTIFACT: (
@@ -129,13 +126,10 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         revision_checks.record_revision,
     ),
     JOB: (
-        supply_checks.check_command,
         policy_checks.check_job,
-        approval_checks.check_job,
         secret_checks.check_domains,
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
-        severity_checks.check_command,
     ),
     DOMAIN_SPEC: (fact_checks.check_domain_existence,),
     ROLE_BINDING: (fact_checks.check_binding,),

@@ -16,7 +16,7 @@ COMMANDS = {
     ),
     "apply-desired-state": FormAction(
         "Apply desired state",
-        "Applies the node's desired version, configuration and policy now.",
+        "Repairs drift once, by resending the node's assigned versions and configuration.",
         "command apply-desired {name}",
         _SELECTION,
     ),

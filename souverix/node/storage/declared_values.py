@@ -37,6 +37,8 @@ class _ComponentValues(NamedTuple):
     #: Identifies the last spec that was received, and whether the component has reached it since.
     spec_digest: str = ""
     is_applied: bool = False
+    #: The ID of the command that asked to apply the spec again, until the component has reached it.
+    repair: str = ""
 
 
 class DeclaredValues:
@@ -76,23 +78,43 @@ class DeclaredValues:
             if target.is_removal:
                 has_version, hashes = False, []
             is_report_due |= (has_version, hashes) != (old.has_version, old.config_hashes)
-            is_applied = old.is_applied and old.spec_digest == target.spec_digest
-            components[name] = _ComponentValues(has_version, hashes, target.spec_digest, is_applied)
+            components[name] = (
+                old._replace(has_version=has_version, config_hashes=hashes)
+                if old.spec_digest == target.spec_digest
+                else _ComponentValues(has_version, hashes, target.spec_digest)
+            )
         self._store(components)
         return is_report_due
 
-    def mark_applied(self, has_reached: Callable[[str, str], bool]) -> bool:
+    def mark_applied(self, has_reached: Callable[[str, str, str], bool]) -> bool:
         """Durably marks the components that have reached their last spec, and returns whether there were any.
 
-        `has_reached` is called with the name and spec digest of each component that is not marked yet.
+        `has_reached` is called with the name, spec digest and repair ID of each component that is not marked yet.
         """
         reached = {
-            name: values._replace(is_applied=True)
+            name: values._replace(is_applied=True, repair="")
             for name, values in self._components.items()
-            if not values.is_applied and has_reached(name, values.spec_digest)
+            if not values.is_applied and has_reached(name, values.spec_digest, values.repair)
         }
         self._store(self._components | reached)
         return bool(reached)
+
+    def request_repair(self, names: Collection[str], command: str) -> None:
+        """Durably marks components as not applied, so that the controller sends their specs again."""
+        requested = {
+            name: values._replace(is_applied=False, repair=command)
+            for name, values in self._components.items()
+            if name in names
+        }
+        self._store(self._components | requested)
+
+    def get_repair(self, name: str) -> str:
+        """Returns the ID of the command that is repairing a component, or an empty string."""
+        return self._components[name].repair if name in self._components else ""
+
+    def is_applied(self, name: str) -> bool:
+        """Returns whether a component has reached the last spec that it received."""
+        return name in self._components and self._components[name].is_applied
 
     def _store(self, components: dict[str, _ComponentValues]) -> None:
         if components != self._components:

@@ -116,11 +116,13 @@ class Target:
     updater: str = ""
     #: Identifies the declared spec that this target was built from. Empty if a command requested the target.
     spec_digest: str = ""
+    #: The ID of the command that asked to repair the component. Earlier failures outside a rollout are then retried.
+    repair: str = ""
 
     @property
     def key(self) -> str:
         """A hash that identifies equivalent targets, so that a failed target is not retried."""
-        parts = (self.version, self.payload, self.config_hash, self.command)
+        parts = (self.version, self.payload, self.config_hash, self.command + self.repair)
         return hashlib.sha256(("\0".join(parts) + self.updater).encode()).hexdigest()
 
     def is_same_change(self, other: Target) -> bool:
@@ -254,9 +256,9 @@ class Measurement:
     def needs_content(self, target: Target) -> bool:
         """Returns whether the target's artifact must be installed.
 
-        An explicit command also reinstalls a matching version if the digest of the installed files is unknown.
+        An explicit repair also reinstalls a matching version if the digest of the installed files is unknown.
         """
-        is_requested = bool(target.command and target.payload) and not target.is_restart
+        is_requested = bool(target.repair and target.payload) and not target.is_restart
         return not self.has_release(target) or (is_requested and self.is_adoptable)
 
 
@@ -464,6 +466,8 @@ class ComponentRecord:
                     is_same_attempt and attempted_target.is_same_change(target)
                 )
             is_from_past_rollout = bool(attempted_target.attempt) and not target.command
+            if not target.repair:
+                attempted_target = replace(attempted_target, repair="")
             return attempted_target.key == target.key or (
                 is_from_past_rollout and attempted_target.is_same_change(target)
             )

@@ -41,7 +41,7 @@ class ActionHandler:
 
     run: Callable[[Workers, action_pb2.ResolvedAction, int], Coroutine[None, None, Output]]
     check: Callable[[action_pb2.ResolvedAction], None] = lambda action: None
-    #: Whether the action can take days. If so, it does not block other commands.
+    #: Whether the action can take hours or days. If so, it does not block other commands.
     is_long: bool = False
 
 
@@ -138,10 +138,13 @@ async def _run_script(
     return await workers.scripts.run(action.run_script.script)
 
 
-def _check_apply_desired_state(action: action_pb2.ResolvedAction) -> None:
-    raise CommandRejected(
-        "this node has no desired state: no configuration or policy applies to it"
-    )
+def _check_repair(action: action_pb2.ResolvedAction) -> None:
+    if not action.apply_desired_state.components:
+        raise CommandRejected("this node has no desired state: no component is assigned to it")
+
+
+async def _repair(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
+    return await workers.applier.repair(action.apply_desired_state.components, str(receive_us))
 
 
 HANDLERS = {
@@ -150,9 +153,7 @@ HANDLERS = {
     "apply_config": ActionHandler(
         _apply_config, lambda action: check_apply_config(action.apply_config)
     ),
-    # If a configuration or policy applies to the node, the controller sends it as apply_config. Otherwise it sends this
-    # action.
-    "apply_desired_state": ActionHandler(_apply_config, _check_apply_desired_state),
+    "apply_desired_state": ActionHandler(_repair, _check_repair, is_long=True),
     "complete_step": ActionHandler(_complete_step, _check_complete_step, is_long=True),
     "restart": ActionHandler(_restart),
     "collect_logs": ActionHandler(_collect_logs),

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -23,9 +22,8 @@ from souverix.node.storage.configuration import ActivePolicy
 from souverix.node.storage.declared_values import Declaration
 from souverix.node.updates.records import RESTART_PREFIX, Target, Update
 from souverix.node.updates.states import UpdateState
-from souverix.node.work.components import Components
+from souverix.node.work.components import POLL_S, Components
 from souverix.node.work.local_events import WARNING
-from souverix.node.work.payloads import stored_bytes
 from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.targets import build_targets
@@ -42,16 +40,11 @@ from souverix.trust.secret_messages import desired_state_digest
 RECONCILE_INTERVAL_S = 30.0
 """Interval between reconciliations of the desired state."""
 
-MAX_FETCH_BACKOFF_S = 15.0
-"""Maximum backoff between a command's download attempts. The backoff starts at one second."""
+MAX_IDLE_S = 120.0
+"""How long a repair waits while the node is connected and nothing is being downloaded or updated."""
 
-MAX_STALL_S = 600.0
-"""How long a command waits for download progress while connected. Later commands are blocked meanwhile."""
-
-MAX_OUTAGE_S = 3600.0
-"""How long a command waits for download progress while disconnected. The wait is limited because the node cannot learn
-about a freeze, and its maintenance window may close.
-"""
+MAX_REPAIR_S = 3600.0
+"""How long a repair waits in total. The node keeps applying its desired state after the command has failed."""
 
 Output = dict[str, Json]
 
@@ -60,6 +53,10 @@ Fetch = Callable[[str, Path], Awaitable[object]]
 
 #: Changes the named component to match a target.
 ChangeComponent = Callable[[str, Target], Awaitable[object]]
+
+
+class _DownloadInterrupted(UpdateFailed):
+    """A payload is temporarily unavailable, so the next reconciliation may succeed."""
 
 
 class Applier:
@@ -86,6 +83,8 @@ class Applier:
         #: Serializes changes, so that reconciliation cannot replace the target of a running command.
         self._lock = asyncio.Lock()
         self._is_report_due = False
+        #: Why the last reconciliation failed, if it did.
+        self._error: AgentError | None = None
 
     @property
     def has_desired_state(self) -> bool:
@@ -111,33 +110,77 @@ class Applier:
         Raises CommandRejected, StateUnavailable or UpdateFailed.
         """
         async with self._lock:
-            rejection = self._admit_applications(request)
             targets = self._build_targets(request, command)
-            effective_targets = {
-                name: target
-                for name, target in targets.items()
-                if name in self._components.names or target.config
-            }
-            has_updater = any(component.updater for component in request.components.values())
-            if not (effective_targets or has_updater or request.policy):
-                names = ", ".join(sorted(request.components))
-                raise UpdateFailed(f"this node has no updater for {names}")
+            effective_targets = {name: target for name, target in targets.items() if target.config}
+            if not (effective_targets or request.policy):
+                raise _build_no_updater_error(request.components)
             await self.secrets.receive_with_retries(request)
-            for target in targets.values():
+            for target in effective_targets.values():
                 self._check_secrets(target.config)
-            with self._applying(request, targets if request.is_desired_state else {}):
-                # Download first, because no group member can start until all members have their payloads.
-                await _change_concurrently(
-                    {name: target for name, target in targets.items() if target.group},
-                    self._prepare_target,
-                )
-                await self._change_all(targets, self._update)
-            # A rollout evaluates health itself, and must not disturb the components that it does not change.
-            if request.is_desired_state and not request.terms.attempt:
-                await _change_concurrently(targets, self._restart_if_failed)
-        if rejection:
-            raise UpdateFailed(rejection)
+            with self._applying(request, {}):
+                await self._change_all(effective_targets, self._update)
         return self._build_output(request, effective_targets)
+
+    async def repair(self, names: Collection[str], command: str) -> Output:
+        """Has the controller resend the specs of components, and waits until they are applied.
+
+        The update itself is an ordinary reconciliation, so the controller decides when it may start. `command` is an ID
+        that is stable across restarts. Raises StateUnavailable or UpdateFailed.
+        """
+        declared_values = self.reporter.configuration.declared_values
+        deadline_s, idle_s = time.monotonic() + MAX_REPAIR_S, 0.0
+        # A repair changes the targets, which would cancel an update that is being staged.
+        while self._components.is_updating() and time.monotonic() < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        declared_values.request_repair(names, command)
+        self.reporter.report_actual_state()
+        self._state_received.set()
+        while waiting_names := self._find_unrepaired(names):
+            is_active = (
+                self.is_working
+                or isinstance(self._error, _DownloadInterrupted)
+                or self._components.is_updating()
+            )
+            idle_s = 0.0 if is_active else idle_s + POLL_S * self._is_linked()
+            if idle_s > MAX_IDLE_S or time.monotonic() > deadline_s:
+                cause = (
+                    self._error
+                    or "changes to the node are blocked, or its updater service is busy or down"
+                )
+                raise UpdateFailed(f"timed out waiting for {', '.join(waiting_names)}: {cause}")
+            await asyncio.sleep(POLL_S)
+        repaired_names = sorted(filter(declared_values.is_applied, names))
+        if not repaired_names:
+            raise _build_no_updater_error(names)
+        async with self._lock:
+            # A rollout evaluates health itself, and must not disturb the components that it does not change.
+            if not (self._desired_state and self._desired_state.terms.attempt):
+                restarts = dict.fromkeys(repaired_names, Target(command=command))
+                await _change_concurrently(restarts, self._restart_if_failed)
+        output: Output = {"components": [*repaired_names]}
+        if ignored_names := sorted({*names} - {*repaired_names}):
+            output["ignored_components"] = [*ignored_names]
+        return output
+
+    def _find_unrepaired(self, names: Collection[str]) -> list[str]:
+        """Returns the components that a repair still waits for. Raises UpdateFailed if one cannot be repaired."""
+        is_applied = self.reporter.configuration.declared_values.is_applied
+        unapplied_names = sorted(name for name in names if not is_applied(name))
+        if self.is_working or self._desired_state is None:
+            return unapplied_names
+        received_names = [
+            name for name in unapplied_names if name in self._desired_state.components
+        ]
+        if received_names and self._error and not isinstance(self._error, _DownloadInterrupted):
+            raise UpdateFailed(str(self._error))
+        absent_names = {*received_names} - {*self._components.names}
+        if failures := [
+            f"{name}: {failure}"
+            for name in received_names
+            if name not in absent_names and (failure := self._components.find_failure(name))
+        ]:
+            raise UpdateFailed("; ".join(failures))
+        return [name for name in unapplied_names if name not in absent_names]
 
     async def restart(self, name: str, command: str) -> None:
         """Restarts a component once through its updater. `command` is an ID that is stable across restarts.
@@ -154,14 +197,15 @@ class Applier:
 
     async def _restart_if_failed(self, name: str, target: Target) -> None:
         """Restarts a component that is installed as desired, but is down. Raises UpdateFailed if it stays down."""
-        should_run = name in self._components.names and not (target.is_empty or target.is_removal)
-        if should_run and self._components.has_failed(name):
+        if name in self._components.names and self._components.has_failed(name):
             await self._restart(name, target.command)
 
     async def _restart(self, name: str, command: str) -> None:
         current_target = self._components.target(name)
         base_target = current_target if self._components.matches(name, current_target) else Target()
-        restart = replace(base_target.without_rollout(), command=f"{RESTART_PREFIX}{command}")
+        restart = replace(
+            base_target.without_rollout(), command=f"{RESTART_PREFIX}{command}", repair=""
+        )
         update = await self._update(name, restart)
         if update is None:
             raise UpdateFailed(f"the updater service did not restart {name}")
@@ -179,7 +223,7 @@ class Applier:
         while not stop.is_set():
             self._state_received.clear()
             if self._desired_state is not None:
-                cause = ""
+                cause, self._error = "", None
                 try:
                     async with self._lock:
                         self.has_new_state = False
@@ -187,7 +231,7 @@ class Applier:
                         interruption = wait_for_any(stop, self._state_received, timeout_s=None)
                         await first_done(self._reconcile(self._desired_state), interruption)
                 except AgentError as error:
-                    cause = str(error)
+                    cause, self._error = str(error), error
                     self._log.error("desired_state_not_applied", cause=cause)
                 if cause and cause != last_cause:
                     events = self.reporter.events
@@ -202,6 +246,11 @@ class Applier:
         targets = self._build_targets(desired_state)
         empty_targets = dict.fromkeys(self._components.names, Target())
         with self._applying(desired_state, targets):
+            get_repair = self.reporter.configuration.declared_values.get_repair
+            targets = {
+                name: target if target.attempt else replace(target, repair=get_repair(name))
+                for name, target in targets.items()
+            }
             await self._change_all(empty_targets | targets, self._set_target)
         if rejection:
             raise UpdateFailed(rejection)
@@ -364,7 +413,7 @@ class Applier:
             values = {"component": name, "config_hash": target.config_hash}
             self.reporter.events.emit("configuration_applied", name, values)
         self._is_report_due |= store.declared_values.mark_applied(
-            lambda *spec: spec == (name, target.spec_digest)
+            lambda *spec: spec[:2] == (name, target.spec_digest)
         )
 
     async def _update(self, name: str, target: Target) -> Update | None:
@@ -373,7 +422,6 @@ class Applier:
         Returns the update, or None if none was needed. Raises UpdateFailed.
         """
         persistent_target = self._components.persistent_target(name)
-        target = await self._prepare_target(name, target)
         update = await self._components.update_to(
             name, replace(target, persistent=persistent_target)
         )
@@ -382,15 +430,6 @@ class Applier:
         if update is not None and not update.has_passed_verification:
             raise UpdateFailed(f"{update.state}: {update.reason}")
         return update
-
-    async def _prepare_target(self, name: str, target: Target) -> Target:
-        """Downloads a command's payloads and returns the applicable part of its target. Raises UpdateFailed."""
-        try:
-            return await self._download_with_retries(
-                name, self._without_blocked_version(name, target)
-            )
-        finally:
-            self._components.pending_updates.pop(name, None)
 
     def _without_blocked_version(self, name: str, target: Target) -> Target:
         """Removes the version from a target if the controller withholds that version from this node.
@@ -416,35 +455,6 @@ class Applier:
             )
         raise UpdateFailed(reason)
 
-    async def _download_with_retries(self, name: str, target: Target) -> Target:
-        """Downloads a target's payloads, retrying through partitions and upstream restarts. Raises UpdateFailed."""
-        directory = self._components.payload_directory(name)
-        best_progress, backoff_s, stalled_s, last_progress_s = (-math.inf, 0), 0.0, 0.0, 0.0
-        last_check_s = time.monotonic()
-        while True:
-            try:
-                return await self._download_payloads(name, target)
-            except UpdateFailed as error:
-                now_s = time.monotonic()
-                stalled_s, last_check_s = (
-                    stalled_s + (now_s - last_check_s) * self._is_linked(),
-                    now_s,
-                )
-                missing_digests = self._components.missing_payloads(name, target)
-                progress = (
-                    -len(missing_digests),
-                    sum(stored_bytes(digest, directory) for digest in missing_digests),
-                )
-                if progress > best_progress:
-                    best_progress, backoff_s, stalled_s, last_progress_s = progress, 0.5, 0.0, now_s
-                has_timed_out = stalled_s > MAX_STALL_S or now_s - last_progress_s > MAX_OUTAGE_S
-                cause = error.__cause__
-                is_retryable = isinstance(cause, PayloadUnavailable)
-                if has_timed_out or not is_retryable or isinstance(cause, PayloadPostponed):
-                    raise
-            backoff_s = min(2 * backoff_s, MAX_FETCH_BACKOFF_S)
-            await asyncio.sleep(backoff_s)
-
     async def _download_payloads(self, name: str, target: Target) -> Target:
         """Downloads a target's payloads if the component needs them. Raises UpdateFailed.
 
@@ -463,29 +473,29 @@ class Applier:
                 return replace(target, payload="")
             reason = f"failed to download version {target.version}: {error}"
             self._components.pending_updates[name] = replace(pending_update, reason=reason)
-            raise UpdateFailed(reason) from error
+            is_temporary = isinstance(error, PayloadUnavailable) and not isinstance(
+                error, PayloadPostponed
+            )
+            raise (_DownloadInterrupted if is_temporary else UpdateFailed)(reason) from error
         return target
 
     def _build_output(
         self, request: action_pb2.ResolvedConfig, applied_targets: Mapping[str, Target]
     ) -> Output:
-        components: Output = {}
-        for name, target in applied_targets.items():
-            version = target.version if name in self._components.names else ""
-            values = {"version": version, "config_hash": target.config_hash}
-            components[name] = {key: value for key, value in values.items() if value}
+        components: Output = {
+            name: {"config_hash": target.config_hash} for name, target in applied_targets.items()
+        }
         apply_time = timestamp(self.reporter.clock.wall_us()).ToJsonString()
         output: Output = {"apply_time": apply_time, "components": components}
         if request.policy:
             output |= {"policy": request.policy, "policy_version": request.policy_version}
-        ignored_names = sorted(
-            name
-            for name, component in request.components.items()
-            if not (component.updater or name in applied_targets)
-        )
-        if ignored_names:
+        if ignored_names := sorted({*request.components} - {*applied_targets}):
             output["ignored_components"] = [*ignored_names]
         return output
+
+
+def _build_no_updater_error(names: Collection[str]) -> UpdateFailed:
+    return UpdateFailed(f"this node has no updater for {', '.join(sorted(names))}")
 
 
 async def _change_concurrently(targets: Mapping[str, Target], change: ChangeComponent) -> None:
@@ -502,4 +512,6 @@ async def _change_concurrently(targets: Mapping[str, Target], change: ChangeComp
         elif isinstance(result, BaseException):
             raise result
     if failures:
-        raise UpdateFailed("; ".join(failures))
+        errors = (result for result in results if isinstance(result, UpdateFailed))
+        is_temporary = all(isinstance(error, _DownloadInterrupted) for error in errors)
+        raise (_DownloadInterrupted if is_temporary else UpdateFailed)("; ".join(failures))

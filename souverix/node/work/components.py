@@ -182,22 +182,45 @@ class Components:
         measurement = self._record(name).measured
         return measurement is not None and replace(measurement, files=None).matches(target)
 
-    def has_reached(self, name: str, spec_digest: str) -> bool:
-        """Returns whether a component's target is the spec with this digest, and the component is at rest there."""
+    def has_reached(self, name: str, spec_digest: str, repair: str) -> bool:
+        """Returns whether a component's target has this spec digest and repair ID, and it is at rest there."""
         if name not in self.names:
             return False
         target, record = self._get_target_or_empty(name), self._read_raw_record(name)
         return (
             (target.spec_digest, target.key) == (spec_digest, record.compared_with)
+            and (target.repair == repair or bool(target.attempt))
             and record.update is None
             and record.measured is not None
             and record.measured.matches(target)
+            and not record.measured.needs_content(target)
         )
 
+    def find_failure(self, name: str) -> str:
+        """Returns why the updater service has given up on a component's target, or an empty string if it has not."""
+        target, record = self._get_target_or_empty(name), self._read_raw_record(name)
+        if target.is_empty or record.compared_with != target.key or record.update is not None:
+            return ""
+        if record.measured is None:
+            return f"the component cannot be inspected: {record.problem}"
+        update = record.find_last_update(target)
+        if (
+            update is None
+            or update.has_passed_verification
+            or self.has_reached(name, target.spec_digest, target.repair)
+        ):
+            return ""
+        hint = "; retry the rollout to repeat this update" if update.target.attempt else ""
+        return f"{update.state}: {update.reason}{hint}"
+
     def has_failed(self, name: str) -> bool:
-        """Returns whether the last inspection reported a component's health as failed."""
+        """Returns whether a component is installed, and the last inspection reported its health as failed."""
         measurement = self._record(name).measured
-        return measurement is not None and measurement.health == "failed"
+        return (
+            measurement is not None
+            and measurement.health == "failed"
+            and measurement.updater not in REMOVALS
+        )
 
     def all_match_targets(self) -> bool:
         """Returns whether every component that has a target matches it."""

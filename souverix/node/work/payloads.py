@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from contextlib import aclosing, closing, suppress
+from contextlib import aclosing, closing
 from functools import partial
 from pathlib import Path
 
@@ -14,7 +14,6 @@ from souverix.payloads.files import (
     PayloadChunks,
     payload_file_name,
     run_disk_io,
-    stat_files,
 )
 from souverix.payloads.rebuilder import Rebuilder, find_delta_bases
 from souverix.payloads.transfers import download_missing
@@ -94,15 +93,6 @@ async def _fetch_as(path: Path, digest: str, source: Source, suffix: str = ".par
                 pass
         await run_disk_io(partial_file.finish, path)
     return path
-
-
-def stored_bytes(digest: str, directory: Path) -> int:
-    """Returns the combined size of a payload's partial download and its deltas in a directory."""
-    with suppress(OSError):
-        return sum(
-            status.st_size for _, status in stat_files(directory, f"{payload_file_name(digest)}.*")
-        )
-    return 0
 
 
 def _is_intact(path: Path, digest: str) -> bool:

@@ -21,10 +21,11 @@ MAX_NAME_BYTES = 128
 
 def check_apply_config(request: action_pb2.ResolvedConfig) -> None:
     """Raises CommandRejected if no node could apply the request."""
-    if all(target.is_empty for target in build_targets(request).values()) and not request.policy:
-        raise CommandRejected(
-            "apply_config needs a document, a version or an updater for a component"
-        )
+    targets = build_targets(request).values()
+    if any(target.version or target.payload or target.updater for target in targets):
+        raise CommandRejected("apply_config cannot change a component's version or updater")
+    if all(target.is_empty for target in targets) and not request.policy:
+        raise CommandRejected("apply_config needs a document for a component")
 
 
 def build_targets(request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:

@@ -69,8 +69,13 @@ class Node:
         await until(lambda: (self.gateway().version, self.last_update()) == (version, after))
         return self.state()
 
-    async def order(self, command_id: str, apply: action_pb2.ResolvedConfig) -> Any:
-        frame = command(command_id, apply_config=apply)
+    async def order(self, command_id: str, desired: action_pb2.ResolvedConfig) -> Any:
+        """Sends a desired state and a command to repair it, and returns the command's result."""
+        for component in desired.components.values():
+            component.spec_digest = component.target_version
+        await self.controller.send(NODE, desired_state=desired)
+        repair = action_pb2.ResolvedRepair(components=desired.components)
+        frame = command(command_id, apply_desired_state=repair)
         frame.expire_time.GetCurrentTime()
         frame.expire_time.seconds += 600
         frame.send_time.GetCurrentTime()
@@ -129,7 +134,7 @@ async def test_node_converges_to_the_received_desired_state(tmp_path: Path) -> N
 async def test_command_result_reflects_the_update_outcome(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         done = await node.order("c1", wanted("1"))
-        assert (done.state, done.output["components"]["gateway"]["version"]) == (SUCCEEDED, "1")
+        assert (done.state, done.output["components"]) == (SUCCEEDED, ["gateway"])
         await node.runs("1", after=node_pb2.UPDATE_STATE_SUCCEEDED)
         await until(lambda: (node.state().policy, node.state().policy_version) == ("p1", "7"))
         broken = await node.order("c2", wanted("2"))

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.work.payloads import DeltaFetcher, stored_bytes
+from souverix.node.work.payloads import DeltaFetcher
 from souverix.payloads import delta_codec
 from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.errors import PayloadUnavailable
@@ -160,7 +160,8 @@ async def test_interrupted_delta_download_loses_no_data(root: Level, tmp_path: P
     for _ in range(2):
         with pytest.raises(PayloadUnavailable):
             await node.fetch()
-    assert stored_bytes(NEW_DIGEST, node.directory) == root.sent_bytes > 0
+    parts = node.directory.glob(f"{NEW_DIGEST.removeprefix('sha256:')}.*")
+    assert sum(part.stat().st_size for part in parts) == root.sent_bytes > 0
     root.max_bytes = 2**40
     assert await node.fetch() == NEW
     assert root.sent_bytes < MAX_DELTA_BYTES

@@ -17,7 +17,7 @@ from souverix.node.storage.declared_values import MAX_CONFIG_HASHES
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update, write_record
 from souverix.node.updates.states import UpdateState
-from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
+from souverix.node.work.applier import MAX_IDLE_S, MAX_REPAIR_S, Applier
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import MAX_STATE_BYTES
 from souverix.payloads.errors import (
@@ -79,8 +79,8 @@ async def test_updater_is_not_called_if_required_content_is_unavailable(
     node, request = Node(tmp_path), wanted("2", QUICK)
     node.error = PayloadNotFound("nobody has uploaded it")
     request.components["gateway"].release.content_required = True
-    with pytest.raises(UpdateFailed, match="nobody has uploaded it"):
-        await node.applier.apply(request, "command")
+    await node.deliver(request)
+    assert "nobody has uploaded it" in node.components.pending_updates["gateway"].reason
     assert node.components.target("gateway").is_empty
 
 
@@ -100,33 +100,39 @@ async def test_partial_download_is_retained_for_the_next_attempt(tmp_path: Path)
 
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize(
-    ("error", "is_linked", "waits_s"),
+    ("error", "waits_s"),
     [
-        (PayloadPostponed("postponed until 22:00"), True, 0.0),
-        (InsufficientSpace("the disk is full"), True, 0.0),
-        (PayloadUnavailable("the parent is away"), True, MAX_STALL_S),
-        (PayloadUnavailable("the relay is away"), False, MAX_OUTAGE_S),
+        (PayloadPostponed("postponed until 22:00"), 0.0),
+        (InsufficientSpace("the disk is full"), 0.0),
+        (PayloadUnavailable("the parent is away"), MAX_REPAIR_S),
     ],
 )
-async def test_command_waits_a_limited_time_for_pending_content(
-    tmp_path: Path, error: PayloadError, is_linked: bool, waits_s: float
+async def test_repair_waits_a_limited_time_for_pending_content(
+    tmp_path: Path, error: PayloadError, waits_s: float
 ) -> None:
     node = Node(tmp_path)
-    node.error, node.is_linked = error, is_linked
+    node.error = error
+    node.applier.receive(wanted("2", QUICK))
     began_s = time.monotonic()
-    with pytest.raises(UpdateFailed, match=str(error)):
-        await node.applier.apply(wanted("2", QUICK), "c1")
-    assert time.monotonic() - began_s == pytest.approx(waits_s, rel=0.05, abs=0.5)
+    async with node.running():
+        with pytest.raises(UpdateFailed, match=str(error)):
+            await node.applier.repair(["gateway"], "c1")
+    assert time.monotonic() - began_s == pytest.approx(waits_s, abs=2)
 
 
 @pytest.mark.usefixtures("clock")
-async def test_hung_downloads_count_as_waiting_for_content(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("is_linked", "waits_s"), [(True, MAX_IDLE_S), (False, MAX_REPAIR_S)])
+async def test_repair_changes_nothing_unless_the_controller_sends_the_spec(
+    tmp_path: Path, is_linked: bool, waits_s: float
+) -> None:
     node = Node(tmp_path)
-    node.error, node.fails_after_s = PayloadUnavailable("no answer within 120 s"), 120.0
+    node.is_linked = is_linked
     began_s = time.monotonic()
-    with pytest.raises(UpdateFailed, match="no answer"):
-        await node.applier.apply(wanted("2", QUICK), "c1")
-    assert MAX_STALL_S < time.monotonic() - began_s < MAX_STALL_S + 3 * node.fails_after_s
+    async with node.running():
+        with pytest.raises(UpdateFailed, match="timed out waiting for gateway"):
+            await node.applier.repair(["gateway"], "c1")
+    assert time.monotonic() - began_s == pytest.approx(waits_s, abs=3)
+    assert node.components.target("gateway").is_empty
 
 
 @pytest.mark.parametrize(
@@ -233,11 +239,11 @@ async def test_rejected_version_is_reported_and_its_configuration_is_not_applied
     refused = configuring({"a": 1}, "gateway")
     refused.components["gateway"].target_version = "2"
     refused.components["gateway"].release.rejection = "it is for arm64"
-    with pytest.raises(UpdateFailed, match="version 2 is blocked: it is for arm64"):
-        await node.applier.apply(refused, "c1")
     async with node.running():
         node.applier.receive(refused)
-        await until(lambda: node.components.target("gateway").is_empty)
+        with pytest.raises(UpdateFailed, match="version 2 is blocked: it is for arm64"):
+            await node.applier.repair(["gateway"], "c1")
+    assert node.components.target("gateway").is_empty
     report = node_pb2.ActualState()
     node.components.describe(report)
     assert [(u.version, u.state) for u in report.components[0].updates] == [
@@ -343,6 +349,7 @@ def test_an_oversized_report_loses_only_the_largest_configuration(tmp_path: Path
     assert not gateway.HasField("configuration")
 
 
+@pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize(
     ("health", "attempt", "is_restarted"),
     [("failed", "", True), ("failed", "a1", False), ("degraded", "", False), ("ok", "", False)],
@@ -351,7 +358,7 @@ async def test_apply_desired_does_not_succeed_while_a_component_is_down(
     tmp_path: Path, health: str, attempt: str, is_restarted: bool
 ) -> None:
     node, request = Node(tmp_path), wanted("1", "")
-    request.is_desired_state, request.terms.attempt = True, attempt
+    request.terms.attempt = attempt
 
     def answer(*history: Update) -> None:
         record = ComponentRecord(
@@ -361,15 +368,19 @@ async def test_apply_desired_does_not_succeed_while_a_component_is_down(
         )
         write_record(tmp_path / COMPONENTS_DIRECTORY / "gateway", record)
 
-    applying = asyncio.create_task(node.applier.apply(request, "c1"))
-    await until(lambda: node.components.target("gateway").command == "c1")
+    await node.deliver(request)
     answer()
-    await until(lambda: applying.done() or node.components.target("gateway").is_restart)
-    target = node.components.target("gateway")
-    assert target.is_restart is is_restarted
-    if is_restarted:
-        answer(Update(target=target, previous=Target(), state=UpdateState.STUCK, reason="exited"))
-        with pytest.raises(UpdateFailed, match="gateway: STUCK: exited"):
+    async with node.running():
+        applying = asyncio.create_task(node.applier.repair(["gateway"], "c1"))
+        await until(lambda: node.components.target("gateway").repair == "c1")
+        answer()
+        await until(lambda: applying.done() or node.components.target("gateway").is_restart)
+        target = node.components.target("gateway")
+        assert target.is_restart is is_restarted
+        if is_restarted:
+            stuck = UpdateState.STUCK
+            answer(Update(target=target, previous=Target(), state=stuck, reason="exited"))
+            with pytest.raises(UpdateFailed, match="gateway: STUCK: exited"):
+                await applying
+        else:
             await applying
-    else:
-        await applying

@@ -113,7 +113,7 @@ async def test_source_policy_stays_active_until_the_document_is_replaced(
 
 
 async def test_node_reports_when_no_policy_applies(desk: Desk) -> None:
-    action = command_pb2.ApplyDesiredState()
+    action = action_pb2.ResolvedRepair()
     result = await desk.result_of(command("c", apply_desired_state=action))
     assert result.state == REJECTED
     assert "this node has no desired state" in result.error_message
@@ -161,13 +161,13 @@ def test_command_without_a_valid_id_is_skipped(desk: Desk) -> None:
     assert desk.ledger.count_unfinished() == 0
 
 
-async def test_a_version_needs_a_component(desk: Desk) -> None:
+async def test_a_command_cannot_change_a_version(desk: Desk) -> None:
     wanted = action_pb2.ResolvedConfig(
         components={"app": action_pb2.ResolvedComponent(target_version="2.0")}
     )
     result = await desk.result_of(command("c", apply_config=wanted))
-    assert result.state == command_pb2.DELIVERY_STATE_FAILED
-    assert result.error_message == "this node has no updater for app"
+    assert result.state == REJECTED
+    assert "cannot change a component's version" in result.error_message
 
 
 async def test_slow_step_does_not_block_other_commands(

@@ -396,15 +396,15 @@ def _fetch_target_components(session: Session, option_values: dict[str, Any]) ->
 
 
 @group.command("apply-desired")
-@_override_option
 @_issue_options
 @yes_option
 def apply_desired(session: Session, **option_values: Any) -> None:
-    """Make nodes apply their desired configuration, policy and component versions.
+    """Repair drift once, by resending each node's assigned configuration and component versions.
 
-    The desired state is resolved when the command is delivered. A node without a desired state rejects the command.
-    Delivery to a node is deferred while changes to it are blocked, so choose a --ttl long enough to reach the next
-    maintenance window. Unless a rollout is updating the node, components whose health is FAILED are restarted.
+    Edits are delivered without this command. A node repeats an update that failed, unless a rollout started it; use
+    `rollout retry` in that case. Unless a rollout is updating the node, components whose health is FAILED are
+    restarted. Delivery to a node is deferred while changes to it are blocked, so choose a --ttl long enough to reach
+    the next maintenance window.
 
     \b
     souverixctl command apply-desired a1-gw-1 --wait

@@ -220,7 +220,7 @@ def test_an_updater_that_does_not_measure_works_and_reports_no_digest(program: P
     program.directory.joinpath("payloads", digest).write_bytes(b"content")
     target = Target(version="1", payload=f"sha256:{digest}")
     assert program.set_target(target) == [UpdateState.SUCCEEDED]
-    assert program.set_target(Target(version="1", payload=target.payload, command="again")) == []
+    assert program.set_target(Target(version="1", payload=target.payload, repair="again")) == []
     assert program.record.measured is not None
     assert program.record.measured.digest == ""
     assert "adopt" not in program.read("calls")

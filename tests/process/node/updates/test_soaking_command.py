@@ -1,4 +1,4 @@
-"""A command whose update is rolled back by the real updater service."""
+"""Commands during a soak that the real updater service rolls back."""
 
 from __future__ import annotations
 
@@ -42,14 +42,17 @@ async def test_command_completes_when_soak_starts_and_the_service_can_still_roll
     stop = asyncio.Event()
     process = asyncio.create_task(supervise_updater(settings, tmp_path, stop))
     try:
-        await node.applier.apply(request, "1")
-        await node.applier.restart("gateway", "2")
-        assert reported() == {(node_pb2.UPDATE_STATE_SOAKING, "a")}
-        assert not node.components.is_updating()
-        (tmp_path / "modem/current/bad").touch()
-        await until(lambda: reported() == {(node_pb2.UPDATE_STATE_ROLLED_BACK, "a")})
-        with pytest.raises(UpdateFailed, match="gateway: ROLLED_BACK: modem failed"):
-            await node.applier.apply(request, "3")
+        async with node.running():
+            node.applier.receive(request)
+            await until(lambda: reported() == {(node_pb2.UPDATE_STATE_SOAKING, "a")})
+            await node.applier.repair(["gateway", "modem"], "1")
+            await node.applier.restart("gateway", "2")
+            assert reported() == {(node_pb2.UPDATE_STATE_SOAKING, "a")}
+            await until(lambda: not node.components.is_updating())
+            (tmp_path / "modem/current/bad").touch()
+            await until(lambda: reported() == {(node_pb2.UPDATE_STATE_ROLLED_BACK, "a")})
+            with pytest.raises(UpdateFailed, match="gateway: ROLLED_BACK: modem failed"):
+                await node.applier.repair(["gateway", "modem"], "3")
     finally:
         stop.set()
         await process

@@ -16,7 +16,6 @@ from controller.rpc.rules import (
     approval_checks,
     freeze_checks,
     policy_checks,
-    supply_checks,
 )
 from controller.rpc.rules.table import RULES, AdmissionRule
 from tests.release.fuzzing.isolation.guesses import FOREIGN_DIGESTS
@@ -88,12 +87,6 @@ FAULTS = {
     "refusals-name-domains": Fault(
         _refusals_name_domains, "GetNode", [("read_a_node", {**_OPERATOR, "node": "b2", "seed": 0})]
     ),
-    "commands-skip-the-gate": Fault(
-        _without(supply_checks),
-        "content passed the gate",
-        [("install_by_command", {**_OPERATOR, "version": "2", "overrides": False})],
-        "verified software",
-    ),
     "operators-restore-bindings": Fault(
         lambda: patch.dict(
             RULES, role_binding=AdmissionRule(Role.OPERATOR, (), collection="bindings")
@@ -115,7 +108,7 @@ FAULTS = {
     "zones-override-freezes": Fault(
         _without(freeze_checks),
         "freeze was overridden",
-        [("install_by_command", {**_OPERATOR, "version": "", "overrides": True})],
+        [("configure_by_command", {**_OPERATOR, "overrides": True})],
         "a freeze",
     ),
     "tags-leave-policies": Fault(

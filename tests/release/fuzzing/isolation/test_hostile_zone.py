@@ -236,24 +236,14 @@ class HostileZone(RuleBasedStateMachine):
         self._try(who, at, "UpdateNode", node=changed, update_mask="spec.tags")
         self._try(who, at, "GetNode", name=changed["name"])
 
-    @rule(who=writers, at=own_places, version=st.sampled_from(["", "2"]), overrides=st.booleans())
-    def install_by_command(self, who: str, at: str, version: str, overrides: bool) -> None:
+    @rule(who=writers, at=own_places, overrides=st.booleans())
+    def configure_by_command(self, who: str, at: str, overrides: bool) -> None:
         self._try(
             who,
             at,
             "IssueCommand",
             targets={"nodes": ["a1"]},
-            action={
-                "apply_config": {
-                    "components": {
-                        "app": {
-                            "target_version": version,
-                            "payload_digest": FOREIGN_DIGESTS[0],
-                            "document": {"a": 1},
-                        }
-                    }
-                }
-            },
+            action={"apply_config": {"components": {"app": {"document": {"a": 1}}}}},
             override_constraints="because" if overrides else "",
         )
 
@@ -363,9 +353,6 @@ class HostileZone(RuleBasedStateMachine):
             if policy.id.startswith("guarded-"):
                 assert not policy.current_revision, "a rollout needs no approval any more"
         for command in ask("ListCommands", domain="zone-a", page_size=1000).commands:
-            if self._demand == "verified software":  # No artifact is.
-                parts = command.action.apply_config.components.values()
-                assert not any(each.payload_digest for each in parts), "content passed the gate"
             if self._demand == "a freeze" and command.action.HasField("apply_config"):
                 assert not command.override_constraints, "a freeze was overridden"
 

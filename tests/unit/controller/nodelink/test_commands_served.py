@@ -18,11 +18,10 @@ from federation.events.aspects import (
     DOMAIN_SPEC,
     LIFECYCLE,
     LINK_STATE,
-    SUPPLY_POLICY,
 )
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2, nodelink_pb2
-from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
+from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import (
@@ -72,7 +71,6 @@ async def test_a_client_cannot_send_fields_that_the_controller_resolves(served: 
     agent = ScriptedAgent(served)
     await agent.greet()
     forged = action_pb2.ResolvedConfig(
-        is_desired_state=True,
         terms={"attempt": "forged"},
         labels={"values": {"site": "forged"}},
         secrets={"id": "forged"},
@@ -80,6 +78,9 @@ async def test_a_client_cannot_send_fields_that_the_controller_resolves(served: 
         components={
             "modem": action_pb2.ResolvedComponent(
                 document={"port": 5060},
+                target_version="forged",
+                payload_digest="forged",
+                updater="forged",
                 irreversible_versions={"1": "forged"},
                 release={"digest": "forged"},
             )
@@ -91,7 +92,6 @@ async def test_a_client_cannot_send_fields_that_the_controller_resolves(served: 
 
     received = (await agent.hear("command")).command.action.apply_config
     assert received.components["modem"].document == forged.components["modem"].document
-    assert not received.is_desired_state
     assert b"forged" not in received.SerializeToString()
 
 
@@ -428,25 +428,6 @@ async def test_quarantined_node_accepts_only_read_only_commands(served: Controll
     ping = await issue(served, "n1")
     frame = await agent.hear("command")
     assert frame.command.command_id == ping.id
-
-
-async def test_queued_command_is_not_sent_after_the_admission_gate_closes(
-    served: Controller,
-) -> None:
-    await served.create_node("n2")
-    apply = command_pb2.ApplyConfig(
-        components={"app": command_pb2.ApplyComponent(document=Struct(), target_version="6.6")}
-    )
-    waiting = await issue(served, "n2", action=command_pb2.Action(apply_config=apply))
-    closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    await served.submit(
-        lambda p: p.write(ROOT, f"domains/{ROOT}", SUPPLY_POLICY, closed, principal="user:test")
-    )
-    agent = ScriptedAgent(served, "n2")
-    await agent.greet()
-    ping = await issue(served, "n2")
-    assert (await agent.hear("command")).command.command_id == ping.id
-    assert (await reached(served, waiting.name, REJECTED, "n2")).reason == "VERSION_NOT_VERIFIED"
 
 
 async def test_dry_run_reports_which_filtered_nodes_would_get_the_command(

@@ -39,7 +39,6 @@ OPERATE, POLICIES, VERSIONS = "can_operate_isolated", "can_modify_policies", "ca
 ZONE, PARENT = "zone", "global-control"
 ROLLOUT = f"domains/{ZONE}/policies/r"
 V2 = {"components": app("2.0")}
-APPLY_V2 = {"components": {"app": {"target_version": "2.0"}}}
 APPLY_DOCUMENT = {"components": {"app": {"document": {"level": "debug"}}}}
 
 #: A call: the module of its request, its method, and the fields of its request.
@@ -110,9 +109,6 @@ NEEDS: list[tuple[str, Call]] = [
     ),
     (VERSIONS, ("node", "MoveNode", {"name": "nodes/n1", "domain": "lab"})),
     (VERSIONS, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2", "desired_state": V2})),
-    (VERSIONS, command(apply_config=APPLY_V2)),
-    (VERSIONS, command(apply_config={"components": {"modem": {"updater": "purged"}}})),
-    (VERSIONS, job(apply_config=APPLY_V2)),
     (VERSIONS, order("UNDO")),
     (VERSIONS, order("RETRY")),
     (VERSIONS, order("RESUME")),
@@ -208,7 +204,6 @@ async def test_every_restricted_rpc_needs_its_flag_only_while_the_parent_is_unre
 
 async def test_each_flag_alone_allows_its_operations(pair: Pair) -> None:
     for flag, what in (
-        (VERSIONS, job(apply_config=APPLY_V2)),
         (VERSIONS, ("node", "UpdateNode", desired(**V2))),
         (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
         (OPERATE, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["x"]}}})),

@@ -153,12 +153,6 @@ WAYS_OUT: dict[str, Way] = {
     "tags": lambda z, c: update(z, c, "spec.tags", spec={}),
     "deletion": delete,
     "command with a configuration": lambda z, c: configure(z, c, {}),
-    "command with a version": lambda z, c: command(z, c, components={"app": MINE}),
-    "command with a content": lambda z, c: command(
-        z,
-        c,
-        components={"app": {"target_version": "pinned", "payload_digest": "sha256:" + "6" * 64}},
-    ),
     "job": lambda z, c: job(z, c, app={"document": {}}),
 }
 
@@ -170,15 +164,6 @@ async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(
     with pytest.raises(AccessDenied, match=LEAVING):
         await WAYS_OUT[way](zone, ADMIN)
     await WAYS_OUT[way](zone, FLEET_ADMIN if way == "job" else ROOT_OPERATOR)
-
-
-async def test_command_cannot_remove_enforced_software(zone: CutOffZone) -> None:
-    web = policy_pb2.PolicySpec(
-        enforced=True, components={"web": node_pb2.ComponentSpec(target_version="1")}
-    )
-    await zone.declare(Key(ROOT, "policies/pin-web", POLICY), web)
-    with pytest.raises(AccessDenied, match=LEAVING):
-        await command(zone, ADMIN, components={"web": {"updater": "removed"}})
 
 
 async def test_batch_rejects_only_the_item_that_leaves_an_enforced_policy(zone: CutOffZone) -> None:
@@ -386,9 +371,8 @@ async def test_zone_writes_that_do_not_affect_enforced_policies_are_allowed(
     await zone.declare(Key(ROOT, "policies/all", POLICY), everywhere)
     await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
     await update(zone, OPERATOR, "desired_state", desired_state={"components": {"agent": MINE}})
-    await command(
-        zone, OPERATOR, components={"app": {"document": {"mode": "strict"}}, "agent": MINE}
-    )
+    documents = {"app": {"document": {"mode": "strict"}}, "agent": {"document": {}}}
+    await command(zone, OPERATOR, components=documents)
     await policy(zone, ADMIN, "local", components={"agent": MINE})
     await create(zone, OPERATOR, "second-gateway", spec=PINNED)
     await create(zone, OPERATOR, "plain")
@@ -473,8 +457,8 @@ async def test_write_reads_one_node_per_group_of_equivalent_nodes(
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, OPERATOR, "n2", spec={"tags": ["core"]})
     with pytest.raises(AccessDenied, match=LEAVING):
-        await job(zone, ADMIN, app=MINE)
-    await job(zone, ADMIN, agent=MINE)
+        await job(zone, ADMIN, app={"document": {}})
+    await job(zone, ADMIN, agent={"document": {}})
     assert len(read) < 5
 
 
@@ -486,4 +470,4 @@ async def test_check_sees_node_changes_before_the_read_model_does(
     monkeypatch.setattr(zone.here.replica.nodes, "refresh_slice", lambda most: False)
     await update(zone, FLEET_ADMIN, "spec.tags", spec=PINNED)
     with pytest.raises(AccessDenied, match=LEAVING):
-        await job(zone, ADMIN, app=MINE)
+        await job(zone, ADMIN, app={"document": {}})

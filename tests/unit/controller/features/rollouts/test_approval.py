@@ -256,11 +256,8 @@ async def test_lifting_a_requirement_releases_a_revision_only_with_a_retry(
     assert version_of(served, "n1") == "2.0"
 
 
-async def test_a_job_with_a_version_waits_for_a_required_approval(served: Controller) -> None:
-    await set_domain(served, "region", requires_approval=True)
-    action = {"apply_config": {"components": {"app": {"target_version": "2.0"}}}}
-    assert "--needs-approval" in (await refusal(start_job(served, action=action)))[2]
-    await start_job(served, action=action, strategy=GATED)
+async def test_a_job_waits_for_the_approval_that_it_asks_for(served: Controller) -> None:
+    await start_job(served, action={"restart": {}}, strategy=GATED)
     assert waits(await until_shown(served, lambda each: each.state, JOB))
     assert (await refusal(approve(served, ALICE, JOB)))[0] is DENIED
     assert not list(served.replica.state.iter_subjects("zone", "commands"))

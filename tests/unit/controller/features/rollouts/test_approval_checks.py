@@ -14,7 +14,6 @@ from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import (
-    command_pb2,
     domain_pb2,
     node_pb2,
     policy_pb2,
@@ -23,7 +22,6 @@ from tests.components import app
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,
-    JOB,
     V2,
     add_node,
     approve,
@@ -32,7 +30,6 @@ from tests.unit.controller.features.rollouts.two_people import (
     serving_people,
     set_domain,
     start,
-    start_job,
     version_of,
 )
 from tests.unit.controller.harness import Controller
@@ -121,17 +118,6 @@ async def test_other_node_writes_need_no_approval(served: Controller) -> None:
     assert version_of(served, "n3", "other") == "2.0"
 
 
-async def test_command_cannot_specify_a_version_or_content(served: Controller) -> None:
-    def issue(**apply: Any) -> Any:
-        action = command_pb2.Action(apply_config=command_pb2.ApplyConfig(**apply))
-        request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action=action)
-        return served.stub.IssueCommand(request, **ALICE)
-
-    await assert_needs_approval(issue(components={"app": {"updater": "removed"}}))
-    await assert_needs_approval(issue(components={"modem": {"target_version": "2"}}))
-    await issue(components={"app": {"document": {}}})
-
-
 async def test_every_policy_edit_waits_for_approval(served: Controller) -> None:
     def desired() -> Any:
         return effective_state(served.replica.state, "zone", "nodes/n1").desired.components
@@ -201,18 +187,6 @@ async def test_content_cannot_be_added_to_an_already_declared_version(served: Co
     await start(served, components=app("4.0"))
     await approve(served)
     await assert_needs_approval(offer(served, "zone", "app-4", "4.0", "b"))
-
-
-async def test_no_node_joins_an_approved_job_by_a_tag_or_a_move(served: Controller) -> None:
-    action = {"apply_config": {"components": {"app": {"target_version": "3.0"}}}}
-    await start_job(
-        served, node_filter="tags:canary", action=action, strategy={"needs_approval": True}
-    )
-    await approve(served, name=JOB)
-    await assert_needs_approval(served.stub.UpdateNode(update(spec={"tags": ["canary"]}), **ALICE))
-    await served.stub.UpdateNode(update(spec={"tags": ["north"]}), **ALICE)
-    await add_node(served, "n2", "other", desired_state=V2, spec={"tags": ["canary"]})
-    await assert_needs_approval(move(served, "n2", "zone"))
 
 
 async def test_adding_and_removing_a_component_need_approval(served: Controller) -> None:

@@ -208,4 +208,5 @@ async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Contr
     assert await ready_and_held("apply_desired_state") == (0, 2)
     assert await ready_and_held("restart") == (0, 2)
     assert await ready_and_held("ping") == (2, 0)
-    assert await ready_and_held("apply_desired_state", override_constraints="urgent") == (2, 0)
+    assert await ready_and_held("restart", override_constraints="urgent") == (2, 0)
+    assert await ready_and_held("apply_desired_state", override_constraints="urgent") == (0, 2)

@@ -28,8 +28,6 @@ from souverix.v1 import (
     artifact_pb2,
     attention_pb2,
     authority_pb2,
-    command_pb2,
-    job_pb2,
     node_pb2,
     observation_pb2,
     policy_pb2,
@@ -128,62 +126,13 @@ async def test_closed_gate_admits_verified_versions_only(
     assert "no artifact is registered for" in statuses[0].status.message
 
 
-UNSIGNED = "sha256:" + "6" * 64
-SIGNED = "sha256:" + hashlib.sha256(PAYLOAD).hexdigest()
-
-
-def applying(component: str = REMPART, **part: Any) -> command_pb2.Action:
-    return command_pb2.Action(apply_config={"components": {component: {"document": {}, **part}}})
-
-
-async def command(root: Controller, **part: Any) -> Any:
-    request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action=applying(**part))
-    return await root.stub.IssueCommand(request)
-
-
-async def create_job(root: Controller, **part: Any) -> Any:
-    request = job_pb2.CreateJobRequest(
-        domain="global", job_id="j", spec={"action": applying(**part)}
-    )
-    return await root.stub.CreateJob(request)
-
-
-async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts(
+async def test_closed_gate_rejects_a_rollout_of_an_unverified_version(
     root: Controller, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    await create(root, spec(enveloped(builder, provenance())))
-    await create_node(root, "n1")
-
-    for part in (
-        {"target_version": "6.6", "payload_digest": UNSIGNED},
-        {"target_version": "6.6"},
-        {"target_version": "1.4.7", "payload_digest": UNSIGNED},
-        {"payload_digest": UNSIGNED},
-    ):
-        for issue in (command, create_job):
-            assert (await refusal(issue(root, **part)))[1].reason == "VERSION_NOT_VERIFIED", part
-    signed: dict[str, Any] = {"target_version": "1.4.7", "payload_digest": SIGNED}
-    for call in (
-        command(root, component="agent", **signed),
-        start(root, target=wanting("6.6").components),
-    ):
-        assert (await refusal(call))[1].reason == "VERSION_NOT_VERIFIED"
-    await command(root, **signed)
-    await command(root, target_version="1.4.7")
-    await command(root)
-
-
-async def test_open_gate_rejects_different_content_for_a_verified_version(
-    root: Controller, builder: CryptoSigner
-) -> None:
-    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
-    await create(root, spec(enveloped(builder, provenance())))
-    await create_node(root, "n1")
-    _, _, message = await refusal(command(root, target_version="1.4.7", payload_digest=UNSIGNED))
-    assert "payload_digest does not match the release" in message
-    await command(root, target_version="6.6", payload_digest=UNSIGNED)
+    _, info, _ = await refusal(start(root, target=wanting("6.6").components))
+    assert info.reason == "VERSION_NOT_VERIFIED"
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,6 @@ from federation.events.aspects import (
     ARTIFACT,
     EXISTENCE,
     INVENTORY,
-    JOB,
-    NODE_ASSIGNMENT,
     NODE_SPEC,
     RELEASE_CLAIM,
 )
@@ -30,10 +28,8 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
     artifact_pb2,
     attention_pb2,
-    command_pb2,
     conflict_pb2,
     domain_pb2,
-    job_pb2,
     node_pb2,
     observation_pb2,
     payload_pb2,
@@ -48,7 +44,6 @@ from tools.lab.waiting import until
 A, B, C = (sha256_digest(each) for each in (b"a", b"b", b"c"))
 FOR_EVER = "releases are immutable"
 V2 = node_pb2.DesiredState(components=app("2.0"))
-APPLY_V2 = {"apply_config": {"components": {"app": {"target_version": "2.0"}}}}
 
 
 @pytest.fixture
@@ -205,24 +200,9 @@ async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismat
     await attention_for(top)
 
 
-@pytest.mark.parametrize("by", ["policy", "job"])
-async def test_upstream_declaration_never_resolves_to_zone_content(
-    top: Controller, by: str
-) -> None:
+async def test_upstream_declaration_never_resolves_to_zone_content(top: Controller) -> None:
     await create(top, "za/app", release(A))
-    if by == "policy":
-        await policy(top, "global")
-    else:
-        await top.stub.UpdateNode(
-            node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2})
-        )
-        assert sent(top, "za").payload_digest == A
-        await top.write(Key("global", "jobs/r", EXISTENCE), facts_pb2.Existence(exists=True))
-        spec = job_pb2.JobSpec(action=APPLY_V2)
-        await top.write(Key("global", "jobs/r", JOB), spec)
-        record = NODE_ASSIGNMENT.message()
-        record.steps.add(source="domains/global/jobs/r", command_id="c1")
-        await top.write(Key("za", "nodes/za", NODE_ASSIGNMENT), record)
+    await policy(top, "global")
     assert (sent(top, "za").target_version, sent(top, "za").payload_digest) == (
         "2.0",
         "",
@@ -344,22 +324,6 @@ async def test_platform_list_must_match_the_digest(top: Controller) -> None:
     )
     for copy in (image("amd64", image_id=sha256_digest(b"d")), release(A)):
         assert "different platform contents" in await why(create(top, "za/app", copy))
-
-
-async def test_command_resolves_its_release_and_cannot_specify_another(
-    top: Controller,
-) -> None:
-    await create(top, "global/app", release(A))
-    issue = command_pb2.IssueCommandRequest(
-        targets={"nodes": ["za"]},
-        action=APPLY_V2,
-    )
-    apply = (
-        DesiredStates(top.state).action_for("za", "za", issue.action).apply_config.components["app"]
-    )
-    assert (apply.payload_digest, apply.release.digest) == (A, A)
-    issue.action.apply_config.components["app"].payload_digest = B
-    assert "does not match the release" in await why(top.stub.IssueCommand(issue))
 
 
 async def test_a_node_gets_the_smallest_signatures_that_fit(top: Controller) -> None:

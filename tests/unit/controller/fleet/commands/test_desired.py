@@ -41,8 +41,8 @@ def policy(controller: MemoryController, name: str, version: str, **configuratio
     controller.submit(lambda p: write_policy(p, ROOT, name, spec, principal="user:test"))
 
 
-def sent(controller: MemoryController) -> action_pb2.ResolvedAction:
-    return DesiredStates(controller.state).action_for(ROOT, "n1", DESIRED)
+def sent(controller: MemoryController) -> action_pb2.ResolvedConfig:
+    return DesiredStates(controller.state).maintained_state(ROOT, "n1", SUNDAY_MS).apply
 
 
 def evaluate(
@@ -68,10 +68,9 @@ def evaluate(
 def test_a_policys_configuration_is_sent_with_the_policy() -> None:
     root = root_controller()
     policy(root, "base", "v2.1", log="debug")
-    apply = sent(root).apply_config
+    apply = sent(root)
     assert (apply.policy, apply.policy_version) == ("base", "v2.1")
     assert apply.components[APP].document["log"] == "debug"
-    assert apply.is_desired_state
 
 
 def test_a_nodes_own_configuration_is_sent_with_the_policy_name() -> None:
@@ -79,7 +78,7 @@ def test_a_nodes_own_configuration_is_sent_with_the_policy_name() -> None:
     policy(root, "base", "v2.1", log="debug")
     own = node_pb2.DesiredState(components=app("", {"log": "info"}), policy="base")
     write(root, "nodes/n1", desired_state=own)
-    apply = sent(root).apply_config
+    apply = sent(root)
     assert apply.policy == "base"
     assert apply.components[APP].document["log"] == "info"
 
@@ -87,14 +86,20 @@ def test_a_nodes_own_configuration_is_sent_with_the_policy_name() -> None:
 def test_policy_without_configuration_sends_only_its_name() -> None:
     root = root_controller()
     policy(root, "base", "v3")
-    apply = sent(root).apply_config
+    apply = sent(root)
     assert not apply.components
     assert (apply.policy, apply.policy_version) == ("base", "v3")
 
 
-def test_action_is_unchanged_without_desired_state_or_for_other_action_types() -> None:
+def test_a_repair_names_the_assigned_components_and_other_actions_are_unchanged() -> None:
     root = root_controller()
-    assert sent(root).HasField("apply_desired_state")
+
+    def resolve_repair() -> action_pb2.ResolvedAction:
+        return DesiredStates(root.state).action_for(ROOT, "n1", DESIRED)
+
+    assert resolve_repair() == action_pb2.ResolvedAction(apply_desired_state={})
+    policy(root, "base", "v1", log="debug")
+    assert resolve_repair() == action_pb2.ResolvedAction(apply_desired_state={"components": [APP]})
     ping = command_pb2.Action(ping=command_pb2.Ping(payload="x"))
     assert DesiredStates(root.state).action_for(ROOT, "n1", ping).ping == ping.ping
 
@@ -117,7 +122,7 @@ def test_a_resolved_message_has_every_client_field(public: Any, resolved: Any) -
 def test_version_is_sent_with_its_content_only_if_admitted() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
-    assert sent(root).apply_config.components[APP] == action_pb2.ResolvedComponent(
+    assert sent(root).components[APP] == action_pb2.ResolvedComponent(
         target_version="1.4.7", spec_digest=SPEC_DIGEST
     )
     spec = artifact_pb2.ArtifactSpec(
@@ -130,10 +135,10 @@ def test_version_is_sent_with_its_content_only_if_admitted() -> None:
         target_version="1.4.7", payload_digest=spec.digest, spec_digest=SPEC_DIGEST
     )
     expected.release.digest = expected.release.content.digest = spec.digest
-    assert sent(root).apply_config.components[APP] == expected
+    assert sent(root).components[APP] == expected
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     write(root, f"domains/{ROOT}", supply_policy=enforced)
-    assert sent(root).HasField("apply_desired_state")
+    assert not sent(root).components
 
 
 def test_drift_is_repaired_only_with_drift_correction() -> None:
@@ -177,7 +182,7 @@ def test_other_components_include_the_content_for_their_versions() -> None:
     write(root, "nodes/n1", desired_state=desired)
     spec = artifact_pb2.ArtifactSpec(component="agent", version="1.5", digest=f"sha256:{'0' * 64}")
     evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED)
-    apply = sent(root).apply_config
+    apply = sent(root)
     assert (apply.components[APP].target_version, apply.components[APP].payload_digest) == (
         "1.5",
         "",

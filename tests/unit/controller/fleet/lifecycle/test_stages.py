@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.lifecycle.stages import (
+    COMMAND_ONLY_STAGES,
     ISOLATED,
     TRANSITIONS,
     LifecycleStage,
@@ -109,4 +110,5 @@ def test_unrecognized_states_default_to_their_phase() -> None:
 def test_isolated_nodes_accept_only_read_only_commands(stage: LifecycleStage) -> None:
     recorded = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
     assert accepts_command(recorded, "apply_config") == (stage not in ISOLATED)
+    assert accepts_command(recorded, "apply_desired_state") == (stage not in COMMAND_ONLY_STAGES)
     assert all(accepts_command(recorded, action) for action in ALLOWED_IN_ISOLATION)

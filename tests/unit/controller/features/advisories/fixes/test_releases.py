@@ -19,8 +19,6 @@ from controller.sync.content import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import (
     artifact_pb2,
-    command_pb2,
-    job_pb2,
     node_pb2,
     policy_pb2,
     rollout_pb2,
@@ -136,21 +134,14 @@ async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: 
         flaw(1002, "introduced=0", "MEDIUM"),
         flaw(1003, "introduced=0", ""),
     )
-    action = command_pb2.Action(apply_config=to("1"))
-    command = command_pb2.IssueCommandRequest(action=action, targets={"nodes": ["n1"]})
     ways: list[Any] = [
         partial(start, root, "1"),
         partial(
             root.stub.CreateNode,
             node_pb2.CreateNodeRequest(node_id="n2", desired_state={"policy": "earlier"}),
         ),
-        partial(
-            root.stub.CreateJob,
-            job_pb2.CreateJobRequest(domain="global", job_id="j", spec={"action": action}),
-        ),
         partial(policy, "later"),
         partial(root.stub.CreateNode, node("n2", "1")),
-        partial(root.stub.IssueCommand, command),
     ]
     for way in ways:
         _, info, message = await refusal(way())
