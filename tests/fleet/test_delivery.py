@@ -137,3 +137,25 @@ def test_apply_desired_leaves_a_failed_rollout_to_retry(sites: Sites) -> None:
     sites.wait_until(lambda: sites.get_state() == "PAUSED", step_s=10)
     assert "retry the rollout" in sites.ctl("command apply-desired a --wait", code=1).out
     assert daemon.versions == ["2.0-bad", "1.0"]
+
+
+def test_a_blocked_version_does_not_expose_another_policys_version(sites: Sites) -> None:
+    daemon = sites.add_node("a")
+    sites.ctl("create policy global/pin --priority 1 --version sip=1.0 --yes")
+    sites.ctl("create policy global/old --version sip=0.9 --yes")
+    sites.wait(60)
+    sites.ctl("set supply-policy global --gate enforce")
+    sites.ctl("set policy global/pin --config sip:port=1 --yes")
+    sites.wait(60)
+
+    desired = sites.fleet.root.node("a").effective_desired_state
+    assert desired.desired_state.components["sip"].target_version == "1.0"
+    assert [each.version for each in desired.held_back] == ["1.0"]
+    assert daemon.versions == ["1.0"]
+    assert json.loads(daemon.config_file.read_text()) == {"port": 1}
+
+    daemon.version = "0.8"
+    sites.ctl("set domain global --drift-correction correct --yes")
+    sites.wait(60)
+    assert daemon.version == "0.8"
+    assert "requires a verified artifact" in sites.ctl("get drift a").out

@@ -55,20 +55,13 @@ def find_causes(effective: EffectiveState, path: str) -> Iterator[FieldCause]:
     """
     is_governed = path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
     requested_path = parse_path(path) if is_governed else ()
-    fields = {*effective.contributions, *(field for _, field in effective.held_back)}
     for field in sorted(
-        fields, key=lambda governed: (governed.component, GOVERNED_FIELDS.index(governed.name))
+        effective.contributions,
+        key=lambda governed: (governed.component, GOVERNED_FIELDS.index(governed.name)),
     ):
         field_path = parse_path(str(field))
-        if not _paths_overlap(requested_path, field_path):
-            continue
-        if field in effective.contributions:
+        if _paths_overlap(requested_path, field_path):
             yield from _find_field_causes(effective, field, requested_path[len(field_path) :])
-        for (source, held_back_field), version in effective.held_back.items():
-            if held_back_field == field:
-                yield FieldCause(
-                    source, False, f"{field}: there is no verified artifact for version {version}"
-                )
 
 
 def _find_field_causes(

@@ -328,24 +328,19 @@ def build_full_node(
         blocker.reasons.extend(verdict.reasons)
         if verdict.until_ms is not None:
             set_time(blocker.end_time, verdict.until_ms)
-    for (source, field), version in sorted(desired_state.held_back.items()):
-        node.effective_desired_state.held_back.add(
-            version=version,
-            declared_by=source,
-            reason=supply_policy.coverage(
-                location.placement.domain, version, field.component
-            ).message,
-            component=field.component,
-        )
     for field, version in get_declared_versions(desired_state.desired).items():
-        release = resolve_node_release(
-            supply_policy, node.domain, subject, field.component, version
-        )
-        if release is not None and release.rejection:
+        if supply_policy.admits(node.domain, version, field.component):
+            release = resolve_node_release(
+                supply_policy, node.domain, subject, field.component, version
+            )
+            reason = release.rejection if release else ""
+        else:
+            reason = supply_policy.coverage(node.domain, version, field.component).message
+        if reason:
             node.effective_desired_state.held_back.add(
                 version=version,
                 declared_by=desired_state.decided_by[str(field)],
-                reason=release.rejection,
+                reason=reason,
                 component=field.component,
             )
     fill_artifacts(node, supply_policy)

@@ -229,7 +229,7 @@ class PolicyEffects:
 
         def merge(edits: Edits) -> EffectiveState:
             policies = node.declaration.select(self._policies_with(node.assignments, pins, edits))
-            merged_state = node.declaration.merge(policies, node.assignments.supply_policy)
+            merged_state = node.declaration.merge(policies)
             self._authorize_exposed_values(current_state, merged_state)
             return merged_state
 
@@ -295,9 +295,6 @@ def _contributed_value(contribution: Contribution, keys: Keys) -> object:
 
 def _find_overridden_values(name: str, effective: EffectiveState) -> Iterator[_Effect]:
     """Yields the values of a policy that another source overrides with a different value."""
-    for source, field in effective.held_back:
-        if source == name:
-            yield _Effect(str(field), overridden_by="supply")
     for field, contributions in effective.contributions.items():
         policy_contribution = next(
             (contribution for contribution in contributions if contribution.source == name), None

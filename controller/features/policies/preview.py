@@ -79,7 +79,7 @@ def build_node_preview(
     for policy in policies:
         path_policies = with_policy(state, path_policies, policy)
     supply_policy = AdmissionPolicy(state_view, 0)
-    effective = effective_state(state_view, domain, subject, path_policies, supply_policy)
+    effective = effective_state(state_view, domain, subject, path_policies)
     reply = policy_pb2.PreviewNodeResponse(
         labels=get_node_labels(domain, subject, NODE_SPEC.read(state_view, domain, subject))
     )

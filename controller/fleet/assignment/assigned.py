@@ -11,7 +11,7 @@ from functools import cache, cached_property
 from typing import Final
 
 from controller.fleet.assignment.evidence import is_down
-from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render
+from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render, why_version_unverified
 from controller.fleet.assignment.record import (
     ON_TRACK,
     find_step,
@@ -39,7 +39,7 @@ from controller.fleet.desired.software import describe_exposed_purge
 from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import path_to
-from controller.fleet.drift_waivers import UPDATER_FIELD
+from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.revisions.history import (
     Revision,
     histories_on_path,
@@ -118,10 +118,10 @@ class Assignments:
             )
         policies = node.select(self._policies[pins_key])
         if node.override.ByteSize():
-            return node.merge(policies, self.supply_policy)
+            return node.merge(policies)
         key = tuple((policy.domain, policy.policy, policy.revision) for policy in policies)
         if key not in self._merge_cache:
-            self._merge_cache[key] = node.merge(policies, self.supply_policy)
+            self._merge_cache[key] = node.merge(policies)
         return self._merge_cache[key]
 
 
@@ -369,9 +369,15 @@ class AssignedNode:
         if reason := self._describe_replication_wait():
             return reason
         old_state, new_state = self.effective, self._merge({policy: revision})
-        for (source, field), version in new_state.held_back.items():
-            if source == policy:
-                return f"domain {self.domain} requires a verified artifact, and {field.component} {version} has none"
+        for field, contributions in new_state.contributions.items():
+            # Pinning a blocked version would release it on all nodes at once when its artifact is verified.
+            for source, _, version, _ in contributions if field.name == VERSION_FIELD else ():
+                if source == policy and (
+                    reason := why_version_unverified(
+                        field.component, version, self.assignments.supply_policy, self.domain
+                    )
+                ):
+                    return reason
         for field, contributions in new_state.contributions.items():
             source, _, updater, _ = contributions[-1]
             if (field.name, source) == (UPDATER_FIELD, policy) and (
@@ -537,7 +543,7 @@ class _MergeResult:
         """Returns the name of a policy or node that overrides a value of `policy`, or an empty string if none does."""
         effective = self._effective
         for field in list_declared_fields(self._specs[policy]) if policy in self._specs else ():
-            if not field.component or (policy, field) in effective.held_back:
+            if not field.component:
                 continue
             contributions = effective.contributions.get(field, ())
             policy_contribution = next(

@@ -7,12 +7,13 @@ components are not affected.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import deepcopy
 from typing import NamedTuple
 
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.settings.applications import REMOVALS
-from souverix.v1 import node_pb2
+from souverix.v1 import artifact_pb2, node_pb2
 from souverix.versions import explain_irreversible
 
 #: Used as the source name instead of the node's own name, so that equivalent nodes can share cached results.
@@ -54,7 +55,30 @@ def render(
             components[state.name] = node_pb2.ComponentSpec(
                 target_version=spec.target_version, updater=spec.updater, configuration={}
             )
+    if supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
+        running_versions = {state.name: state.version for state in actual.components}
+        for name, spec in list(components.items()):
+            if not (
+                reason := why_version_unverified(name, spec.target_version, supply_policy, domain)
+            ):
+                continue
+            if running_versions.get(name) == spec.target_version:
+                # The configuration was written for the running version, so it is still safe to deliver.
+                components[name] = deepcopy(spec)
+                components[name].ClearField("target_version")
+            else:
+                guarded_components[name] = reason
+                del components[name]
     return RenderedSpec(components, guarded_components)
+
+
+def why_version_unverified(
+    component: str, version: str, supply_policy: AdmissionPolicy, domain: str
+) -> str:
+    """Returns an explanation if the supply policy of `domain` blocks a version, or else an empty string."""
+    if supply_policy.admits(domain, version, component):
+        return ""
+    return f"domain {domain} requires a verified artifact, and {component} {version} has none"
 
 
 def why_version_blocked(
@@ -75,8 +99,7 @@ def why_values_orphaned(effective: EffectiveState, state: node_pb2.ComponentStat
     deleted, delivering the port alone would restart the component without its password. Returns an empty string if the
     values are safe to deliver.
     """
-    is_declared = any(field.component == state.name for _, field in effective.held_back)
-    if is_declared or not state.version_was_declared:
+    if not state.version_was_declared:
         return ""
     sources = {
         OVERRIDE if isinstance(contribution.level, node_pb2.DesiredState) else contribution.source

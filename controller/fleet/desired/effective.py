@@ -38,12 +38,11 @@ from controller.fleet.drift_waivers import (
 )
 from controller.fleet.revisions.history import PolicyHistory, Revision, histories_on_path
 from controller.fleet.state_view import StateView, committed_state, exists
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from souverix.settings.applications import REMOVALS
-from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
+from souverix.v1 import node_pb2, policy_pb2
 
 #: A declaration of desired state: a node's override, or a policy.
 StateDeclaration = node_pb2.DesiredState | policy_pb2.PolicySpec
@@ -72,9 +71,6 @@ class GovernedField(NamedTuple):
 
 
 _CONSTRAINTS = GovernedField("constraints")
-
-#: Declared versions that the admission policy blocks, keyed by (declaring resource, field).
-BlockedVersions = Mapping[tuple[str, GovernedField], str]
 
 
 class PolicyAtRevision(NamedTuple):
@@ -124,8 +120,6 @@ class EffectiveState:
     decided_by: dict[str, str] = field(default_factory=dict)
     #: The policies that apply, from the root down.
     policies: tuple[PolicyAtRevision, ...] = ()
-    #: The versions that have no effect because they have no verified artifact.
-    held_back: BlockedVersions = field(default_factory=dict)
     #: The declared values of each field, from lowest to highest precedence.
     contributions: Mapping[GovernedField, Sequence[Contribution]] = field(default_factory=dict)
 
@@ -156,21 +150,9 @@ class NodeDeclaration(NamedTuple):
             if policy in referenced_policies or self.matches(policy.spec)
         ]
 
-    def merge(
-        self, policies: Sequence[PolicyAtRevision], supply_policy: AdmissionPolicy | None
-    ) -> EffectiveState:
-        """Merges the result of `select` with the override, skipping versions that `supply_policy` does not admit."""
-        sources = _order_sources(policies, (self.subject, self.override))
-        blocked_versions = {}
-        enforce = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
-        if supply_policy is not None and supply_policy.mode(self.domain) == enforce:
-            blocked_versions = {
-                (source, governed_field): version
-                for source, declaration in sources
-                for governed_field, version in get_declared_versions(declaration).items()
-                if not supply_policy.admits(self.domain, version, governed_field.component)
-            }
-        merged_state = _merge(sources, policies, blocked_versions)
+    def merge(self, policies: Sequence[PolicyAtRevision]) -> EffectiveState:
+        """Merges the result of `select` with the override."""
+        merged_state = _merge(_order_sources(policies, (self.subject, self.override)), policies)
         merged_state.desired.policy = self.override.policy
         return merged_state
 
@@ -263,7 +245,6 @@ def effective_state(
     domain: str,
     subject: str,
     candidates: Collection[PolicyAtRevision] | None = None,
-    supply_policy: AdmissionPolicy | None = None,
 ) -> EffectiveState:
     """Returns a node's desired state by merging its policies and its override.
 
@@ -272,14 +253,12 @@ def effective_state(
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
         candidates: The policies to select from. Defaults to `get_policies_on_path`.
-        supply_policy: Decides which versions are admitted; other versions are skipped. By default, an expired verdict
-            remains valid until the artifact is verified again.
     """
     node = read_node_declaration(state_view, domain, subject)
     policies = node.select(
         get_policies_on_path(state_view, domain) if candidates is None else candidates
     )
-    return node.merge(policies, supply_policy or AdmissionPolicy(state_view, 0))
+    return node.merge(policies)
 
 
 def merge_untagged_policies(policies: Iterable[PolicyAtRevision]) -> EffectiveState:
@@ -289,7 +268,7 @@ def merge_untagged_policies(policies: Iterable[PolicyAtRevision]) -> EffectiveSt
 
 def merge_policies(policies: Sequence[PolicyAtRevision]) -> EffectiveState:
     """Merges policies without a node override. `policies` must be ordered by `sort_by_precedence`."""
-    return _merge(_order_sources(policies), policies, {})
+    return _merge(_order_sources(policies), policies)
 
 
 def get_policy_to_follow(effective: EffectiveState) -> PolicyAtRevision | None:
@@ -352,21 +331,16 @@ def _enforced_policies(policies: Sequence[PolicyAtRevision]) -> list[PolicyAtRev
     return [policy for policy in reversed(policies) if policy.spec.enforced]
 
 
-def _merge(
-    sources: Sequence[_Source],
-    policies: Sequence[PolicyAtRevision],
-    blocked_versions: BlockedVersions,
-) -> EffectiveState:
-    """Merges `sources`, given from lowest to highest precedence, skipping the blocked versions."""
+def _merge(sources: Sequence[_Source], policies: Sequence[PolicyAtRevision]) -> EffectiveState:
+    """Merges `sources`, given from lowest to highest precedence."""
     contributions: _Contributions = {}
     for source, declaration in sources:
         is_merge_mode = declaration.configuration_mode != node_pb2.CONFIGURATION_MODE_REPLACE
         for governed_field in list_declared_fields(declaration):
-            if (source, governed_field) not in blocked_versions:
-                value = getattr(governed_field.containing_message(declaration), governed_field.name)
-                is_patch = is_merge_mode and governed_field.name == CONFIGURATION_FIELD
-                contribution = Contribution(source, declaration, value, is_patch)
-                contributions.setdefault(governed_field, []).append(contribution)
+            value = getattr(governed_field.containing_message(declaration), governed_field.name)
+            is_patch = is_merge_mode and governed_field.name == CONFIGURATION_FIELD
+            contribution = Contribution(source, declaration, value, is_patch)
+            contributions.setdefault(governed_field, []).append(contribution)
     for governed_field in [
         governed for governed in contributions if governed.name == UPDATER_FIELD
     ]:
@@ -384,7 +358,7 @@ def _merge(
     decided_by = {
         str(governed_field): values[-1].source for governed_field, values in contributions.items()
     }
-    return EffectiveState(desired, decided_by, tuple(policies), blocked_versions, contributions)
+    return EffectiveState(desired, decided_by, tuple(policies), contributions)
 
 
 def _resolve_removal(

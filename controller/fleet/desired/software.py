@@ -1,7 +1,6 @@
 """Compares the software declared for nodes before and after a write.
 
-"Software" covers component versions, additions and removals, but not configurations. The admission policy is ignored,
-because a version that it blocks today can take effect later without another write.
+"Software" covers component versions, additions and removals, but not configurations.
 """
 
 from __future__ import annotations
@@ -96,7 +95,7 @@ def added_releases(
     for load_policies in (get_policies_on_path, stable_policies_on_path):
         old_releases, new_releases = (
             get_declared_releases(
-                node.merge(node.select(load_policies(new_view, node.domain)), None).desired
+                node.merge(node.select(load_policies(new_view, node.domain))).desired
             )
             for node in (old_declaration, new_declaration)
         )

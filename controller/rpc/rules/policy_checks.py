@@ -151,7 +151,7 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
 def check_supply_policy(change: RecordChange) -> None:
     """Rejects a supply policy or artifact change that would block an enforced version.
 
-    A version with lower precedence would otherwise take effect.
+    A zone could otherwise keep its nodes on an older version.
     """
     before, after = AdmissionPolicy(change.before, 0), AdmissionPolicy(change.after, 0)
     for node in _find_governed_nodes_in_any_revision(change):
@@ -257,7 +257,13 @@ def _get_policy_effects(
         effects.add((policy.name, "applies"))
         if node.matches(policy.spec) or not _may_be_shadowed(state_view, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
+    supply_policy, versions = (
+        AdmissionPolicy(state_view, 0),
+        get_declared_versions(effective.desired),
+    )
     for field, values in effective.contributions.items():
+        if not supply_policy.admits(domain, versions.get(field, ""), field.component):
+            continue  # The guard withholds the version, so the policy does not have this effect.
         winning_values = [
             *find_winning_contributions(values).items(),
             *(((), contribution) for contribution in values[-1:] if not contribution.is_patch),

@@ -81,13 +81,7 @@ class FixCommands:
         return command
 
     def _get_effective_state(self, domain: str, node: str) -> EffectiveState:
-        return effective_state(
-            self._state,
-            domain,
-            f"nodes/{node}",
-            self._policies_on_path(domain),
-            self._supply_policy,
-        )
+        return effective_state(self._state, domain, f"nodes/{node}", self._policies_on_path(domain))
 
     def _choose_node_command(self, fix: Fix, node: str) -> Command:
         """Chooses the fix command for one node, based on which declaration determines its version."""

@@ -144,10 +144,6 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     if supply_policy.mode(domain) <= artifact_pb2.ENFORCEMENT_MODE_OFF:
         return
     effective_state = node.analyzer.assignments(domain).read_node(node.subject).desired
-    held_back = (
-        (version, governed_field.component)
-        for (_, governed_field), version in effective_state.held_back.items()
-    )
     declared_versions = (
         (version, governed_field.component)
         for governed_field, version in get_declared_versions(effective_state.desired).items()
@@ -177,7 +173,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         ),
         "",
     )
-    desired_violation = describe_first_unverified([*sorted(held_back), *declared_versions])
+    desired_violation = describe_first_unverified(declared_versions)
     parts = [f"running software: {running_violation}"] * bool(running_violation) + [
         f"desired software: {desired_violation}"
     ] * bool(desired_violation)

@@ -72,8 +72,9 @@ def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
         yield f"warning: the plan includes {format_count(unexamined_count, 'unexamined node')}; see `diff --thorough`"
     for effect in preview.effects:
         if source := effect.overridden_by:
-            source_labels = {"node": "a node override", "supply": "the supply policy"}
-            overriding_source = source_labels.get(source) or f"policy {options.short_name(source)}"
+            overriding_source = (
+                "a node override" if source == "node" else f"policy {options.short_name(source)}"
+            )
             yield f"overridden: {effect.field} on {format_count(effect.node_count, 'node')}, by {overriding_source}"
     for change in preview.vulnerability_changes:
         heading = f"vulnerabilities, {describe_update(change)}"

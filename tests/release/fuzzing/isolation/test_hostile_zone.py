@@ -342,8 +342,7 @@ class HostileZone(RuleBasedStateMachine):
             effective = ask("GetNode", name=node.name).node.effective_desired_state
             version = effective.desired_state.components["app"].target_version
             if node.id == "pinned":
-                held_back = [each.version for each in effective.held_back]
-                assert PINNED_VERSION in (version, *held_back), "a node left the enforced policy"
+                assert version == PINNED_VERSION, "a node left the enforced policy"
                 document = dict(effective.desired_state.components["app"].configuration)
                 assert document.get("tls") == "on", "a node lost an enforced key"
             # The zone has only one admin, so nothing is ever approved.

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -151,6 +152,9 @@ async def test_open_gate_admits_everything(
 async def test_version_that_bypassed_admission_is_blocked_where_it_would_take_effect(
     root: Controller, builder: CryptoSigner
 ) -> None:
+    def delivered_components() -> set[str]:
+        return set(DesiredStates(root.replica.state).resolve_spec("global", "n1").components)
+
     await create_node(root, "n1", "9.9")
     change = node_pb2.Node(name="nodes/n1")
     change.desired_state.components["agent"].target_version = "8.8"
@@ -160,27 +164,21 @@ async def test_version_that_bypassed_admission_is_blocked_where_it_would_take_ef
 
     effective = await effective_of(root, "n1")
 
-    assert effective.desired_state.components[REMPART].target_version == ""
-    assert not effective.desired_state.components["agent"].target_version
+    assert effective.desired_state.components[REMPART].target_version == "9.9"
+    assert not delivered_components()
     assert [(h.component, h.version, h.declared_by) for h in effective.held_back] == [
         ("agent", "8.8", "nodes/n1"),
         (REMPART, "9.9", "nodes/n1"),
     ]
-    listed = await root.stub.ListNodes(
-        node_pb2.ListNodesRequest(domain="global", view=node_pb2.NODE_VIEW_FULL)
-    )
-    assert listed.nodes[0].drift.unknown_fields == []
 
     declared = spec(enveloped(builder, provenance()))
     declared.version = "9.9"
     await create(root, declared)
-    assert (await effective_of(root, "n1")).desired_state.components[
-        REMPART
-    ].target_version == "9.9"
+    assert delivered_components() == {REMPART}
 
     await verify_controller(root, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     effective = await effective_of(root, "n1")
-    assert effective.desired_state.components[REMPART].target_version == ""
+    assert not delivered_components()
     assert "must be verified again" in effective.held_back[1].reason or "UNVERIFIABLE" in (
         effective.held_back[1].reason
     )
