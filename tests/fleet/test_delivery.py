@@ -87,6 +87,8 @@ def test_an_observe_only_domain_changes_no_node_and_completes_no_rollout(sites: 
 
     sites.push("2.0", None)
     sites.ctl("create policy global/port --config sip:port=1 --soak-time 10s --yes")
+    for policy in ("sip", "port"):
+        sites.ctl(f"rollout override global/{policy} --reason urgent")
     sites.wait(90)
     assert daemon.versions == []
     assert zone.node_ids("drift.state = DRIFTING") == ["a"]

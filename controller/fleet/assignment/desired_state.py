@@ -124,21 +124,11 @@ class DesiredStates:
         domain, names = assigned_node.domain, self._find_components_to_maintain(assigned_node)
         if names is None or assigned_node.blocker:
             return MaintainedState(_EMPTY_CONFIG)
-        steps = open_steps(assigned_node.record)
-        verdict = (
-            self._check_change(assigned_node, now_ms, has_started=True)
-            if steps
-            else self._check_unstaged_change(assigned_node, now_ms)
-        )
-        until_ms = verdict.until_ms
-        if verdict.reasons:
-            exempt_names, until_ms = self._find_exempt_components(
-                assigned_node, names, now_ms, until_ms or now_ms + RECHECK_INTERVAL_MS
-            )
-            if not exempt_names:
-                return self._waiting_state(assigned_node, names, now_ms, until_ms)
-            names = exempt_names
-        config = self._resolve(assigned_node, names, steps)
+        allowed_names, until_ms = self._decide_delivery(assigned_node, names, now_ms)
+        if allowed_names is None:
+            return self._waiting_state(assigned_node, names, now_ms, until_ms)
+        names = allowed_names
+        config = self._resolve(assigned_node, names, open_steps(assigned_node.record))
         # A release has both a digest and a rejection only if it has no content for the node's platform.
         is_platform_unsupported = any(
             component.release.digest and component.release.rejection
@@ -240,14 +230,25 @@ class DesiredStates:
         names |= node.unapplied_components()
         return names if names or get_policy_to_follow(node.effective) else None
 
-    def _check_unstaged_change(self, node: AssignedNode, now_ms: int) -> ChangeVerdict:
-        """Decides whether a node without an open rollout step may receive its assigned spec now.
+    def _decide_delivery(
+        self, node: AssignedNode, names: set[str], now_ms: int
+    ) -> tuple[set[str] | None, int | None]:
+        """Decides which of the components in `names` may be sent to a node now.
 
-        Every change that is not a step passes through here: an unstaged policy edit, a node override, the first spec
-        of a new node, and a drift repair, whether automatic or requested with `apply-desired`. If the verdict has
-        reasons, the node's spec is withdrawn.
+        This is the only gate for a change that is not a rollout step: an unstaged policy edit, a node override, the
+        first spec of a new node, and a drift repair, whether automatic or requested with `apply-desired`.
+
+        Returns:
+            The components to send, or None to withdraw the node's spec, and the time at which to decide again, in
+            milliseconds since the epoch. The time is None if waiting alone cannot change the decision.
         """
-        return self._check_change(node, now_ms)
+        verdict = self._check_change(node, now_ms, has_started=bool(open_steps(node.record)))
+        if not verdict.reasons:
+            return names, verdict.until_ms
+        exempt_names, until_ms = self._find_exempt_components(
+            node, names, now_ms, verdict.until_ms or now_ms + RECHECK_INTERVAL_MS
+        )
+        return exempt_names or None, until_ms
 
     def _check_change(
         self,
@@ -306,7 +307,7 @@ class DesiredStates:
         return exempt_names & names, until_ms
 
     def _waiting_state(
-        self, node: AssignedNode, names: Collection[str], now_ms: int, until_ms: int
+        self, node: AssignedNode, names: Collection[str], now_ms: int, until_ms: int | None
     ) -> MaintainedState:
         """Builds the state for a node that may not be changed yet.
 

@@ -11,7 +11,6 @@ import statistics
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import takewhile
 from typing import Final, NamedTuple
 
 from controller.fleet.desired.effective import EffectiveState
@@ -66,8 +65,7 @@ def get_inherited_constraints(state_view: StateView, domain: str) -> list[Constr
     for ancestor in path_to(state_view, domain):
         spec = DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}")
         if spec is not None and (spec.HasField("constraints") or spec.freezes or spec.observe_only):
-            name = f"domains/{ancestor}"
-            blocker = f"{name} is observe-only" if spec.observe_only else ""
+            name, blocker = f"domains/{ancestor}", _describe_observe_only(ancestor, spec)
             levels.append(ConstraintLevel(name, spec.constraints, spec.freezes, blocker))
     return levels
 
@@ -79,21 +77,22 @@ def get_inherited_freezes(
 
     For an emergency command or an exception, pass `override_domain`. The result then contains only the freezes that are
     set by an ancestor of `override_domain` and that disallow local emergencies.
+
+    Observe-only mode counts as a freeze that nothing overrides.
     """
-    levels = []
-    for ancestor in takewhile(
-        lambda ancestor: ancestor != override_domain, path_to(state_view, domain)
-    ):
-        spec = (
-            DOMAIN_SPEC.read(state_view, ancestor, f"domains/{ancestor}") or domain_pb2.DomainSpec()
-        )
+    levels, is_overridden = [], False
+    for ancestor in path_to(state_view, domain):
+        is_overridden |= ancestor == override_domain
+        name = f"domains/{ancestor}"
+        spec = DOMAIN_SPEC.read(state_view, ancestor, name) or domain_pb2.DomainSpec()
         freezes = [
             freeze
             for freeze in spec.freezes
-            if override_domain is None or not freeze.allows_local_emergencies
+            if override_domain is None or not (is_overridden or freeze.allows_local_emergencies)
         ]
-        if freezes:
-            levels.append(ConstraintLevel(f"domains/{ancestor}", node_pb2.Constraints(), freezes))
+        if freezes or spec.observe_only:
+            blocker = _describe_observe_only(ancestor, spec)
+            levels.append(ConstraintLevel(name, node_pb2.Constraints(), freezes, blocker))
     return levels
 
 
@@ -205,6 +204,10 @@ def estimate_update_s(report: node_pb2.ActualState) -> int:
     ]
     plausible_s = [seconds for seconds in durations_s if 0 <= seconds <= MAX_UPDATE_S]
     return max(1, statistics.median_high(plausible_s)) if plausible_s else DEFAULT_UPDATE_S
+
+
+def _describe_observe_only(domain: str, spec: domain_pb2.DomainSpec) -> str:
+    return f"domains/{domain} is observe-only" if spec.observe_only else ""
 
 
 def _without_window(constraints: node_pb2.Constraints) -> node_pb2.Constraints:

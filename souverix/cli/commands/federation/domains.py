@@ -177,8 +177,8 @@ DOMAINS = Resource(
         ),
         option(
             "--observe-only/--no-observe-only",
-            "Only compare the nodes in this domain and its subdomains with their desired state. Edits, "
-            "rollouts, jobs and drift repairs wait until this is turned off. A subdomain cannot opt out.",
+            "Only compare the nodes in this domain and its subdomains with their desired state. Every "
+            "change waits until this is turned off. A subdomain cannot opt out.",
             default=None,
         ),
         option(
