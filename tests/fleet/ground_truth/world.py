@@ -315,8 +315,16 @@ class World:
 
     def _confirm_membership_if_asked(self, controller: Controller) -> None:
         self.advance(JOIN_TIME_S)
-        if controller.name in _list_flagged_domains(controller, "confirm-membership"):
-            controller.ctl("federation confirm-membership --reason reviewed --yes", code=None)
+        if controller.name not in _list_flagged_domains(controller, "confirm-membership"):
+            return
+        command = "federation confirm-membership --reason reviewed --yes"
+        if controller.ctl(command, code=None).code:
+            # A child that was rebuilt after the backup needs an explicit decision.
+            admissions = [
+                f"--admit={item['resource'].rpartition('/')[2]}"
+                for item in _list_attention_items(controller, "confirm-membership --admit")
+            ]
+            controller.ctl(command, *admissions, code=None)
 
     def _check_nothing_is_unknown(self) -> None:
         homes = {node_id: _get_reached(node) for node_id, node in self.nodes.items()}
