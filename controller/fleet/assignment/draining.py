@@ -18,8 +18,8 @@ from controller.fleet.desired.change_rules import (
     ChangeVerdict,
     check_change_allowed,
     check_levels,
-    get_inherited_freezes,
 )
+from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import set_time
 
@@ -40,16 +40,17 @@ def check_may_start(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdic
             return ChangeVerdict(("the rollout is paused",), None)
     elif history is None or step.revision != id_or_empty(history.stable):
         return ChangeVerdict(("the revision was aborted or replaced",), None)
-    revision = node.assignments.revision(step.source, step.revision)
-    emergency = revision.emergency if revision else None
-    return _check_constraints(node, emergency.domain if emergency else None, now_ms)
+    return _check_constraints(node, step.source, now_ms)
 
 
 def undo_step(node: AssignedNode, step: Step, now_ms: int) -> None:
     """Returns the node's record to its state before a step that never started. `step` must not be used afterwards."""
     source = step.source
     if source in node.assignments.staged and node.pinned_revision(source) == step.revision:
-        node.pin(source, get_replaced_revision(step))
+        if replaced_revision := get_replaced_revision(step):
+            node.pin(source, replaced_revision)
+        else:
+            node.unpin(source)
     if (replaced_step := node.record.replaced_steps.get(step.id)) is None:
         drop_steps(node.record, lambda other: other.source == source)
         return
@@ -66,13 +67,14 @@ def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
     if job.marks.has_abort or job.marks.is_paused:
         state = "aborted" if job.marks.has_abort else "paused"
         return ChangeVerdict((f"the job is {state}",), None)
-    verdict = _check_constraints(node, job.emergency.domain if job.emergency else None, now_ms)
+    verdict = _check_constraints(node, job.name, now_ms)
     return ChangeVerdict(verdict.reasons, min(verdict.until_ms or job.expire_ms, job.expire_ms))
 
 
-def _check_constraints(
-    node: AssignedNode, override_domain: str | None, now_ms: int
-) -> ChangeVerdict:
-    if override_domain is not None:
-        return check_levels(get_inherited_freezes(node.facts, node.domain, override_domain), now_ms)
-    return check_change_allowed(node.facts, node.domain, node.subject, node.desired, now_ms)
+def _check_constraints(node: AssignedNode, source: str, now_ms: int) -> ChangeVerdict:
+    """Checks the freezes and constraints that apply to the policy or job `source`, which may have an exception."""
+    levels, exception_end_ms = get_restrictions(node.facts, node.domain, source, now_ms)
+    if exception_end_ms is None:
+        return check_change_allowed(node.facts, node.domain, node.subject, node.desired, now_ms)
+    reasons, until_ms = check_levels(levels, now_ms)
+    return ChangeVerdict(reasons, min(until_ms or exception_end_ms, exception_end_ms))
