@@ -60,6 +60,12 @@ class WrongState(CallerError):
     reason = "FAILED_PRECONDITION"
 
 
+class ManualChangeProtected(WrongState):
+    """The write would cancel a user's manual change or pause as a side effect."""
+
+    reason = "MANUAL_CHANGE"
+
+
 class SigningKeyNotActive(WrongState):
     """The controller currently cannot sign events, so it cannot accept writes."""
 

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.audit.verbs import request_verb
+from souverix.manual_changes import APPLY_CLIENT, TAKE_OVER_CLIENT
 from souverix.v1 import audit_pb2
 
 #: Maximum length of a justification in an audit entry. Matches the limit of the API's `reason` fields.
@@ -18,6 +19,8 @@ MAX_JUSTIFICATION_CHARS: Final = 1024
 CLIENTS: Final = {
     "api": audit_pb2.AUDIT_ORIGIN_API,
     "command-line": audit_pb2.AUDIT_ORIGIN_DECLARED_COMMAND_LINE,
+    APPLY_CLIENT: audit_pb2.AUDIT_ORIGIN_DECLARED_COMMAND_LINE,
+    TAKE_OVER_CLIENT: audit_pb2.AUDIT_ORIGIN_DECLARED_COMMAND_LINE,
     "console": audit_pb2.AUDIT_ORIGIN_DECLARED_CONSOLE,
 }
 

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
+from controller.fleet.provenance import read_apply_status
 from controller.fleet.state_view import (
     StateView,
     compute_resource_etag,
@@ -110,6 +111,8 @@ class ResourceKind(Generic[M]):
         key = Key(domain, subject, self.aspect)
         winner = state_view.winner(key)
         fields = self.message.DESCRIPTOR.fields_by_name
+        if "apply_status" in fields:
+            field_values["apply_status"] = read_apply_status(state_view, key)
         if winner is not None:
             body = winner.body()
             field_values |= {
@@ -133,13 +136,14 @@ class ResourceKind(Generic[M]):
             raise self.not_found_error(domain, subject)
         return resource
 
-    def not_found_error(self, domain: str, subject: str) -> NotFound:
-        """Builds the error for a resource that does not exist."""
+    def not_found_error(self, domain: str, subject: str, **metadata: str) -> NotFound:
+        """Builds the error for a resource that does not exist. `metadata` is added to the error's metadata."""
         name = self.name(domain, subject)
         return NotFound(
             f"{name} not found; it was deleted or is unknown to this controller",
             subject=name,
             domain=domain,
+            **metadata,
         )
 
     def list_names(self, state: FederationState, domains: Iterable[str]) -> list[str]:

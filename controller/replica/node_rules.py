@@ -12,6 +12,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import reassign_on_change
+from controller.fleet.provenance import describe_manual_deletion
 from controller.fleet.state_view import (
     StateView,
     find_node_placement,
@@ -89,6 +90,7 @@ def require_node(state_view: StateView, subject: str, within_domain: str = "") -
             detail = f"belongs to domain {placement.domain}, for which this controller has no data"
             if is_deleted:
                 detail = "has been deleted"
+                metadata |= describe_manual_deletion(state_view, placement.domain, subject)
             elif is_retired(state_view, placement.domain):
                 detail = f"was retired with its domain {placement.domain}"
                 node_id = subject.partition("/")[2]

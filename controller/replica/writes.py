@@ -19,6 +19,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRoute, ServiceError
 from controller.fleet.audit.entries import audit_drafts, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
+from controller.fleet.provenance import Author, derive_provenance
 from controller.fleet.twin.freshness import PeerReachability
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
@@ -96,9 +97,17 @@ class WriteContext(NamedTuple):
     is_autonomy_restricted: bool = False
     #: Adds details to the write's audit entry that are not evident from its events.
     add_audit_details: Callable[[dict[str, str]], None] = lambda _: None
+    #: The client that makes the write. None for writes that do not come from a client.
+    author: Author | None = None
 
     def write(self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
-        """Drafts an event, attributed to this request, that sets `aspect` of `subject` in `domain` to `body`."""
+        """Drafts an event, attributed to this request, that sets `aspect` of `subject` in `domain` to `body`.
+
+        Raises `ManualChangeProtected` if the client is `apply` and the event would overwrite a manual change.
+        """
+        provenance = self.author and derive_provenance(
+            self.proposal, Key(domain, subject, aspect), body, self.author
+        )
         return self.proposal.write(
             domain,
             subject,
@@ -108,6 +117,7 @@ class WriteContext(NamedTuple):
             request_id=self.request_id,
             request_digest=self.request_digest,
             unconfirmed=self.unconfirmed,
+            provenance=provenance,
         )
 
 
@@ -307,6 +317,12 @@ class Writer:
             call.request_id,
             digest,
             add_audit_details=details.update,
+            author=Author(
+                call.caller.principal,
+                call.caller.client,
+                call.caller.justification or getattr(call.request, "reason", ""),
+                call.request,
+            ),
         )
         call.decide(context)
         drafts = proposal.drafts_since(savepoint)

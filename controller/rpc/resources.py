@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
 from controller.auth.methods import create_response
+from controller.fleet.provenance import describe_manual_deletion
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, exists, timestamp
 from controller.fleet.twin.domain import check_domain
@@ -178,7 +179,8 @@ class ResourceMethods(ServicePart, Generic[M]):
         domain, subject = self.kind.parse_name(name)
         resource = self.read(self._state, domain, subject)
         if resource is None:
-            raise self.kind.not_found_error(domain, subject)
+            deletion = describe_manual_deletion(self._state, domain, subject)
+            raise self.kind.not_found_error(domain, subject, **deletion)
         return resource
 
     async def replace(

@@ -348,6 +348,7 @@ def encode_event(
     deletes: CausalContext | None = None,
     last_write_wins: bool = False,
     is_master: bool = True,
+    provenance: event_pb2.Provenance | None = None,
 ) -> bytes:
     """Serializes a new event. The arguments correspond to the fields of `Event`.
 
@@ -371,11 +372,12 @@ def encode_event(
         header.report_source, header.report_sequence, header.report_paid_until_ms = report
     if moved_from is not None:
         header.moved_from.CopyFrom(moved_from)
+    if provenance is not None:
+        header.provenance.CopyFrom(provenance)
     # The default order of map entries differs between processes, which would make simulations irreproducible.
+    prefix: bytes = header.SerializeToString(deterministic=True)
     value: bytes = body.SerializeToString(deterministic=True)
-    return b"".join(
-        (header.SerializeToString(), BODY_TAGS[aspect], _encode_varint(len(value)), value)
-    )
+    return b"".join((prefix, BODY_TAGS[aspect], _encode_varint(len(value)), value))
 
 
 def with_context(

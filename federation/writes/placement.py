@@ -371,6 +371,7 @@ def copy_write(
             context=[dot_to_message(dot) for dot in write.context],
         ),
         context=context,
+        provenance=event.provenance if event.HasField("provenance") else None,
     )
 
 

@@ -237,6 +237,7 @@ class Proposal:
         stamp: int | None = None,
         context: CausalContext | None = None,
         last_write_wins: bool | None = None,
+        provenance: event_pb2.Provenance | None = None,
     ) -> Write[B]:
         """Stages an event and returns it. By default it supersedes the key's values, unless the aspect is grow-only.
 
@@ -254,6 +255,7 @@ class Proposal:
             stamp: The HLC timestamp. Defaults to the current time.
             context: The causal context. Defaults to all current values of the key.
             last_write_wins: Overrides the domain's conflict strategy, for an event that represents an earlier one.
+            provenance: The manual changes in `body`, if the resource is managed as a file.
 
         Raises:
             SigningKeyNotActive: If this controller cannot currently sign events.
@@ -298,6 +300,7 @@ class Proposal:
             deletes=deletion_context(self.siblings, domain, subject) if is_deletion else None,
             last_write_wins=last_write_wins,
             is_master=self.state.authority.is_master_of_record(self._origin.controller, domain),
+            provenance=provenance,
         )
         if len(encoded_event) > MAX_EVENT_BYTES:
             raise InvalidWrite(

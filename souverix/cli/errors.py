@@ -51,6 +51,12 @@ class RolloutStopped(ClientError):
     exit_code = ExitCode.STOPPED
 
 
+class ManualChangeKept(ClientError):
+    """`apply` refuses a write, because it would overwrite a manual change or an open conflict."""
+
+    exit_code = ExitCode.MANUAL_CHANGE
+
+
 class NotFound(ClientError):
     """The controller has no resource with the requested name."""
 

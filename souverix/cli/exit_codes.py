@@ -32,4 +32,5 @@ class ExitCode(IntEnum):
     DIFFERENT = 9, "the live configuration differs from the files"
     INCOMPLETE = 10, "audit entries were lost in a restore"
     STOPPED = 11, "a rollout or job is paused, aborted or expired"
+    MANUAL_CHANGE = 12, "`apply` kept a manual change, and applied everything else"
     INTERRUPTED = 130, "interrupted"

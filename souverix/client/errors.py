@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
 ETAG_MISMATCH = "ETAG_MISMATCH"
+MANUAL_CHANGE = "MANUAL_CHANGE"
 NOT_LEADER = "NOT_LEADER"
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 POLICIES_NOT_CURRENT = "POLICIES_NOT_CURRENT"

@@ -19,11 +19,11 @@ AUDIT_METADATA: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("stated", d
 
 @contextmanager
 def audit_reason(
-    reason: str, client: Literal["", "command-line", "console"] = ""
+    reason: str, client: Literal["", "command-line", "console", "apply", "apply-take-over"] = ""
 ) -> Iterator[None]:
     """Records `reason` in the audit entries of all RPCs that the current thread or task makes inside the block.
 
-    `client` identifies the CLI or the console. Raises `BadInput` if the reason exceeds 1024 bytes.
+    `client` identifies the CLI, the console or `apply`. Raises `BadInput` if the reason exceeds 1024 bytes.
     """
     reason_bytes = reason.encode(errors="replace")
     if len(reason_bytes) > MAX_REASON_BYTES:

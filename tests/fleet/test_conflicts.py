@@ -137,7 +137,7 @@ def test_a_resolved_conflict_shows_what_replaced_the_winner(
     assert len(set(re.findall(r", \d\d:\d\d:\d\d UTC", page))) == 2
 
 
-def test_pruning_a_node_warns_that_it_closes_a_conflict(
+def test_pruning_a_node_does_not_close_a_conflict(
     fleet: Fleet, zone: Controller, tmp_path: Path
 ) -> None:
     zone.ctl("label node n1 souverix/owner=git")
@@ -145,7 +145,9 @@ def test_pruning_a_node_warns_that_it_closes_a_conflict(
     file = tmp_path / "fleet.yaml"
     file.write_text("owner: git\n---\nnode: {name: nodes/n2, domain: zone}")
 
-    assert "would close" in zone.ctl("diff --prune -f", file, code=ExitCode.DIFFERENT).err
+    assert "open conflict" in zone.ctl("apply --prune -f", file, code=ExitCode.MANUAL_CHANGE).err
+    assert "open conflict" in zone.ctl("apply --prune --take-over -f", file).err
+    assert zone.node_ids() == ["n2"]
 
 
 def test_three_sides_merge_without_losing_a_revert(fleet: Fleet) -> None:

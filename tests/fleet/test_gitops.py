@@ -77,7 +77,7 @@ def test_a_pause_survives_an_undo_and_the_removal_of_the_strategy(sites: Sites) 
     stop_at_the_lab(sites)
     sites.push("2.0", LAB, expires=300)
     sites.commit("2.0", None, expires=300)
-    refused = sites.run_ci(code=ExitCode.FAILED)
+    refused = sites.run_ci(code=ExitCode.MANUAL_CHANGE)
     assert "removing the strategy would deliver its change" in refused.out
     assert "removing the strategy would deliver its change" in refused.err
 

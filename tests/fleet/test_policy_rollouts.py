@@ -107,7 +107,9 @@ def test_diff_plans_the_revert_of_a_manual_change(
     assert "COMPLETED" in repository.ctl("rollout status global/sip --watch").out
     assert expiries(nodes) == [300, 300]
 
-    assert repository.diff().splitlines() == [
+    assert "cannot apply: spec.components.app.configuration.expires was" in repository.diff()
+    plan = repository.ctl("diff --take-over -f", repository.file, code=ExitCode.DIFFERENT).out
+    assert plan.splitlines() == [
         "~ policy global/sip",
         "    spec.components.app.configuration.expires: 300 → 600",
         "    plan: updates 2 nodes in about 20m",
@@ -274,7 +276,8 @@ def test_pruning_two_policies_does_not_activate_the_lower_priority_policy(
     repository.commit({"expires": 300}, name, **spec)
     repository.ctl("apply --yes -f", repository.file)
     repository.await_completion(name)
-    repository.ctl("set policy global/sip --needs-approval")
+    repository.commit({"expires": 600}, strategy=STRATEGY | {"needsApproval": True})
+    repository.ctl("apply --yes -f", repository.file)
     before = write_times(nodes)
 
     repository.commit({}, "unrelated", components=None, strategy=None)

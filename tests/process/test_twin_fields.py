@@ -35,6 +35,8 @@ UNSET_FIELDS = {
     "ActualState.follows_moves": "needs certificate renewal at an enrollment listener",
     "AgentKey.certificate_renewed_from": "needs certificate renewal at an enrollment listener",
     "ComponentState.is_unmanaged": "needs a component without an updater",
+    "ApplyStatus.managed": "needs `souverixctl apply`",
+    "ManualChange.reason": "needs `souverixctl apply`",
     "Trust.tpm": "needs a TPM",
     "TpmBinding": "needs a TPM",
     "ReconnectIncident.backlog": "needs a tampered backlog",

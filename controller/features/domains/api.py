@@ -28,6 +28,7 @@ from controller.features.domains.node_counts import NodeCountRecorder, NodeCount
 from controller.features.domains.summaries import DomainSummaryBuilder
 from controller.features.nodes.reads import fill_read_model_lag
 from controller.fleet.desired.effective import get_policies_on_path
+from controller.fleet.provenance import describe_manual_deletion
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
@@ -244,6 +245,7 @@ class DomainMethods(ServicePart):
                 f"domain {domain} not found: it was deleted or is unknown to this controller; try the "
                 "controller of its parent domain",
                 domain=domain,
+                **describe_manual_deletion(reader.state_view, domain, f"domains/{domain}"),
             )
         if reader.summaries is not None and not request.HasField("as_of_time"):
             nodes, policies = self._replica.nodes, get_policies_on_path(self._state, domain)

@@ -74,6 +74,7 @@ ASPECTS_BY_TOP_LEVEL_FIELD: dict[str, tuple[Aspect, ...]] = {
     **dict.fromkeys(("domain", "placement_epoch"), (PLACEMENT,)),
     **dict.fromkeys(("spec", "supply_chain"), (NODE_SPEC,)),
     **dict.fromkeys(("conflicted_aspects", "etag", "update_time"), NODE_ASPECTS),
+    "apply_status": (NODE_SPEC, DESIRED_STATE),
     "connectivity": (LINK_STATE,),
     "trust": (ATTESTATION,),
     "observations": (INVENTORY, ACTUAL_STATE),

@@ -11,6 +11,7 @@ from controller.fleet.domain_rules import (
     get_effective_quarantine_rules,
 )
 from controller.fleet.node_flags import IS_HOME, may_have_flags
+from controller.fleet.provenance import read_apply_status
 from controller.fleet.state_view import (
     StateView,
     committed_state,
@@ -137,6 +138,7 @@ def compose_domain(state_view: StateView, domain: str, freshness: Freshness) -> 
         effective_quarantine=get_effective_quarantine_rules(state_view, domain),
         hardware_keys_domain=find_domain_requiring_hardware_keys(state_view, domain),
         approval_domain=find_approval_domain(state_view, domain),
+        apply_status=read_apply_status(state_view, Key(domain, subject, DOMAIN_SPEC)),
     )
     if record is not None:
         resource.authority.record.CopyFrom(record)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from controller.fleet.attestation.record import evaluate_integrity, get_recorded_integrity
 from controller.fleet.lifecycle.updates import display_lifecycle
+from controller.fleet.provenance import build_apply_status
 from controller.fleet.state_view import (
     NodePlacement,
     StateView,
@@ -262,6 +263,8 @@ def fill_stored_fields(
     if located_node.placement.disputed and PLACEMENT not in conflicted_aspects:
         conflicted_aspects.append(PLACEMENT)
     node.conflicted_aspects.extend(conflicted_aspects)
+    if apply_status := build_apply_status(state_view, values[: len(WRITABLE_ASPECTS)]):
+        node.apply_status.CopyFrom(apply_status)
     _fill_declared(node, winners)
     _fill_reported(node, winners)
     fill_recorded_link(node, winners)

@@ -6,7 +6,7 @@ from controller.fleet.revisions.edits import describe_unstaged_hold, draft_revis
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.state_view import get_resource_name
 from controller.rpc.rules.change import RecordChange
-from federation.errors import WrongState
+from federation.errors import ManualChangeProtected
 from federation.events.aspects import POLICY_HISTORY
 from federation.events.identifiers import Key
 from souverix.v1 import policy_pb2
@@ -20,11 +20,11 @@ def history_before(change: RecordChange[policy_pb2.PolicySpec]) -> PolicyHistory
 
 
 def check_pause(change: RecordChange[policy_pb2.PolicySpec]) -> None:
-    """Raises `WrongState` if an edit would lift a user's pause by removing the strategy."""
+    """Raises `ManualChangeProtected` if an edit would lift a user's pause by removing the strategy."""
     if change.new is not None and (
         problem := describe_unstaged_hold(history_before(change), change.new)
     ):
-        raise WrongState(problem, subject=get_resource_name(*change.key[:2]))
+        raise ManualChangeProtected(problem, subject=get_resource_name(*change.key[:2]))
 
 
 def record_revision(change: RecordChange[policy_pb2.PolicySpec]) -> None:

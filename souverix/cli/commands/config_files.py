@@ -108,7 +108,8 @@ def _add_proposed_changes(
     session: Session, request: policy_pb2.PreviewNodeRequest, paths: Sequence[Path]
 ) -> None:
     """Adds the policy and node changes from the resource files at `paths` to a preview request."""
-    for change in plan_changes(session, *read_declarations(paths), prune=False, take_over=True):
+    changes, _ = plan_changes(session, *read_declarations(paths), prune=False, take_over=True)
+    for change in changes:
         proposed_resource = change.after
         if change.kind.noun == "policy":
             request.policies.add(name=proposed_resource.name, spec=proposed_resource.spec)

@@ -14,7 +14,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from souverix.cli import options
 from souverix.cli.commands.federation.domains import DOMAINS
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.commands.fleet.policies import OWNER_LABEL, POLICIES
+from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.relationships import RELATIONSHIPS
 from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.commands.supply.artifacts import POLICIES as SUPPLY_POLICIES
@@ -23,6 +23,7 @@ from souverix.cli.commands.trust.attestation import POLICIES as ATTESTATION_POLI
 from souverix.cli.documents import parse_into, prefix_errors, read_documents
 from souverix.cli.resources import COMPUTED_FIELD, Resource
 from souverix.client.errors import BadInput, ClientError
+from souverix.manual_changes import OWNER_LABEL
 
 #: The resource kinds that files can declare, keyed by top-level document key, in dependency order. Role bindings come
 #: last because they can remove the caller's own role.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -20,15 +20,25 @@ from souverix.cli.commands.declarations import (
     get_owner,
 )
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.commands.fleet.policies import OWNER_LABEL, POLICIES
+from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.confirmation import Subtree, any_of
+from souverix.cli.errors import ManualChangeKept
 from souverix.cli.listing import list_items
 from souverix.cli.requests import apply_options
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import ApiError, BadInput
-from souverix.v1 import aspect_names, policy_pb2
+from souverix.client.errors import ApiError, BadInput, ClientError
+from souverix.field_paths import changed_fields, encode_fields, leaf_values
+from souverix.manual_changes import (
+    MANUAL_DELETION_KEY,
+    OWNER_LABEL,
+    describe_changes,
+    find_overwritten,
+    paths_overlap,
+)
+from souverix.trust.secret_values import PREFIX
+from souverix.v1 import apply_pb2, policy_pb2
 
 
 @dataclass(frozen=True)
@@ -41,7 +51,11 @@ class ResourceChange:
     #: The desired resource, or None if it is to be deleted.
     after: Any
     #: The error that prevents this change from being applied, if any.
-    blocker: BadInput | None = None
+    blocker: ClientError | None = None
+    #: The JSON paths of the fields that the file declares.
+    declared_paths: Sequence[str] = ()
+    #: Describes who deleted the resource manually, if it does not exist for that reason.
+    manual_deletion: str = ""
 
     @property
     def name(self) -> str:
@@ -64,7 +78,7 @@ class ResourceChange:
         by_path: dict[str, dict[str, Any]] = {}
         for side, resource in (("before", self.before), ("after", self.after)):
             if resource is not None:
-                for path, value in _leaf_values(declared_fields(self.kind, resource)):
+                for path, value in leaf_values(declared_fields(self.kind, resource)):
                     by_path.setdefault(path, {})[side] = value
         return {
             field_path: sides
@@ -73,19 +87,39 @@ class ResourceChange:
         }
 
     @property
-    def closes_conflict(self) -> bool:
-        """Whether the change overwrites a conflicted value, which implicitly resolves the conflict."""
-        if self.before is None:
-            return False
-        conflicted_aspects = set(getattr(self.before, "conflicted_aspects", ()))
-        if self.after is None:
-            return aspect_names.EXISTENCE in conflicted_aspects
-        if self.kind is not NODES:
-            return bool(conflicted_aspects - {aspect_names.EXISTENCE, aspect_names.AUTHORITY})
-        aspects = {"spec": aspect_names.NODE_SPEC, "desiredState": aspect_names.DESIRED_STATE}
-        return any(
-            aspects.get(path.partition(".")[0]) in conflicted_aspects for path in self.values
+    def apply_status(self) -> apply_pb2.ApplyStatus:
+        """The manual changes and open conflicts of the current resource."""
+        return self.before.apply_status if self.before else apply_pb2.ApplyStatus()
+
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the resource already matches its file."""
+        return self.action == "change" and not self.values
+
+    @property
+    def overwritten(self) -> str:
+        """Describes the manual changes and open conflicts that the change overwrites. Empty if there are none."""
+        if self.before is None or not self.apply_status.manual_changes:
+            return self.manual_deletion
+        paths = self.after and changed_fields(
+            *(encode_fields(declared_fields(self.kind, side)) for side in (self.before, self.after))
         )
+        return describe_changes(find_overwritten(self.apply_status.manual_changes, paths))
+
+    @property
+    def committed_paths(self) -> list[str]:
+        """The declared fields that contain a manual change. Empty during a conflict, which any write would close."""
+        changes = self.apply_status.manual_changes
+        if any(change.conflict and change.fields for change in changes):
+            return []
+        return self._select_declared(path for change in changes for path in change.fields)
+
+    @property
+    def needs_recording(self) -> bool:
+        """Whether an unchanged resource must be written, to record that the files now declare its values."""
+        status = self.apply_status
+        is_new = not (status.managed or status.manual_changes)
+        return not self.blocker and (is_new or bool(self.committed_paths))
 
     @property
     def request(self) -> Any:
@@ -98,27 +132,33 @@ class ResourceChange:
             policy = self.kind.message(name=self.name, etag=self.after.etag, spec=self.after.spec)
             return self.kind.request("Update", policy=policy, update_mask={"paths": ["spec"]})
         request = self.kind.request("Update")
-        # Send each changed top-level spec field in full. The etag guarantees that no other edit is overwritten.
-        update_paths = {".".join(path.split(".")[:2]) for path in self.values}
-        request.update_mask.FromJsonString(",".join(sorted(update_paths)))
+        # The controller treats the fields in the mask as declared, and no longer as changed manually.
+        paths = {*self._select_declared(self.values), *self.committed_paths}
+        if not paths or get_owner(self.before) != get_owner(self.after):
+            paths.add("spec.labels")
+        request.update_mask.FromJsonString(",".join(sorted(paths)))
+        # Send each top-level spec field in full, because the controller validates it before applying the mask.
+        sent_fields = FieldMask(
+            paths=[".".join(path.split(".")[:2]) for path in request.update_mask.paths]
+        )
         updated_resource = getattr(request, self.kind.field)
-        request.update_mask.MergeMessage(self.after, updated_resource)
+        sent_fields.MergeMessage(self.after, updated_resource)
         updated_resource.name, updated_resource.etag = self.before.name, self.before.etag
         return request
+
+    def _select_declared(self, paths: Iterable[str]) -> list[str]:
+        """Returns the declared fields that contain, or are part of, any of `paths`."""
+        paths = list(paths)
+        return [
+            declared
+            for declared in self.declared_paths
+            if any(paths_overlap(declared, path) for path in paths)
+        ]
 
 
 def _are_different(before: Any, after: Any) -> bool:
     # Compare as JSON, because `True == 1` in Python.
     return json.dumps(before, sort_keys=True) != json.dumps(after, sort_keys=True)
-
-
-def _leaf_values(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Yields the dotted path and value of each leaf in a nested document."""
-    if isinstance(value, dict) and value:
-        for name, child in value.items():
-            yield from _leaf_values(child, f"{path}.{name}" if path else name)
-    elif path:
-        yield path, value
 
 
 def plan_changes(
@@ -128,15 +168,19 @@ def plan_changes(
     *,
     prune: bool,
     take_over: bool,
-) -> list[ResourceChange]:
-    """Returns the changes that make the fleet match the declarations, in the order in which to apply them.
+) -> tuple[list[ResourceChange], list[ResourceChange]]:
+    """Compares the fleet with the declarations.
 
     Args:
         session: The CLI session.
         owner: The owner declared in the files, or empty if there is none.
         declarations: The declared resources, in dependency order.
         prune: Whether to delete the owner's resources that are no longer declared.
-        take_over: Whether to allow changes to resources that have a different owner.
+        take_over: Whether to allow changes to resources that have a different owner, or were changed manually.
+
+    Returns:
+        The changes that make the fleet match the declarations, in the order in which to apply them, and the unchanged
+        resources for which `needs_recording` is true.
 
     Raises:
         BadInput: If `prune` is set without an owner.
@@ -147,10 +191,10 @@ def plan_changes(
             "--prune requires the files to declare an owner",
             "add a file with a line such as `owner: network-team`, and run `apply` once before pruning",
         )
-    changes = []
+    changes, recordings = [], []
     with session.output.progress() as progress:
         for declaration in progress.track(declarations, description="comparing"):
-            current_resource = _fetch_current(session, declaration)
+            current_resource, manual_deletion = _fetch_current(session, declaration)
             desired_resource = declaration.apply_to(current_resource)
             if declaration.kind not in SINGLETON_KINDS and (
                 new_owner := owner or get_owner(current_resource)
@@ -159,11 +203,48 @@ def plan_changes(
             blocker = _find_blocker(
                 declaration.location, current_resource, desired_resource, owner, take_over
             )
-            change = ResourceChange(declaration.kind, current_resource, desired_resource, blocker)
-            if current_resource is None or change.values:
+            change = ResourceChange(
+                declaration.kind,
+                current_resource,
+                desired_resource,
+                blocker,
+                list(filter(None, declaration.field_mask.ToJsonString().split(","))),
+                manual_deletion,
+            )
+            if not change.is_unchanged:
                 changes.append(change)
-    if not prune:
-        return changes
+            elif change.needs_recording:
+                recordings.append(change)
+    if prune:
+        changes += _plan_prunes(session, owner, declarations)
+    return changes if take_over else list(map(_protect_manual_changes, changes)), recordings
+
+
+def _protect_manual_changes(change: ResourceChange) -> ResourceChange:
+    """Blocks a change that would overwrite a manual change or an open conflict."""
+    if change.blocker or not (overwritten := change.overwritten):
+        return change
+    if any(manual_change.conflict for manual_change in change.apply_status.manual_changes):
+        remedy = "resolve the conflict (see `souverixctl get conflicts --open`)"
+    elif change.action == "create":
+        remedy = "remove the resource from the files"
+    elif change.action == "delete":
+        remedy = "declare the resource in the files, with the manual change"
+    elif any(PREFIX in str(sides.get("before")) for sides in change.values.values()):
+        # Encrypting the same secret again gives another ciphertext, and no client can compare the plaintexts.
+        remedy = (
+            "make the same change in the files, copying encrypted secrets from `souverixctl export`"
+        )
+    else:
+        remedy = "make the same change in the files"
+    return replace(change, blocker=ManualChangeKept(overwritten, f"{remedy}, or pass --take-over"))
+
+
+def _plan_prunes(
+    session: Session, owner: str, declarations: Sequence[Declaration]
+) -> list[ResourceChange]:
+    """Returns the deletions of the owner's resources that are no longer declared. Raises ApiError."""
+    changes = []
     names = {declaration.resource.name for declaration in declarations}
     owner_filter = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
     for kind in reversed(
@@ -214,14 +295,17 @@ def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) ->
         return None
 
 
-def _fetch_current(session: Session, declaration: Declaration) -> Any:
-    """Fetches the live version of a declared resource, or returns None if it does not exist. Raises ApiError."""
+def _fetch_current(session: Session, declaration: Declaration) -> tuple[Any, str]:
+    """Fetches the live version of a declared resource. Raises ApiError.
+
+    Returns the resource, or None if it does not exist, and the description of its manual deletion, if any.
+    """
     request = declaration.kind.request("Get", name=declaration.resource.name)
     try:
-        return getattr(session.connection.call(request), declaration.kind.field)
+        return getattr(session.connection.call(request), declaration.kind.field), ""
     except ApiError as error:
         if error.code is StatusCode.NOT_FOUND:
-            return None
+            return None, error.metadata.get(MANUAL_DELETION_KEY, "")
         raise
 
 
@@ -245,15 +329,13 @@ def _find_blocker(
 
 
 def list_resources(session: Session, kind: Resource, **fields: Any) -> Sequence[Any]:
-    """Lists all resources of a kind, with their declarable fields and conflicts. Raises ApiError."""
+    """Lists all resources of a kind, with their declarable fields and manual changes. Raises ApiError."""
     if kind in SINGLETON_KINDS:
         domains = list_resources(session, KINDS["domain"], **fields)
         names = (options.full_name(kind.names, domain.id) for domain in domains)
         policies = (kind.fetch(session, name)[1] for name in names)
         return [policy for policy in policies if policy.spec.ByteSize()]
     request = kind.request("List")
-    mask = FieldMask(paths=["name", "id", "domain", "etag", *kind.writable])
-    if "conflicted_aspects" in kind.message.DESCRIPTOR.fields_by_name:
-        mask.paths.append("conflicted_aspects")
+    mask = FieldMask(paths=["name", "id", "domain", "etag", "apply_status", *kind.writable])
     apply_options(request, {"read_mask": mask, **fields})
     return list_items(session.connection.fetch_all(request))

@@ -35,14 +35,17 @@ from souverix.cli.commands.fleet_rollouts import (
     preview_policy_change,
 )
 from souverix.cli.confirmation import MAX_NODES_WITHOUT_PROMPT, confirm, yes_option
+from souverix.cli.errors import ManualChangeKept
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
-from souverix.client.errors import ApiError, ClientError
+from souverix.client import audit_reason
+from souverix.client.errors import ETAG_MISMATCH, MANUAL_CHANGE, ApiError, ClientError
 from souverix.client.rollouts import describe_not_updated, is_rollout_stopped
 from souverix.formatting import enum_field_name, format_count
+from souverix.manual_changes import APPLY_CLIENT, TAKE_OVER_CLIENT
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
 
@@ -54,6 +57,8 @@ ACTION_STYLES = {"create": ("+", "green"), "change": ("~", "yellow"), "delete": 
 
 #: The kinds of resources, other than policies, that a plan depends on.
 _PLAN_INPUTS = [KINDS[key] for key in ("domain", "supplyPolicy", "artifact", "node")]
+
+_SKIPPED_PRUNE = "not pruned, because another change is refused"
 
 _diff_options = combined(
     option(
@@ -71,7 +76,8 @@ _diff_options = combined(
     ),
     option(
         "--take-over",
-        "Allow changes to resources that have a different owner, and take ownership of them.",
+        "Overwrite manual changes and open conflicts, and take ownership of resources that have a "
+        "different owner.",
     ),
 )
 
@@ -94,7 +100,7 @@ def diff(
     souverixctl diff -f fleet/
     """
     owner, declarations = read_declarations(paths)
-    changes = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
+    changes, _ = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
     rollouts = _show_changes(session, declarations, changes, thorough=thorough)
     if changes:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
@@ -120,6 +126,9 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
     A policy is pruned only after the other policies in its domain that declare the same components have finished
     rolling out. The command does not wait for rollouts or deferred prunes, and they do not affect its exit code.
 
+    A write or prune that would overwrite a manual change or an open conflict is refused. The other changes are applied,
+    nothing is pruned, and the exit code is 12. Make the same change in the files, or pass --take-over.
+
     If a resource is modified concurrently, its change is rejected, the other changes are still applied, and the exit
     code is 1. It is safe to run the command again.
 
@@ -130,47 +139,96 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
     souverixctl apply -f domains/ -f policies/
     souverixctl apply -f fleet/ --prune --yes   # in CI
     """
-    output = session.output
     owner, declarations = read_declarations(paths)
-    changes = plan_changes(session, owner, declarations, prune=prune, take_over=take_over)
+    changes, recordings = plan_changes(
+        session, owner, declarations, prune=prune, take_over=take_over
+    )
     _show_changes(session, declarations, changes)
-    if not changes:
-        return
+    if changes:
+        _confirm_changes(session, changes, yes=yes)
+    reason = click.get_current_context().meta.get(options.REASON) or ""
+    with audit_reason(reason, TAKE_OVER_CLIENT if take_over else APPLY_CLIENT):
+        _record_unchanged(session, recordings)
+        if changes:
+            _apply_changes(session, changes)
+
+
+def _confirm_changes(session: Session, changes: Sequence[ResourceChange], *, yes: bool) -> None:
+    if _keeps_manual_change(changes):
+        changes = [change for change in changes if change.action != "delete"]
     node_count = count_affected_nodes(session, changes)
+    change_count = sum(not change.blocker for change in changes)
     if node_count is None or node_count > MAX_NODES_WITHOUT_PROMPT:
         confirm(session, node_count, {"yes": yes})
-    elif sys.stdin.isatty() and not yes:
-        click.confirm(f"Apply {format_count(len(changes), 'change')}?", abort=True, err=True)
-    receipts, failures, deferred_prunes = [], [], {}
+    elif change_count and sys.stdin.isatty() and not yes:
+        click.confirm(f"Apply {format_count(change_count, 'change')}?", abort=True, err=True)
+
+
+def _keeps_manual_change(changes: Sequence[ResourceChange]) -> bool:
+    """Returns whether a change is refused. Nothing is pruned then, because it may replace a pruned resource."""
+    return any(isinstance(change.blocker, ManualChangeKept) for change in changes)
+
+
+def _record_unchanged(session: Session, recordings: Sequence[ResourceChange]) -> None:
+    """Writes resources that already match their files, so that only later edits count as manual changes."""
+    with session.output.progress() as progress:
+        for change in progress.track(recordings, description="recording"):
+            try:
+                session.connection.call(change.request)
+            except (
+                ClientError
+            ) as error:  # The fleet matches the files, so the pipeline must not fail.
+                session.output.warn(
+                    f"cannot record that {change.subject} matches its file: {error.message}"
+                )
+
+
+def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
+    """Sends each change that is not blocked or deferred. Raises `ManualChangeKept`, or `ClientError` if any fails."""
+    output = session.output
+    receipts, failures, deferred_prunes, skipped_prunes = [], [], {}, []
     pending_changes = {change.name: change for change in changes}
+    skips_pruning = _keeps_manual_change(changes)
     with output.progress() as progress:
         for change in progress.track(changes, description="applying"):
             try:
                 if change.blocker:
                     raise change.blocker
-                if blockers := find_prune_blockers(session, change, pending_changes.values()):
+                if skips_pruning and change.action == "delete":
+                    skipped_prunes.append(change)
+                elif blockers := find_prune_blockers(session, change, pending_changes.values()):
                     deferred_prunes[change.subject] = blockers
-                    continue
-                receipts.append(session.connection.call(change.request).receipt)
-                if not receipts[-1].arrival_pending:
-                    del pending_changes[change.name]
+                else:
+                    receipts.append(session.connection.call(change.request).receipt)
+                    if not receipts[-1].arrival_pending:
+                        del pending_changes[change.name]
             except ClientError as failure:
                 failures.append((change, failure))
+                # A concurrent modification can be a manual change that was made after the comparison.
+                skips_pruning |= getattr(failure, "reason", "") in (MANUAL_CHANGE, ETAG_MISMATCH)
     output.note(f"{format_count(len(receipts), 'change')} applied")
     warn_about_writes(session, receipts)
     for subject, blockers in deferred_prunes.items():
         output.warn(f"{subject}: {_format_deferred_prune(blockers)}; run `apply` again afterwards")
+    for change in skipped_prunes:
+        output.warn(f"{change.subject}: {_SKIPPED_PRUNE}")
     for change, error in failures:
         outcome = "outcome unknown" if error.outcome_unknown else "not applied"
         output.note(f"{outcome}: {change.action} {change.subject}", "bold red")
         output.error(error)
-    if failures:
-        is_unknown = any(error.outcome_unknown for _, error in failures)
-        outcome = "may not have been applied" if is_unknown else "could not be applied"
-        raise ClientError(
-            f"{len(failures)} of {format_count(len(changes), 'change')} {outcome}",
-            "fix the errors above and run the command again; only the remaining changes will be applied",
-        )
+    if not failures:
+        return
+    summary = f"{len(failures)} of {format_count(len(changes), 'change')}"
+    if all(
+        isinstance(error, ManualChangeKept) or getattr(error, "reason", "") == MANUAL_CHANGE
+        for _, error in failures
+    ):
+        raise ManualChangeKept(f"{summary} would overwrite a manual change")
+    is_unknown = any(error.outcome_unknown for _, error in failures)
+    raise ClientError(
+        f"{summary} {'may not have been applied' if is_unknown else 'could not be applied'}",
+        "fix the errors above and run the command again; only the remaining changes will be applied",
+    )
 
 
 @click.command("export", cls=Verb)
@@ -226,10 +284,8 @@ def _show_changes(
     """Prints the changes with their plans. Also prints and returns the unfinished rollouts of unchanged policies."""
     output, documents = session.output, []
     for change in changes:
-        if change.closes_conflict:
-            output.warn(
-                f"changing {change.subject} would close its open conflict; see `souverixctl get conflicts --open`"
-            )
+        if not change.blocker and (overwritten := change.overwritten):
+            output.warn(f"taking over {change.subject}, although {overwritten}")
         fields, lines = _preview_change(session, change, changes, thorough=thorough)
         documents.append(
             {"action": change.action, "resource": change.subject, "fields": change.values} | fields
@@ -264,6 +320,8 @@ def _preview_change(
     """Returns a change's blockers and rollout plan, both as JSON fields and as lines of text."""
     if change.blocker:
         return {"blocker": change.blocker.message}, [f"cannot apply: {change.blocker.message}"]
+    if change.action == "delete" and _keeps_manual_change(changes):
+        return {"blocker": _SKIPPED_PRUNE}, [_SKIPPED_PRUNE]
     fields, lines = dict[str, Any](), list[str]()
     if change.kind is not POLICIES:
         return fields, lines

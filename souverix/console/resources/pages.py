@@ -47,7 +47,9 @@ _LABELS = {
     "min battery pct": "minimum battery charge (%)",
 }  # fmt: skip
 #: Fields and columns that repeat the page heading or are only useful to API clients.
-_HIDDEN_FIELDS = {"conflicted_aspects", "domain", "etag", "id", "name", "spec", "SEMANTICS", "TERM"}
+_HIDDEN_FIELDS = {
+    "apply_status", "conflicted_aspects", "domain", "etag", "id", "name", "spec", "SEMANTICS", "TERM",
+}  # fmt: skip
 
 
 class ResourceButton(NamedTuple):

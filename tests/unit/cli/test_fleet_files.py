@@ -12,9 +12,9 @@ import pytest
 import yaml
 
 from souverix.cli.commands.declarations import read_declarations
-from souverix.cli.commands.fleet.policies import OWNER_LABEL
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
+from souverix.manual_changes import OWNER_LABEL
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2, receipt_pb2, rollout_pb2
 from tests.components import app, running_app
 from tests.unit.cli.conftest import Serve
@@ -88,7 +88,7 @@ async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
         "apply", "-f", written(tmp_path, {"node": document}), "--server", await serve(controller)
     )
     (request,) = controller.requests(node_pb2.UpdateNodeRequest)
-    assert request.update_mask.paths == ["desired_state.constraints", "spec.tags"]
+    assert request.update_mask.paths == ["desired_state.constraints.min_battery_pct", "spec.tags"]
     assert request.node.desired_state.constraints == node_pb2.Constraints(
         min_battery_pct=30, requires_online=True
     )

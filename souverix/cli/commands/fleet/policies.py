@@ -17,19 +17,17 @@ from souverix.cli.results import enum_cell, flags_cell, labels, present, scoped_
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.software import declared_versions, format_versions
+from souverix.manual_changes import OWNER_LABEL
 from souverix.settings.options import option
 from souverix.v1 import advice_pb2, policy_pb2
-
-#: The label that records which owner's files manage a resource.
-OWNER_LABEL = "souverix/owner"
 
 
 def format_ownership_warning(policy: policy_pb2.Policy) -> str:
     """Returns a warning about manual changes if the policy is managed by `apply`, or an empty string otherwise."""
     owner = policy.spec.labels.get(OWNER_LABEL, "")
     return owner and (
-        f"this policy is managed by files owned by {owner}; update them too, or the next `apply` will "
-        "revert this change"
+        f"this policy is managed by files owned by {owner}; make the same change there, or `apply` "
+        "will refuse to update the policy"
     )
 
 
