@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import base64
+from functools import partial
+
 import pytest
+import yaml
 
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.sites import Daemon, Sites
+from tests.signers import Signer
 
 ONE = {"maxUnavailable": 1, "soakTime": "10s"}
 LAB = {"waves": [{"name": "lab", "nodeFilter": "id = lab"}], "soakTime": "10s"}
+RELEASE = {
+    "kind": "ARTIFACT_KIND_PACKAGE",
+    "component": "sip",
+    "version": "2.0",
+    "digest": f"sha256:{'0' * 64}",
+}
 
 
 @pytest.mark.parametrize(("action", "state"), [("abort", "ABORTED"), ("pause", "PAUSED")])
@@ -101,3 +112,49 @@ def test_a_pause_holds_an_edit_that_was_made_during_a_partition(fleet: Fleet) ->
         rollout = controller.ctl("get rollout zone/sip -o json").json["rollout"]
         assert (rollout["revision"][0], rollout["state"]) == ("3", "ROLLOUT_STATE_PAUSED")
         assert "(wrong port), and this revision retains its change" in rollout["reason"]
+
+
+def test_diff_plans_an_artifact_together_with_its_policy(sites: Sites) -> None:
+    sites.add_node("n1")
+    sites.start(ONE)
+    sites.commit("2.0", ONE)
+    diff = partial(sites.ctl, "diff -f", sites.file, code=ExitCode.DIFFERENT)
+    assert "no artifact is registered for sip 2.0" in diff().out
+
+    spec = RELEASE | {"irreversibleReason": "it migrates the database"}
+    artifact = yaml.safe_dump({"artifact": {"name": "global/sip-2", "spec": spec}})
+    sites.file.write_text(f"{sites.file.read_text()}---\n{artifact}")
+    plan = diff(user=sites.fleet.add_user("vera", "viewer")).out
+    assert "plan: updates 1 node" in plan
+    assert "cannot roll back from sip 2.0: it migrates the database" in plan
+    assert "no artifact is registered" not in plan
+    assert "ignores" not in plan
+    assert sites.ctl("get artifacts -o name").out == ""
+
+
+@pytest.mark.parametrize("is_signed", [True, False])
+def test_diff_verifies_a_new_artifact(sites: Sites, is_signed: bool) -> None:
+    """Under an enforced supply policy, the plan of a commit equals the plan after its artifact is written."""
+    sites.add_node("n1")
+    sites.start(ONE)
+    signer, file = Signer("release"), sites.fleet.directory / "trust.yaml"
+    trusted = {"name": "release", "publicKeyPem": signer.public_pem, "uses": ["SIGNER_USE_PAYLOAD"]}
+    file.write_text(
+        yaml.safe_dump({"signers": [trusted], "enforcement": "ENFORCEMENT_MODE_ENFORCE"})
+    )
+    sites.ctl("set supply-policy global -f", file)
+    spec: dict[str, object] = dict(RELEASE)
+    if is_signed:
+        signature = base64.b64encode(signer.raw_signature(RELEASE["digest"])).decode()
+        spec["payloadSignature"] = {"signature": signature}
+    file.write_text(yaml.safe_dump({"artifact": {"name": "global/sip-2", "spec": spec}}))
+    sites.commit("2.0", ONE)
+
+    def plan() -> str:
+        shown = sites.ctl("diff -f", sites.file, "-f", file, code=ExitCode.DIFFERENT).out
+        return shown.partition("~ policy")[2]
+
+    combined = plan()
+    assert ("plan: updates 1 node" in combined) is is_signed
+    sites.ctl("apply --yes -f", file)
+    assert plan() == combined

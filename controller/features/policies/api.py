@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,6 +10,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.nodes.reads import take_node_snapshot
+from controller.features.policies.artifacts import assume_artifacts, select_artifacts
 from controller.features.policies.effects import Edits, PlanAccess, PolicyEffects
 from controller.features.policies.preview import build_node_preview
 from controller.features.policies.restarts import FindPayload
@@ -35,6 +36,7 @@ from controller.features.rollouts.plan import (
     plan_rollout,
 )
 from controller.features.rollouts.waves import check_strategy
+from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import (
     PolicyAtRevision,
@@ -72,9 +74,15 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     kind = POLICY
     input_collections = HISTORY_COLLECTIONS
 
-    def __init__(self, replica: Replica, find_payload: FindPayload) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        find_payload: FindPayload,
+        get_verifier: Callable[[], ArtifactVerifier],
+    ) -> None:
         super().__init__(replica)
         self._find_payload = find_payload
+        self._get_verifier = get_verifier
 
     def check(self, spec: policy_pb2.PolicySpec) -> None:
         """Validates a policy spec. Raises `InvalidWrite` with the path of the invalid field."""
@@ -171,7 +179,12 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         self._validate(request.spec)
         check_domain(state, domain)
         preceding = self._preceding_edits(request, domain)
-        access = self._authorize_plan(request, caller, {domain, *map(owner_domain, preceding)})
+        artifacts = select_artifacts(state, domain, request.artifacts)
+        owners = {domain, *map(owner_domain, preceding), *(owner for owner, _ in artifacts)}
+        access = self._authorize_plan(request, caller, owners)
+        supply_view = (
+            await assume_artifacts(state, self._get_verifier(), artifacts) if artifacts else state
+        )
         await nodes.catch_up()
         freshness, subtree = (
             get_current_freshness(self._replica),
@@ -193,6 +206,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             preceding=preceding,
             candidates=candidates,
             access=access,
+            supply_view=supply_view,
         )
         await effects.examine(nodes.columns, self._find_payload, is_thorough=request.thorough)
         reply = effects.build_response()
@@ -221,7 +235,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         )
         if (review := self._replica.release_review) is not None:
             if rejections := await severity_rejections(
-                review, AdmissionPolicy(state, 0), domain, stored_spec, spec
+                review, AdmissionPolicy(supply_view, 0), domain, stored_spec, spec
             ):
                 reply.blockers.extend(rejections)
             else:

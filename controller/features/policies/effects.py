@@ -35,6 +35,7 @@ from controller.fleet.desired.effective import (
 from controller.fleet.desired.release_review import ReleaseChange
 from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import Keys, get_value
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import is_policy
 from controller.fleet.twin.node import find_node
@@ -82,7 +83,7 @@ class _Effect(NamedTuple):
 class PolicyEffects:
     """The effects of replacing the policy `name` with `edited_policy`, or of deleting it if `edited_policy` is None.
 
-    The `preceding` edits are assumed to have reached all nodes.
+    The `preceding` edits are assumed to have reached all nodes. Artifacts are read from `supply_view`.
     """
 
     def __init__(
@@ -94,13 +95,14 @@ class PolicyEffects:
         preceding: Edits,
         candidates: CandidateNodes,
         access: PlanAccess,
+        supply_view: StateView,
     ) -> None:
         self._state, self._name, self._candidates, self._access = state, name, candidates, access
         self._preceding, self._edits = preceding, {**preceding, name: edited_policy}
         self._is_staged = edited_policy is not None and edited_policy.spec.HasField("strategy")
         self._policies: dict[Hashable, list[PolicyAtRevision]] = {}
         self._assignments = cache(
-            partial(Assignments, state, supply_policy=AdmissionPolicy(state, 0))
+            partial(Assignments, state, supply_policy=AdmissionPolicy(supply_view, 0))
         )
         self._unexamined_count, self._changed_count = len(candidates.rows), 0
         self._effects: Counter[_Effect] = Counter()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
 
 from controller.fleet.assignment.resolution import resolve_node_release
+from controller.fleet.assumed_state import AssumedState
 from controller.fleet.desired.effective import (
     EffectiveState,
     PolicyAtRevision,
@@ -20,27 +20,6 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.v1 import node_pb2, policy_pb2, supply_chain_pb2
-
-
-class _AssumedWrite(NamedTuple):
-    value: Any
-
-    def body(self) -> Any:
-        return self.value
-
-
-class _AssumedFacts:
-    """A `StateView` view that overlays hypothetical values on the committed state."""
-
-    def __init__(self, state: FederationState) -> None:
-        self.state = state
-        self.values: dict[Key, Any] = {}
-
-    def siblings(self, key: Key) -> Any:
-        return (self.winner(key),) if key in self.values else self.state.siblings(key)
-
-    def winner(self, key: Key) -> Any:
-        return _AssumedWrite(self.values[key]) if key in self.values else self.state.winner(key)
 
 
 def with_policy(
@@ -70,11 +49,11 @@ def build_node_preview(
         request: Identifies the node, and optionally replaces its spec and its override.
         policies: Hypothetical policies in the node's domain or its ancestors.
     """
-    state_view, subject = _AssumedFacts(state), request.name
+    state_view, subject = AssumedState(state), request.name
     if request.HasField("spec"):
-        state_view.values[Key(domain, subject, NODE_SPEC)] = request.spec
+        state_view.assume(Key(domain, subject, NODE_SPEC), request.spec)
     if request.HasField("desired_state"):
-        state_view.values[Key(domain, subject, DESIRED_STATE)] = request.desired_state
+        state_view.assume(Key(domain, subject, DESIRED_STATE), request.desired_state)
     path_policies = get_policies_on_path(state, domain)
     for policy in policies:
         path_policies = with_policy(state, path_policies, policy)

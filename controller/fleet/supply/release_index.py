@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from controller.fleet.assumed_state import list_subjects
 from controller.fleet.state_view import StateView, committed_state, exists, get_resource_name
 from federation.events.aspects import ARTIFACT, RELEASE_CLAIM
 from federation.events.codec import Write
@@ -217,9 +218,7 @@ class ReleaseIndex:
         """Returns a domain's artifacts, indexed by both the short and the qualified version."""
         if domain not in self._artifacts:
             by_version = self._artifacts[domain] = {}
-            for subject in sorted(
-                committed_state(self._state_view).iter_subjects(domain, "artifacts")
-            ):
+            for subject in list_subjects(self._state_view, domain, "artifacts"):
                 if (write := self._state_view.winner(Key(domain, subject, ARTIFACT))) is not None:
                     kind, *identity = _decode_artifact_identity(write.raw)
                     claim, is_present = (

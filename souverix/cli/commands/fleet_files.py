@@ -55,8 +55,8 @@ MAX_VALUE_LENGTH = 120
 #: The diff symbol and colour for each action.
 ACTION_STYLES = {"create": ("+", "green"), "change": ("~", "yellow"), "delete": ("-", "red")}
 
-#: The kinds of resources, other than policies, that a plan depends on.
-_PLAN_INPUTS = [KINDS[key] for key in ("domain", "supplyPolicy", "artifact", "node")]
+#: The kinds of resources that a plan depends on, but reads only in their current state.
+_PLAN_INPUTS = [KINDS[key] for key in ("domain", "supplyPolicy", "node")]
 
 _SKIPPED_PRUNE = "not pruned, because another change is refused"
 

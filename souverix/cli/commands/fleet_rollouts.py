@@ -7,16 +7,17 @@ Souverix.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from souverix.cli.commands.declarations import Declaration
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet_changes import ResourceChange, precedence_key
+from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
 from souverix.client.rollouts import prune_blockers
-from souverix.v1 import policy_pb2, rollout_pb2
+from souverix.v1 import artifact_pb2, policy_pb2, rollout_pb2
 
 
 def preview_policy_change(
@@ -28,7 +29,7 @@ def preview_policy_change(
     thorough: bool,
 ) -> policy_pb2.PreviewPolicyResponse:
     """Previews a policy change, assuming that `earlier_changes` and the policies named in
-    `blockers` have finished rolling out.
+    `blockers` have finished rolling out. The plan uses the artifacts in `earlier_changes`.
 
     Raises BadInput if the policy is invalid, and ApiError if the controller cannot compute a plan.
     """
@@ -49,18 +50,38 @@ def preview_policy_change(
     )
     for name, policy in preceding_policies.items():
         request.preceding.add(name=name, spec=policy and policy.spec)
+    for artifact in _find_used_artifacts(change, earlier_changes):
+        request.artifacts.add(name=artifact.name, spec=artifact.spec)
     try:
         return session.connection.call(request)
     except ApiError as error:
-        if (
-            error.code is not StatusCode.INVALID_ARGUMENT
-            or error.metadata.get("field") == "preceding"
+        if error.code is not StatusCode.INVALID_ARGUMENT or error.metadata.get("field") in (
+            "preceding",
+            "artifacts",
         ):
             raise
         raise BadInput(
             f"{change.subject} is invalid: {error.message}",
             "fix the resource file; nothing was changed",
         ) from error
+
+
+def _find_used_artifacts(
+    change: ResourceChange, earlier_changes: Sequence[ResourceChange]
+) -> Iterator[artifact_pb2.Artifact]:
+    """Yields the new or changed artifacts of the components that a policy declares before or after `change`."""
+    specs = [policy.spec for policy in (change.before, change.after) if policy]
+    components = {name for spec in specs for name in spec.components}
+    versions = {each.target_version for spec in specs for each in spec.components.values()}
+    for earlier_change in earlier_changes:
+        if earlier_change.kind is ARTIFACTS and earlier_change.after and not earlier_change.blocker:
+            release = earlier_change.after.spec
+            # A version of the form COMPONENT-VERSION can refer to another component's artifact.
+            if (
+                release.component in components
+                or f"{release.component}-{release.version}" in versions
+            ):
+                yield earlier_change.after
 
 
 def find_prune_blockers(

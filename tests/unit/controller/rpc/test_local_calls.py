@@ -31,7 +31,9 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
 def calls(root: Controller) -> LocalCalls:
     services = Services(root.replica)
     services.add(
-        policy_pb2.DESCRIPTOR, PolicyMethods(root.replica, AsyncMock(return_value=None)), to=[]
+        policy_pb2.DESCRIPTOR,
+        PolicyMethods(root.replica, AsyncMock(return_value=None), AsyncMock()),
+        to=[],
     )
     return LocalCalls(RejectionAudit(root.replica), root.replica.authorizer, services)
 

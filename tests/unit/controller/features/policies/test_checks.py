@@ -133,7 +133,7 @@ async def command(zone: CutOffZone, caller: Caller, **apply: Any) -> Any:
 
 async def policy(zone: CutOffZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
     request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=policy_id, spec=spec)
-    return await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).create(
+    return await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(
         request, caller
     )
 
@@ -350,7 +350,9 @@ async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(
     await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
     with pytest.raises(AccessDenied, match=READING):
-        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).delete(deletion, ADMIN)
+        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(
+            deletion, ADMIN
+        )
 
 
 async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
@@ -359,7 +361,9 @@ async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
     await policy(zone, ADMIN, "core", version="own")
     await require_approval(zone)
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
-    await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).delete(deletion, ADMIN)
+    await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(
+        deletion, ADMIN
+    )
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
 

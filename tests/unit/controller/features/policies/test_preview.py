@@ -41,9 +41,9 @@ async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
 
 async def preview(zone: CutOffZone, caller: Caller, **changes: Any) -> Any:
     request = policy_pb2.PreviewNodeRequest(name=NODE, **changes)
-    reply = await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).preview_node(
-        request, caller
-    )
+    reply = await PolicyMethods(
+        zone.here.replica, AsyncMock(return_value=None), AsyncMock()
+    ).preview_node(request, caller)
     return dict(reply.components[0].configuration.items())
 
 
@@ -58,7 +58,9 @@ async def test_preview_matches_the_result_of_the_write(zone: CutOffZone) -> None
             zone, ADMIN, policies=[{"name": f"domains/{ZONE}/policies/p{number}", "spec": spec}]
         )
         request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=f"p{number}", spec=spec)
-        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).create(request, ADMIN)
+        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(
+            request, ADMIN
+        )
         assert shown == await preview(zone, ADMIN)
 
 

@@ -273,9 +273,9 @@ async def test_forwarded_approval_requires_a_second_user(tmp_path: Path) -> None
             domain=ZONE, policy_id="r1", spec={"components": app("2.0"), "strategy": GATED}
         )
         name = (
-            await PolicyMethods(zone.here.replica, AsyncMock(return_value=None)).create(
-                creation, FLEET_ADMIN
-            )
+            await PolicyMethods(
+                zone.here.replica, AsyncMock(return_value=None), AsyncMock()
+            ).create(creation, FLEET_ADMIN)
         ).policy.name
         await zone.top.receive_from(zone.here)
         approval = rollout_pb2.ControlRolloutRequest(
