@@ -33,6 +33,8 @@ class Application:
     is_healthy: bool = True
     #: Called after the updater has changed the version.
     on_install: Callable[[], object] = lambda: None
+    #: Called after the updater has restarted the application without changing it.
+    on_restart: Callable[[], object] = lambda: None
     _staged_version: str = ""
     _previous_version: str = ""
 
@@ -44,6 +46,8 @@ class Application:
         elif verb in ("apply", "rollback"):
             self.version = self._staged_version if verb == "apply" else self._previous_version
             self.on_install()
+            if verb == "apply" and not target_version:
+                self.on_restart()
         health = "ok" if self.is_healthy else "failed"
         return CallResult(0, f"version={self.version}\nhealth={health}\n")
 

@@ -16,13 +16,25 @@ STEP_COUNT = 20
 #: Pauses after a step. Short ones make faults overlap, and the long one outlasts every detection delay.
 PAUSES_S = (0, 0, 3, 12, NODE_DETECTION_DELAY_S + 5)
 
+#: How often a step of a staged history is preceded by an additional release, job or resumption.
+ROLLOUT_ACTION_PROBABILITY = 0.25
+
 
 def run_history(world: World, seed: int) -> None:
     """Runs one history, printing its steps. Raises `FalseClaim`."""
     rng, start_s = random.Random(seed), time.time()
+    # Odd seeds have staged rollouts and jobs. Their own generator leaves the sequence of faults unchanged.
+    world.is_staged, rollout_rng = bool(seed % 2), random.Random(f"rollouts {seed}")
     if seed % 4:
         world.carry_bundle("region")  # Otherwise, the island's node is not known upstream yet.
+    if world.is_staged:
+        world.run_job()
     for _ in range(STEP_COUNT):
+        is_due = world.is_staged and rollout_rng.random() < ROLLOUT_ACTION_PROBABILITY
+        if is_due and world.fleet.root.is_running:
+            (start,) = rollout_rng.choices((world.release, world.run_job, world.resume), (2, 2, 1))
+            print(f"{time.time() - start_s:5.0f} s: {start.__name__}")
+            start()
         action, arguments = _choose_step(world, rng)
         print(f"{time.time() - start_s:5.0f} s: {action.__name__}", *arguments)
         action(*arguments)
@@ -31,6 +43,8 @@ def run_history(world: World, seed: int) -> None:
             world.check_claims()
     print(f"{time.time() - start_s:5.0f} s: come_to_rest")
     world.come_to_rest()
+    if world.is_staged:
+        world.finish_rollouts()
 
 
 def _choose_step(world: World, rng: random.Random) -> tuple[Callable[..., None], tuple[Any, ...]]:

@@ -34,6 +34,17 @@ class Truth:
         self.horizons: dict[str, Horizon] = defaultdict(dict)
         #: For each domain, the children whose controllers it has revoked. What they say from then on is not evidence.
         self.revoked_children: dict[str, set[str]] = defaultdict(set)
+        #: For each node, every domain that it has been placed in.
+        self.homes: dict[str, set[str]] = defaultdict(set)
+        #: The nodes that a rollout can miss, because they were moved or a controller on their path was replaced.
+        self.displaced_nodes: set[str] = set()
+        #: When each job was submitted, by resource name, and when each node's application last restarted.
+        self.job_start_s: dict[str, float] = {}
+        self.last_restart_s: dict[str, float] = defaultdict(float)
+
+    def record_restart(self, node_id: str) -> None:
+        """Records that a node's application is restarting without any change."""
+        self.last_restart_s[node_id] = time.time()
 
     def record_node(self, node_id: str, state: NodeState) -> None:
         """Records a node's state from now on."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from souverix.node.main import main as souverix_node
 from tests.fleet.applications import Application, Applications
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
 from tests.fleet.ground_truth.claims import ClaimChecker, FalseClaim
+from tests.fleet.ground_truth.rollout_claims import RolloutChecker
 from tests.fleet.ground_truth.truth import Horizon, NodeState, Truth
 from tests.fleet.runtime import Host, run_command
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
@@ -32,6 +34,9 @@ FIRST_HOMES = {"n1": "zone-a", "n2": "zone-b", "n3": "island", "n4": "region"}
 #: The pauses in which a repaired fleet must come to rest. After a long outage, an agent backs off for up to 15 minutes
 #: before it asks for a rebuilt controller's CA.
 SETTLE_PAUSES_S = (15, 15, 15, 30, 60, 120, 240, 480)
+
+#: The strategy of staged releases and jobs. Failures are tolerated, so that most rollouts get far.
+STRATEGY_OPTIONS = "--soak-time 5s --max-failures 2"
 
 
 class Bundle(NamedTuple):
@@ -59,6 +64,8 @@ class World:
         self.backups: dict[str, Backup] = {}
         self.nodes: dict[str, Host] = {}
         self._applications: dict[str, Application] = {}
+        #: Whether releases are rolled out with a strategy.
+        self.is_staged = False
         self._last_version = 1
         self._last_import_error = ""
         share_logs_between_replicas(patch)
@@ -76,7 +83,10 @@ class World:
         self.carry_bundle("island")
         applications = Applications(patch)
         for node_id, domain in FIRST_HOMES.items():
-            self._applications[node_id] = Application(on_install=self.record_truth)
+            self._applications[node_id] = Application(
+                on_install=self.record_truth, on_restart=partial(self.truth.record_restart, node_id)
+            )
+            self.truth.homes[node_id].add(domain)
             settings = applications.add(node_id, self._applications[node_id])
             self.nodes[node_id] = fleet.add_node(
                 node_id, self.controllers[domain], settings=settings
@@ -114,6 +124,7 @@ class World:
         api = Stub(open_blocking_channel(address, (), controller.client_tls()))
         try:
             ClaimChecker(self.truth, controller.name, api).check_claims()
+            RolloutChecker(self.truth, controller.name, api).check_claims()
         except grpc.RpcError as error:
             # A replica that replays its log, or has not received its role bindings yet, claims nothing.
             if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED):
@@ -152,12 +163,24 @@ class World:
         self._applications[node_id].version = self._next_version()
 
     def release(self) -> None:
-        self.fleet.root.ctl(
-            f"set policy global/app --version app={self._next_version()} --yes", code=None
-        )
+        command = f"set policy global/app --version app={self._next_version()} --yes"
+        self.fleet.root.ctl(f"{command} {STRATEGY_OPTIONS * self.is_staged}".strip(), code=None)
+
+    def run_job(self) -> None:
+        """Creates a job that restarts the application on every node."""
+        job_id = f"restart-{len(self.truth.job_start_s)}"
+        self.truth.job_start_s[f"domains/global/jobs/{job_id}"] = time.time()
+        command = f"create job global/{job_id} {STRATEGY_OPTIONS} --yes --action"
+        output = self.fleet.root.ctl(command, "restart app", code=None)
+        assert output.code != ExitCode.USAGE, output.err
+
+    def resume(self) -> None:
+        self.fleet.root.ctl("rollout resume global/app", code=None)
 
     def move(self, node_id: str, domain: str) -> None:
         """Changes a node's placement. Its agent keeps dialing the old controller until `rejoin`."""
+        self.truth.homes[node_id].add(domain)
+        self.truth.displaced_nodes.add(node_id)
         self.fleet.root.ctl(f"set placement {node_id} --domain {domain}", code=None)
 
     def rejoin(self, node_id: str) -> None:
@@ -242,6 +265,7 @@ class World:
     def revoke(self, domain: str) -> None:
         command = f"federation revoke-controller {domain}-control --reason stolen"
         if not self.controllers[PARENTS[domain]].ctl(command, code=None).code:
+            self._displace_nodes(domain)
             self.record_truth()
             self.truth.revoked_children[PARENTS[domain]].add(domain)
 
@@ -254,6 +278,7 @@ class World:
         if token.code:
             return
         controller.stop()
+        self._displace_nodes(domain)
         self.record_truth()
         shutil.rmtree(controller.directory)
         if domain == "island":
@@ -266,6 +291,11 @@ class World:
         self.truth.revoked_children[domain].clear()
         self.backups.pop(domain, None)
         controller.start()
+
+    def _displace_nodes(self, domain: str) -> None:
+        self.truth.displaced_nodes.update(
+            node_id for node_id, home in FIRST_HOMES.items() if domain in (home, PARENTS[home])
+        )
 
     # The end of a history.
 
@@ -284,6 +314,20 @@ class World:
                 return
             self._do_operator_work()
         self._check_nothing_is_unknown()
+
+    def finish_rollouts(self) -> None:
+        """Repairs the applications and carries bundles, so that rollouts can complete, and checks their claims.
+
+        The island requests a slot, uses it, and confirms the stable revision, each in one round trip.
+        """
+        for application in self._applications.values():
+            application.is_healthy = True
+        self.resume()
+        for _ in range(3):
+            self.carry_bundle("island")
+            self.advance(30)
+            self.carry_bundle("region")
+            self.check_claims()
 
     def _do_operator_work(self) -> None:
         """Carries bundles, does what the attention queue asks for, and completes node moves."""

@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from controller.fleet.assignment.states import StepObservation
 from federation.state.state import FederationState
 from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.claims import FalseClaim
@@ -66,6 +67,20 @@ BUGS = {
         },
         "LIVE|healthy|version",
         6,
+    ),
+    "assigned-counts-as-installed": PlantedBug(
+        {"controller.fleet.assignment.report.LatestReport.matches_all": lambda *_: True},
+        "updated count|completed|step",
+        3,
+    ),
+    "issued-counts-as-run": PlantedBug(
+        {
+            "controller.fleet.assignment.evidence.observe_command": mock.Mock(
+                return_value=StepObservation.DONE
+            )
+        },
+        "updated count|completed|step",
+        1,
     ),
 }
 

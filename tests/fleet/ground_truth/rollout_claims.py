@@ -1,0 +1,111 @@
+"""Compares the status of rollouts and jobs with what the nodes have really installed or run.
+
+Every release has a new version, so a version identifies the rollout that installed it. Progress counts carry no time,
+so they are compared with everything that has happened so far. This module imports only the API's messages from the
+product.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import grpc
+
+from souverix.v1 import node_pb2, rollout_pb2
+from tests.fleet.ground_truth.claims import FalseClaim
+from tests.fleet.ground_truth.truth import Truth
+from tools.lab.stubs import Stub
+
+POLICY = "domains/global/policies/app"
+
+#: The counts of nodes that are claimed to have installed the release or run the job.
+_UPDATED_COUNTS = ("soaking", "succeeded", "unchanged")
+
+#: The counts with which a completed rollout admits that nodes were not updated.
+_ADMITTED_COUNTS = ("failed", "unapplied", "overridden", "blocked")
+
+
+class RolloutChecker:
+    """Checks the rollouts that one replica shows. `observer` is the domain of its controller."""
+
+    def __init__(self, truth: Truth, observer: str, api: Stub) -> None:
+        self._truth, self._observer, self._api = truth, observer, api
+
+    def check_claims(self) -> None:
+        """Raises `FalseClaim` if a rollout state, a progress count or a node's step is false."""
+        for node_id in self._truth.homes:
+            with _ignore_unknown():
+                node = self._api.GetNode(node_pb2.GetNodeRequest(name=f"nodes/{node_id}")).node
+                for step in node.steps:
+                    self._check_step(node_id, step)
+        for name in (POLICY, *self._truth.job_start_s):
+            with _ignore_unknown():
+                rollout = self._api.GetRollout(rollout_pb2.GetRolloutRequest(name=name)).rollout
+                if rollout.HasField("strategy"):
+                    self._check_rollout(rollout)
+
+    def _check_step(self, node_id: str, step: node_pb2.NodeStep) -> None:
+        if step.state not in ("soaking", "succeeded"):
+            return
+        version = "".join(component.version for component in step.components)
+        self._require(
+            self._has_done(node_id, step.source, version),
+            f"step: {node_id} is {step.state}, but never ran {version or step.source}",
+            step,
+        )
+        if version:
+            states = self._truth.get_states(node_id, 0.0, time.time())
+            self._require(
+                any(state.is_healthy for state in states if state.version == version),
+                f"step: {node_id} is {step.state}, but was never healthy on {version}",
+                step,
+            )
+
+    def _check_rollout(self, rollout: rollout_pb2.Rollout) -> None:
+        # No history aborts a rollout, so the counts refer to the revision that the summary describes, such as "app 2".
+        version, truth = rollout.summary.removeprefix("app "), self._truth
+        done = {
+            node_id for node_id in truth.homes if self._has_done(node_id, rollout.name, version)
+        }
+        # A domain keeps counting a node until it learns that the node has left.
+        true_count = sum(len(truth.homes[node_id]) for node_id in done)
+        claimed_count = _count(rollout, _UPDATED_COUNTS)
+        self._require(
+            claimed_count <= true_count,
+            f"updated count: {claimed_count} in {rollout.name}, but only {sorted(done)} were updated",
+            rollout,
+        )
+        if rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
+            missed = truth.homes.keys() - done - truth.displaced_nodes
+            self._require(
+                len(missed) <= _count(rollout, _ADMITTED_COUNTS),
+                f"completed: {rollout.name} has not reached {sorted(missed)}",
+                rollout,
+            )
+
+    def _has_done(self, node_id: str, source: str, version: str) -> bool:
+        """Returns whether a node has restarted since the job `source` was created, or else has ever run `version`."""
+        if source in self._truth.job_start_s:
+            return self._truth.last_restart_s[node_id] >= self._truth.job_start_s[source]
+        states = self._truth.get_states(node_id, 0.0, time.time())
+        return any(state.version == version for state in states)
+
+    def _require(self, is_true: bool, message: str, response: object) -> None:
+        if not is_true:
+            raise FalseClaim(f"{message} (at {self._observer})\n{response}")
+
+
+def _count(rollout: rollout_pb2.Rollout, fields: tuple[str, ...]) -> int:
+    return sum(getattr(wave, field) for wave in rollout.waves for field in fields)
+
+
+@contextmanager
+def _ignore_unknown() -> Iterator[None]:
+    """Skips a resource that the controller does not know or does not show, because that claims nothing."""
+    try:
+        yield
+    except grpc.RpcError as error:
+        if error.code() not in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.PERMISSION_DENIED):
+            raise
