@@ -1,4 +1,4 @@
-"""Withdraws steps that a hook on the node has postponed.
+"""Withdraws postponed steps: those that a hook delays, and those that a freeze or window has kept from their node.
 
 Invariant: a step keeps its pin and its slot until the node has confirmed that it did not start.
 
@@ -40,7 +40,7 @@ def check_may_start(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdic
             return ChangeVerdict(("the rollout is paused",), None)
     elif history is None or step.revision != id_or_empty(history.stable):
         return ChangeVerdict(("the revision was aborted or replaced",), None)
-    return _check_constraints(node, step.source, now_ms)
+    return check_constraints(node, step.source, now_ms)
 
 
 def undo_step(node: AssignedNode, step: Step, now_ms: int) -> None:
@@ -67,11 +67,11 @@ def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
     if job.marks.has_abort or job.marks.is_paused:
         state = "aborted" if job.marks.has_abort else "paused"
         return ChangeVerdict((f"the job is {state}",), None)
-    verdict = _check_constraints(node, job.name, now_ms)
+    verdict = check_constraints(node, job.name, now_ms)
     return ChangeVerdict(verdict.reasons, min(verdict.until_ms or job.expire_ms, job.expire_ms))
 
 
-def _check_constraints(node: AssignedNode, source: str, now_ms: int) -> ChangeVerdict:
+def check_constraints(node: AssignedNode, source: str, now_ms: int) -> ChangeVerdict:
     """Checks the freezes and constraints that apply to the policy or job `source`, which may have an exception."""
     levels, exception_end_ms = get_restrictions(node.facts, node.domain, source, now_ms)
     if exception_end_ms is None:

@@ -124,7 +124,7 @@ def open_steps(record: Assignment) -> list[Step]:
 
 
 def is_withdrawable(step: Step) -> bool:
-    """Returns whether a hook has postponed a step, and the node is not known to have started it."""
+    """Returns whether a step was postponed, and the node is not known to have started it."""
     return step.was_postponed and step.state in AWAITING_RESULT
 
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, cast
 
 from controller.fleet.assignment import evidence
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.assignment.draining import check_may_start, undo_step
+from controller.fleet.assignment.draining import check_constraints, check_may_start, undo_step
 from controller.fleet.assignment.record import (
     Assignment,
     Step,
@@ -195,6 +195,10 @@ class _StepTracker:
             return None if live_since_ms is not None else self._observe_offline_drain(step, link)
         if is_postponed and (live_since_ms is not None or step.state != StepPhase.SILENT.value):
             return StepObservation.POSTPONED
+        if step.withdrawal_reason and live_since_ms is not None and self._is_untouched(step):
+            return (
+                None  # The node is about to confirm the withdrawal, so the step must not time out.
+            )
         if not (step.command_id or self._refresh_expectations(step)):
             evaluation_times = evidence.last_scheduled_connection(step, link) or (
                 now_ms,
@@ -238,6 +242,31 @@ class _StepTracker:
             return self._report.matches_all(step.components)
         return any(state != node_pb2.UPDATE_STATE_STAGING for state in states)
 
+    def _is_untouched(self, step: Step) -> bool:
+        """Returns whether the node's report shows no work on a policy step."""
+        return not (
+            step.command_id
+            or evidence.is_changing(self._report)
+            or evidence.list_attempt_states(step, self._report)
+            or self._has_started(step)
+        )
+
+    def _is_withheld(self, step: Step) -> bool:
+        """Returns whether a freeze or constraint took effect before the node received a policy step."""
+        if step.was_postponed or step.is_urgent or step.state not in AWAITING_RESULT:
+            return False
+        # Most nodes start at once, so only the late ones are worth the check.
+        timeout_ms = get_limits(step, self._node.assignments).timeout_ms
+        is_late = self._now_ms >= step.start_time.ToMilliseconds() + min(
+            evidence.REACTION_MS, timeout_ms
+        )
+        if not (is_late and self._is_untouched(step)):
+            return False
+        verdict = check_constraints(self._node, step.source, self._now_ms)
+        if verdict.until_ms is not None:
+            self._deadlines_ms.append(verdict.until_ms + 1)
+        return bool(verdict.reasons)
+
     def _observe_offline_drain(
         self, step: Step, link: connectivity_pb2.LinkState
     ) -> StepObservation | None:
@@ -256,6 +285,8 @@ class _StepTracker:
             undo_step(self._node, step, self._now_ms)
             self._is_changed = True
             return True
+        if self._is_withheld(step):
+            step.was_postponed = self._is_changed = True
         if not is_withdrawable(step):
             return False
         if self._has_started(step):
