@@ -360,7 +360,10 @@ class RolloutNodes:
         """
         indexes = np.flatnonzero(selection.in_state("deferred"))
         if len(indexes):
-            is_update = selection.flag_mask("changes") & ~selection.flag_mask("is_rollback")
+            is_update = selection.flag_mask("changes")
+            # A node that is due for a rollback still needs a newer target, which it gets as soon as its wave opens.
+            if self.rollout.is_stable:
+                is_update &= ~selection.flag_mask("is_rollback")
             indexes = indexes[is_update[indexes]]
             indexes = indexes[is_reachable(selection.snapshot, selection.rows[indexes])]
         if not len(indexes):

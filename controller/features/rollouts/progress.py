@@ -53,6 +53,10 @@ def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
     if not has_successful_canary(run):
         return _advance_before_canary(run, rollout)
     waves = rollout.strategy.waves
+    # A wave that passed while its nodes were offline holds the rollout again if they return and must wait.
+    passed_waves = () if rollout.skips_waves else range(run.released_waves - 1)
+    if any(_hold_for_waiting_nodes(run, rollout, index) for index in passed_waves):
+        return False
     for index in range(run.released_waves - 1, len(waves)):
         if _hold_for_waiting_nodes(run, rollout, index):
             return False
@@ -134,7 +138,7 @@ def _hold_for_waiting_nodes(run: RolloutRun, rollout: Rollout, index: int) -> bo
         return False
     nodes = format_count(wait.node_count, "node")
     run.reason = f"{wave_display_name(wave, index)}: {nodes} waiting, such as {wait.example}"
-    if index < len(waves):
+    if index < len(waves) and not rollout.skips_waves:
         run.reason += f"; to proceed without this wave, {_explain_skipping(rollout)}"
     else:
         run.reason += (
