@@ -358,6 +358,15 @@ PLANTED: dict[str, PlantedBug] = {
     ),
     "pruned-at-once": PlantedBug("I35", users_module, "prune_blockers", _always([])),
     "finished-runs-wake": PlantedBug("I36", Engine, "on_rows_changed", rollout_bugs.wake_all_runs),
+    "waiting-waves-pass": PlantedBug(
+        "I37", rollout_progress, "_hold_for_waiting_nodes", _always(False)
+    ),
+    "stragglers-start-together": PlantedBug(
+        "I37", rollout_nodes, "count_open_waves", rollout_bugs.open_all_local_waves
+    ),
+    "filtered-wave-borrows": PlantedBug(
+        "I37", rollout_progress, "_advance_before_canary", rollout_bugs.borrow_despite_filter
+    ),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_known_parents", _always(())),
     "epochs-across-chains": PlantedBug(

@@ -10,6 +10,7 @@ import pytest
 
 from controller.features.rollouts.counts import NODE_STATES, count_nodes
 from controller.features.rollouts.rollout import read_run_record
+from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.jobs import MAX_TTL_MS
 from controller.fleet.rollouts.runs import DomainRun
@@ -22,16 +23,20 @@ from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.rollouts.at_rest import AtRest
 from tests.simulation.rollouts.harness import MAX_TICKS, Rollouts
 from tests.simulation.rollouts.model import (
+    APPLICATION,
     CANARY,
     CRASHES,
     FALLS_BACK,
     IRREVERSIBLE_REASON,
+    MINUTE_MS,
+    PILOT,
+    REMOVED,
     ROOT,
     VERSION,
     Policy,
 )
 from tests.simulation.rollouts.nodes import Node
-from tests.simulation.rollouts.users import CANARY_WAVE, Changes, strategy
+from tests.simulation.rollouts.users import CANARY_WAVE, PILOT_WAVE, Changes, strategy
 from tests.simulation.world import World
 
 #: The first two zones are their own master-of-record. The root is that of the third.
@@ -486,3 +491,97 @@ def test_repair_by_another_policy_redelivers_the_rolled_back_components(
     story.roll_out(TRIAL, {"db.version": 1}, priority=1)
     assert not story.a.is_down
     assert story.a.components["sip"].values[VERSION] == 2
+
+
+def add_pilot(story: Story) -> Node:
+    """Adds a second wave to `SIP`, and returns its only node, which is in the canary's zone."""
+    story.users.strategies[SIP.name] = strategy(CANARY_WAVE, PILOT_WAVE, budget=3)
+    story.users.edit(SIP, {}, staged=True)
+    pilot = story.users.add_node(A, PILOT)
+    AtRest(story).check()
+    return pilot
+
+
+def test_a_pilot_that_returns_to_a_closed_window_holds_the_promotion(story: Story) -> None:
+    """Only the latest open wave can be held by waiting nodes."""
+    pilot = add_pilot(story)
+    story.users.set_node_window(pilot, 20)
+    for zone in (B, C):
+        story.users.set_window(zone, 10)
+    pilot.set_online(False)
+    story.settle()
+    story.roll_out(SIP, {"sip.version": 2})
+    pilot.set_online(True)
+    story.settle()
+
+    story.fleet.world.idle_ms += 10 * MINUTE_MS
+    status = AtRest(story).statuses[SIP.name]
+
+    assert story.running() == [2, 2, 2, 1]
+    assert status.stable_revision != status.target_revision
+    assert f"wave 2: 1 node waiting, such as {pilot.name} until" in status.reason
+    story.outlast_restrictions()
+    AtRest(story).check_finished()
+
+
+def test_a_pilot_that_awaits_its_rollback_holds_the_wave_of_the_next_revision(story: Story) -> None:
+    """A node that is due for a rollback is not waiting, although the next revision changes it."""
+    pilot = add_pilot(story)
+    story.users.edit(SIP, {"sip.version": 2})
+    story.run_until(lambda: pilot.update)
+    story.control(SIP, "pause")
+    story.users.set_node_window(pilot, 10)
+    story.settle()
+    story.control(SIP, "abort")
+    assert story.running() == [1, 1, 1, 2]
+
+    story.roll_out(SIP, {"sip.version": 3})
+
+    assert story.running() == [3, 1, 1, 2]
+    story.outlast_restrictions()
+    AtRest(story).check_finished()
+
+
+def test_a_rollout_that_skips_its_waves_does_not_advise_skipping_them(story: Story) -> None:
+    """The advice for a waiting wave does not depend on the revision."""
+    first_revision = AtRest(story).statuses[SIP.name].revision
+    story.roll_out(SIP, {"sip.version": 2})
+    story.users.freeze(ROOT, 10)
+    story.settle()
+
+    story.users.control(SIP, "undo", skip_waves=True, revision=first_revision)
+
+    reason = AtRest(story).statuses[SIP.name].reason
+    assert "is frozen" in reason
+    assert "--skip-waves" not in reason
+
+
+def test_a_removal_waits_for_its_canary_and_is_undone_by_an_abort(story: Story) -> None:
+    """A removal has no version, so it needs no step."""
+    story.roll_out(SIP, {f"{APPLICATION}.version": 1})
+    story.users.freeze(B, 10)
+    story.users.freeze(C, 10)
+    AtRest(story).check()
+
+    story.roll_out(SIP, {f"{APPLICATION}.version": REMOVED})
+    assert story.running(component=APPLICATION) == [REMOVED, 1, 1]
+
+    story.control(SIP, "abort")
+    story.outlast_restrictions()
+    assert story.running(component=APPLICATION) == [1, 1, 1]
+
+
+def test_a_freeze_that_overtakes_a_step_does_not_fail_the_release(story: Story) -> None:
+    """A step times out although the controller itself withholds its spec."""
+    story.users.strategies[SIP.name] = strategy(CANARY_WAVE, on_failure="abort")
+    story.users.edit(SIP, {"sip.version": 2}, staged=True)
+    zone = story.replica(A).state
+    story.run_until(lambda: find_step_in_progress(read_assignment(zone, A, story.a.subject)))
+
+    story.users.freeze(A, 10)
+
+    status = AtRest(story).statuses[SIP.name]
+    assert story.running() == [1, 1, 1]
+    assert (status.state, status.used) == (rollout_pb2.ROLLOUT_STATE_RUNNING, 0)
+    story.outlast_restrictions()
+    AtRest(story).check_finished()

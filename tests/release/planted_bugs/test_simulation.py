@@ -48,6 +48,8 @@ FIRST_SEEDS = {
     "enrolled-on-current": 3,
     "pruned-at-once": 5,
     "steps-stay-behind": 14,
+    "waiting-waves-pass": 6,
+    "stragglers-start-together": 1,
     "last-come-wins": 1,
     "merge-ignores-contexts": 3,
     "answer-before-append": 15,
@@ -77,7 +79,7 @@ FIRST_SEEDS = {
 }
 
 #: The invariants that the rollout scenario checks.
-OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), 34, 35, 36)}
+OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34, 38))}
 
 #: The invariants that the disaster scenario checks.
 OF_DISASTERS = {f"I{number}" for number in range(30, 34)}
@@ -98,6 +100,8 @@ def test_planted_bug_is_detected_by_its_invariant(
         monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
     if PLANTED[name].invariant == "I28":
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_JOB", 1.0)
+    if PLANTED[name].invariant == "I37":
+        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_WAITING_WAVES", 1.0)
     if name.startswith("retired-"):
         monkeypatch.setattr("tests.simulation.run.RETIRING", 1.0)
     if PLANTED[name].invariant == "I23":

@@ -171,7 +171,9 @@ class Checks:
         for name, wanted in after.items():
             if VERSION in wanted and wanted != before.get(name):
                 state = new.report.get_component_state(name)
-                running = {VERSION: 0} | values_of(state.version, state.configuration)
+                running = {VERSION: 0} | values_of(
+                    state.version, state.configuration, state.updater
+                )
                 require(
                     wanted == running or crosses_irreversible_reason(running, wanted),
                     "I18",
@@ -193,10 +195,9 @@ class Checks:
 
     def _is_canary(self, name: str, lead: RolloutRun, start: StepStart, node: AssignedNode) -> bool:
         waves = self._rollouts.users.strategies[name].waves
-        is_tagged = waves and waves[0].node_filter
-        return start.node in lead.canaries or (
-            CANARY in node.declaration.tags if is_tagged else start.wave == 0
-        )
+        if waves and waves[0].node_filter:
+            return CANARY in node.declaration.tags
+        return start.node in lead.canaries or start.wave == 0
 
     def _check_step(
         self, revision: Revision, start: StepStart, old: AssignedNode, new: AssignedNode
@@ -209,6 +210,7 @@ class Checks:
         last, step = (find_step(each.record, name) or Step() for each in (old, new))
         if step.revision == revision.id:
             edit.steps.add((node.name, step.id))
+            edit.tags[node.name] = new.declaration.tags
         if previous is not None and previous.is_aborted and revision.is_stable:
             return
         described = f"{node.name} gets {name} {revision.id}"
@@ -291,7 +293,10 @@ class Checks:
             )
         assigned = declaration.merge(rollouts.specs(pins))
         for name, part in sorted(delivered.components.items()):
-            component, values = node.components[name], values_of(part.target_version, part.document)
+            component, values = (
+                node.components[name],
+                values_of(part.target_version, part.document, part.updater),
+            )
             described = f"{node.name} runs {name} {component.values} and is sent {values}"
             require(values == assigned.get(name), "I26", f"{described}, not {assigned.get(name)}")
             require(

@@ -62,7 +62,7 @@ class Counted:
     def _check_counts(self) -> None:
         """I25: each selected node is counted exactly once, in its wave and its state."""
         status = self._status
-        has_canary = any(each.node_filter for each in status.strategy.waves)
+        has_canary = any(each.node_filter for each in status.strategy.waves[:1])
         for node, declaration, *_ in self._twins:
             if self._target and declaration.is_selected(self._policy, self._target.spec):
                 self._require(node in self._states, "I25", f"{node.name} is missing")

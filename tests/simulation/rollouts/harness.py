@@ -20,10 +20,14 @@ from tests.simulation.rollouts.leaders import Leader
 from tests.simulation.rollouts.model import ROOT, Declaration, Edit, Policy
 from tests.simulation.rollouts.nodes import Node
 from tests.simulation.rollouts.users import Users
+from tests.simulation.rollouts.waves import Waves
 from tests.simulation.world import InvariantViolated
 
 #: The number of ticks within which a fleet must come to rest.
 MAX_TICKS = 600
+
+#: How long before a window opens or a freeze ends the clocks stop skipping. Controllers must wake up by themselves.
+LEAD_MS = 2_000
 
 
 class Twin(NamedTuple):
@@ -53,6 +57,9 @@ class Rollouts:
         #: When the fleet was last checked at rest, and whether it can have had faults other than partitions since.
         self.last_rest_ms, self.has_recent_faults = 0, True
         self.checks, self.budgets, self.users = Checks(self), Budgets(self), Users(self)
+        self.waves = Waves(self)
+        #: When the windows that users have declared open, and when their freezes end.
+        self.restriction_ends_ms: set[int] = set()
         self._timers = 0
 
     @property
@@ -118,6 +125,7 @@ class Rollouts:
         """Disconnects a domain's controller from its parent until `heal`."""
         self._world.trace(f"{domain} is partitioned")
         self.partitioned.add(domain)
+        self.waves.note_partition(domain)
         self.fleet.network.cut(self.fleet.controller_of_domain[domain].number, silently=False)
 
     def heal(self) -> None:
@@ -158,8 +166,19 @@ class Rollouts:
             self.advance()
             if was_idle and self._is_idle() and commits == self._count_commits():
                 self._world.trace("the rollouts are at rest")
+                self.waves.note_rest()
                 return
         raise InvariantViolated("I19", "the rollouts never come to rest")
+
+    def outlast_restrictions(self) -> None:
+        """Lets each window open and each freeze end in turn. All clocks skip the time in which the fleet is at rest."""
+        world = self._world
+        while self.restriction_ends_ms:
+            self.settle()
+            self.restriction_ends_ms.remove(end_ms := min(self.restriction_ends_ms))
+            world.idle_ms += max(0, end_ms - LEAD_MS - world.wall_ms)
+            world.trace(f"the restrictions until {end_ms} are about to end")
+            self.advance(2 * LEAD_MS // TICK_MS)
 
     def _is_idle(self) -> bool:
         fleet = self.fleet

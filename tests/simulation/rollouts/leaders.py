@@ -28,6 +28,7 @@ from federation.events.aspects import (
     ACTUAL_STATE,
     COMMAND,
     DELIVERY,
+    DOMAIN_SPEC,
     LINK_STATE,
     NODE_SPEC,
     PLACEMENT,
@@ -115,6 +116,8 @@ class Leader:
         subjects = (*applied.nodes(), *(key.subject for key in applied.select_keys(DELIVERY)))
         names = {subject.rpartition("/")[2] for subject in subjects}
         self.queue(node for name, node in nodes.items() if name in names)
+        affects_all = applied.authority_changed or applied.select_keys(DOMAIN_SPEC)
+        self._rollouts.waves.note_nodes(nodes if affects_all else names)
 
     def tick(self) -> None:
         """Queues the work whose deadline has passed, and the runs whose children have connected or disconnected."""
@@ -151,8 +154,7 @@ class Leader:
         nodes = [key for key in self._queue if isinstance(key, Node)]
         for node in nodes:
             del self._queue[node]
-            self._serve(node)
-            self._reconcile_node(node)
+            self._reconcile_node(node, self._serve(node))
         self._refresh_rows(nodes)
         for run in [key for key in self._queue if isinstance(key, DomainRun)]:
             self._reconcile_run(run)
@@ -197,6 +199,7 @@ class Leader:
         decision = self._engine.decide(run, origin, self._now_ms(), unreachable)
         self._set_deadline(run, decision.deadline_ms if decision else None)
         if decision is not None and decision.has_writes:
+            self._rollouts.waves.check(self._state, decision, self._now_ms())
             self._submit(run, partial(self._write_decision, decision=decision))
 
     def _write_decision(
@@ -207,7 +210,7 @@ class Leader:
 
     # Steps.
 
-    def _reconcile_node(self, node: Node) -> None:
+    def _reconcile_node(self, node: Node, redeliver_ms: int | None) -> None:
         state, subject, followed = self._state, node.subject, None
         if domain := self._own_domain_of(state, node):
             if domain not in self._assignments:
@@ -215,7 +218,8 @@ class Leader:
             followed = self._follow(self._assignments[domain], node)
             if followed.is_changed:
                 self._submit(node, partial(self._write_assignment, node=node))
-        self._set_deadline(node, followed.deadline_ms if followed else None)
+        deadlines_ms = (redeliver_ms, followed.deadline_ms if followed else None)
+        self._set_deadline(node, min(filter(None, deadlines_ms), default=None))
         if node.moves:
             if find_partial_moves(state, self._me, subject):
                 self._replica.submit(
@@ -256,21 +260,23 @@ class Leader:
 
     # The node link.
 
-    def _serve(self, node: Node) -> None:
+    def _serve(self, node: Node) -> int | None:
+        """Exchanges reports and specs with a node. Returns when its spec can change with the time alone."""
         state, domain = self._state, self._replica.controller.domain
         placement = PLACEMENT.read(state, domain, node.subject)
         if placement is None:
-            return
+            return None
         if not self._replica.is_up_to_date:
             self.queue([node])
-            return
+            return None
         is_here, is_calling = placement.domain == domain, node.is_online and node.domain == domain
         self._send_commands(node, is_connected=is_here and is_calling)
         if not is_here:
             if is_calling and placement.epoch >= node.placement_epoch:
                 node.placement_epoch = placement.epoch
                 self._rollouts.redirect(node, placement.domain)
-            return
+            return None
+        until_ms: int | None = None
         link = LINK_STATE.read(state, domain, node.subject)
         mode = (
             connectivity_pb2.CONNECTIVITY_MODE_LIVE
@@ -280,7 +286,9 @@ class Leader:
         if is_calling and ACTUAL_STATE.read(state, domain, node.subject) != node.report:
             self._record(node, Key(domain, node.subject, ACTUAL_STATE), node.report)
         elif is_calling:
-            delivered = self._desired.maintained_state(domain, node.name, self._now_ms()).apply
+            delivered, until_ms, *_ = self._desired.maintained_state(
+                domain, node.name, self._now_ms()
+            )
             self._rollouts.checks.delivering(state, node, delivered)
             node.open_steps = open_steps(read_assignment(state, domain, node.subject))
             node.override = self._rollouts.declaration(state, domain, node).override
@@ -289,6 +297,7 @@ class Leader:
             link = connectivity_pb2.LinkState(mode=mode)
             link.since.FromMilliseconds(self._now_ms())
             self._record(node, Key(domain, node.subject, LINK_STATE), link)
+        return until_ms
 
     def _send_commands(self, node: Node, *, is_connected: bool) -> None:
         state, domain = self._state, self._replica.controller.domain

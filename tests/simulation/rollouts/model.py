@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import zlib
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.state_view import StateView, exists
-from federation.events.aspects import DESIRED_STATE, NODE_SPEC, POLICY
-from souverix.v1 import node_pb2, policy_pb2
+from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, NODE_SPEC, POLICY
+from souverix.v1 import domain_pb2, node_pb2, policy_pb2, rollout_pb2
 
 ROOT = "d0"
 COMPONENTS = ("db", "sip")
 VERSION = "version"
+
+#: A component that policies can remove and install again. It has no configuration, and is always declared together
+#: with its updater, so a removal merges like a version: `REMOVED`.
+APPLICATION, UPDATER, REMOVED = "web", "systemd", -1
+
+MINUTE_MS, DAY_MINUTES = 60_000, 24 * 60
+
+#: A maintenance window stays open for longer than any history lasts.
+WINDOW_MINUTES = 12 * 60
 
 #: All values are small numbers. This version has `irreversibleReason`.
 IRREVERSIBLE_REASON = 5
@@ -22,7 +32,8 @@ IRREVERSIBLE_REASON = 5
 BAD_VALUES = FAILS_LATE, FALLS_BACK, CRASHES = 7, 8, 9
 
 #: Every node of a rollout has the first tag, unlike the nodes that other parts of the simulation create.
-MANAGED, CANARY = "managed", "canary"
+#: The other tags select waves, and never change.
+MANAGED, CANARY, PILOT = "managed", "canary", "pilot"
 
 #: One component's version and configuration, such as `{"version": 2, "port": 1}`.
 Values = dict[str, int]
@@ -65,6 +76,8 @@ class Edit:
     is_approved: bool
     #: The node ID and step ID of each update to this revision.
     steps: set[tuple[str, str]] = field(default_factory=set)
+    #: The tags that each of those nodes had when its update started.
+    tags: dict[str, Collection[str]] = field(default_factory=dict)
 
 
 class Declaration(NamedTuple):
@@ -100,8 +113,48 @@ class Declaration(NamedTuple):
         return merged
 
 
-def values_of(version: str, configuration: Struct) -> Values:
-    """Converts a component's version and configuration."""
+def find_wave(
+    policy: str, waves: Sequence[rollout_pb2.RolloutWave], node: str, tags: Collection[str]
+) -> int:
+    """Returns the index of the first wave that includes a node. The last wave must include all nodes."""
+    percentile = zlib.crc32(f"{policy}{node}".encode()) % 100
+    return next(
+        index
+        for index, wave in enumerate(waves)
+        if wave.node_filter in ("", *(f"tags:{tag}" for tag in tags))
+        and percentile < (wave.percent or 100)
+    )
+
+
+def format_window(start_ms: int) -> str:
+    """Returns a daily maintenance window that opens at `start_ms`, which must be a whole minute."""
+    minutes = ((start_ms // MINUTE_MS + offset) % DAY_MINUTES for offset in (0, WINDOW_MINUTES))
+    return "-".join(f"{minute // 60:02}:{minute % 60:02}" for minute in minutes)
+
+
+def is_restricted(facts: StateView, path: Sequence[str], subject: str, now_ms: int) -> bool:
+    """Returns whether a freeze or a closed window applies to a node in the last domain of `path`."""
+    domains = [
+        DOMAIN_SPEC.read(facts, each, f"domains/{each}") or domain_pb2.DomainSpec() for each in path
+    ]
+    override = DESIRED_STATE.read(facts, path[-1], subject) or node_pb2.DesiredState()
+    windows = [override.constraints, *(domain.constraints for domain in domains)]
+    start_minutes = (
+        60 * int(window[:2]) + int(window[3:5])
+        for each in windows
+        if (window := each.maintenance_window)
+    )
+    return any(
+        (now_ms // MINUTE_MS - start) % DAY_MINUTES >= WINDOW_MINUTES for start in start_minutes
+    ) or any(
+        now_ms < freeze.end_time.ToMilliseconds() for domain in domains for freeze in domain.freezes
+    )
+
+
+def values_of(version: str, configuration: Struct, updater: str) -> Values:
+    """Converts a component's version, configuration and updater."""
+    if updater == "removed":
+        return {VERSION: REMOVED}
     values = {key: int(each.number_value) for key, each in sorted(configuration.fields.items())}
     return values | ({VERSION: int(float(version))} if version else {})
 
@@ -109,12 +162,18 @@ def values_of(version: str, configuration: Struct) -> Values:
 def spec_of(source: policy_pb2.PolicySpec | node_pb2.DesiredState | None) -> Spec:
     """Returns the values that a policy or an override declares."""
     components = sorted(source.components.items()) if source else []
-    return {name: values_of(each.target_version, each.configuration) for name, each in components}
+    return {
+        name: values_of(each.target_version, each.configuration, each.updater)
+        for name, each in components
+    }
 
 
-def component_spec(values: Values) -> node_pb2.ComponentSpec:
-    """Converts values to the API's message."""
+def component_spec(name: str, values: Values) -> node_pb2.ComponentSpec:
+    """Converts a component's values to the API's message."""
+    if values.get(VERSION) == REMOVED:
+        return node_pb2.ComponentSpec(updater="removed")
     return node_pb2.ComponentSpec(
+        updater=UPDATER if name == APPLICATION else "",
         target_version=f"{values[VERSION]}.0" if VERSION in values else "",
         configuration={key: value for key, value in values.items() if key != VERSION} or None,
     )

@@ -11,10 +11,12 @@ from souverix.agent.v1 import action_pb2
 from souverix.v1 import node_pb2
 from souverix.versions import explain_irreversible
 from tests.simulation.rollouts.model import (
+    APPLICATION,
     COMPONENTS,
     CRASHES,
     FAILS_LATE,
     FALLS_BACK,
+    UPDATER,
     VERSION,
     Spec,
     Values,
@@ -52,7 +54,7 @@ class Component:
     def target(self, part: action_pb2.ResolvedComponent) -> Values:
         """Returns the values after applying a delivery, which may leave out the version or the configuration."""
         kept = {VERSION: self.values[VERSION]} if part.HasField("document") else self.values
-        return kept | values_of(part.target_version, part.document)
+        return kept | values_of(part.target_version, part.document, part.updater)
 
     def runs(self, values: Values) -> bool:
         """Returns whether the component is healthy and has some values, which may leave out the version."""
@@ -91,7 +93,7 @@ class Node:
         #: The latest move that the node has followed. It waits at a controller that knows only an earlier one.
         self.placement_epoch = 0
         self.is_online = True
-        self.components = {each: Component() for each in COMPONENTS}
+        self.components = {each: Component() for each in (*COMPONENTS, APPLICATION)}
         self.update: Update | None = None
         #: Every target that a component was restarted with.
         self.restarts: list[tuple[str, Values]] = []
@@ -171,16 +173,20 @@ class Node:
     def inspect(self) -> None:
         """Creates a new report."""
         self._mark_applied()
-        report = node_pb2.ActualState(runtime={"health": _HEALTH_IF_DOWN[self.is_down]})
+        report = node_pb2.ActualState(
+            runtime={"health": _HEALTH_IF_DOWN[self.is_down]}, applications={"updaters": [UPDATER]}
+        )
         report.report_time.FromMilliseconds(self._next_report_ms())
         for name, component in self.components.items():
-            spec, is_configured = component_spec(component.values), component.is_configured
+            spec, is_configured = component_spec(name, component.values), component.is_configured
             report.components.add(
                 name=name,
                 version=spec.target_version,
+                updater=spec.updater,
+                is_application=name == APPLICATION,
                 configuration=spec.configuration if is_configured else None,
                 config_hash=compute_configuration_hash(spec.configuration) if is_configured else "",
-                health=_HEALTH_IF_DOWN[component.is_down],
+                health=_HEALTH_IF_DOWN[component.is_down] if spec.target_version else None,
                 updates=component.updates,
                 version_was_declared=component.version_was_declared,
                 configuration_was_declared=is_configured,
@@ -231,7 +237,7 @@ class Node:
             component, part = self.components[name], update.parts[name]
             record = node_pb2.ComponentUpdate(
                 version=part.target_version,
-                previous_version=component_spec(component.values).target_version,
+                previous_version=component_spec(name, component.values).target_version,
                 config_hash=compute_configuration_hash(part.document)
                 if part.HasField("document")
                 else "",
@@ -269,7 +275,7 @@ class Node:
             self._succeed(update)
 
     def _is_irreversible(self, name: str, part: action_pb2.ResolvedComponent) -> bool:
-        running = component_spec(self.components[name].values).target_version
+        running = component_spec(name, self.components[name].values).target_version
         return bool(
             part.target_version
             and explain_irreversible(running, part.target_version, part.irreversible_versions)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
@@ -69,6 +70,20 @@ def leave_steps_behind(original: Function) -> Function:
     return lambda record, is_obsolete: original(
         record, lambda step: step.command_id or is_obsolete(step)
     )
+
+
+def borrow_despite_filter(original: Function) -> Function:
+    def advance(run: Any, rollout: Any) -> Any:
+        unfiltered = deepcopy(rollout.strategy)
+        for wave in unfiltered.waves:
+            wave.ClearField("node_filter")
+        return original(run, replace(rollout, strategy=unfiltered))
+
+    return advance
+
+
+def open_all_local_waves(original: Function) -> Function:
+    return lambda strategy, waves, waiting_counts: len(waves)
 
 
 def wake_all_runs(original: Function) -> Function:

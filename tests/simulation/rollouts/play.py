@@ -1,7 +1,8 @@
 """A random history of policies and nodes.
 
-Users first work during the fleet's faults, and then during long partitions. Finally they fix all bad releases, and make
-changes that must not restart anything.
+Users first work during the fleet's faults, and then during long partitions. In some fleets, a rollout then meets closed
+windows, freezes and returning nodes. Finally users fix all bad releases, and make changes that must not restart
+anything.
 """
 
 from __future__ import annotations
@@ -19,18 +20,22 @@ from tests.simulation.rollouts.at_rest import AtRest
 from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.harness import Rollouts
 from tests.simulation.rollouts.model import (
+    APPLICATION,
     BAD_VALUES,
     CANARY,
     CRASHES,
     FALLS_BACK,
     IRREVERSIBLE_REASON,
     MANAGED,
+    PILOT,
+    REMOVED,
     ROOT,
     Policy,
     Spec,
     spec_of,
 )
-from tests.simulation.rollouts.users import CANARY_WAVE, Changes, strategy
+from tests.simulation.rollouts.nodes import Node
+from tests.simulation.rollouts.users import CANARY_WAVE, PILOT_WAVE, Changes, strategy
 
 KEYS = ("sip.version", "sip.password", "db.version", "db.port")
 TAGS = ((), ("x",), ("x",), ("y",), ("x", "y"))
@@ -40,6 +45,12 @@ FIXED = 6
 
 #: The share of fleets with drift correction, with `irreversibleReason`, with required approvals, and with a job.
 WITH_CORRECTION, WITH_IRREVERSIBLE_REASON, WITH_APPROVALS, WITH_JOB = 0.5, 0.3, 0.25, 0.2
+
+#: The share of fleets with a rollout whose waves must wait.
+WITH_WAITING_WAVES = 0.4
+
+#: After how many minutes a new window opens or a new freeze ends. The fleet comes to rest long before.
+RESTRICTION_MINUTES = (10, 10, 20)
 
 #: How many rounds of fixes a fleet may need. A fix can uncover another policy's bad value, which stops it again.
 MAX_REPAIRS = 6
@@ -97,14 +108,16 @@ class RandomHistory:
     def finish(self) -> None:
         """Continues the history after the faults have ended."""
         self._reconnect_lost_nodes()
+        self._rollouts.outlast_restrictions()
         AtRest(self._rollouts).check()
         if self._users.jobs:
             self._move_during_job()
         self._work_during_partitions()
+        self._rollouts.outlast_restrictions()
         AtRest(self._rollouts).check()
-        for node in self._rollouts.nodes.values():
-            if not node.is_online:
-                node.set_online(True)
+        self._reconnect_offline_nodes()
+        if self._world.happens(WITH_WAITING_WAVES):
+            self._roll_out_with_waiting_waves()
         at_rest = self._repair()
         at_rest.check_finished()
         self._check_inert(at_rest)
@@ -131,6 +144,11 @@ class RandomHistory:
             node.placement_epoch = 0
             if node.domain != declaration.path[-1]:
                 self._rollouts.redirect(node, declaration.path[-1])
+
+    def _reconnect_offline_nodes(self) -> None:
+        for node in self._rollouts.nodes.values():
+            if not node.is_online:
+                node.set_online(True)
 
     def _move_during_job(self) -> None:
         """Moves nodes that have run a job, while an offline node keeps the job from completing."""
@@ -159,6 +177,41 @@ class RandomHistory:
                 rollouts.settle()
             self._users.prune()
         rollouts.heal()
+
+    def _roll_out_with_waiting_waves(self) -> None:
+        """Rolls out in three waves, while some nodes are restricted, and others return late or not before the end."""
+        world, rollouts, users, pick = self._world, self._rollouts, self._users, self._pick
+        zone = pick([each for each in self._domains if each != ROOT])
+        nodes = [
+            users.add_node(pick(self._domains), CANARY),
+            users.add_node(pick(self._domains), PILOT),
+            users.add_node(zone, pick((CANARY, PILOT))),
+            users.add_node(zone),
+        ]
+        policy = Policy(ROOT, "rings")
+        first_wave = pick((CANARY_WAVE, CANARY_WAVE, rollout_pb2.RolloutWave(percent=20)))
+        own = users.strategies[policy.name] = strategy(first_wave, PILOT_WAVE, budget=4)
+        own.waves[1].min_succeeded = pick((0, 0, 2))
+        rollouts.settle()
+        for _ in range(world.between(1, 2)):
+            self._restrict(pick(nodes))
+        if world.happens(0.3):
+            rollouts.partition(zone)
+        for node in world.chance.sample(nodes, pick((0, 0, 1, 2))):
+            node.set_online(False)
+        rollouts.settle()
+        users.edit(policy, {"sip.version": FIXED, "sip.ring": 1})
+        users.control(policy, "approve")
+        rollouts.settle()
+        if world.happens(0.3):
+            rollouts.outlast_restrictions()
+        rollouts.heal()
+        self._reconnect_offline_nodes()
+        rollouts.outlast_restrictions()
+        rollouts.settle()
+        # The wave may have too few nodes for its minimum.
+        own.waves[1].min_succeeded = 0
+        users.edit(policy, {}, staged=True)
 
     def _repair(self) -> AtRest:
         """Fixes bad values, and approves, resumes and retries rollouts until all of them are complete."""
@@ -303,6 +356,7 @@ class RandomHistory:
             key: pick((*self._values, None))
             for key in self._world.chance.sample(KEYS, pick((1, 1, 2)))
         }
+        application = {f"{APPLICATION}.version": pick((REMOVED, REMOVED, pick(self._values), None))}
         actions: tuple[tuple[int, Callable[[], object]], ...] = (
             (6, lambda: users.edit(policy, changes)),
             (3, lambda: users.edit(policy, pick((changes, {})), **self._pick_settings())),
@@ -317,11 +371,24 @@ class RandomHistory:
             (2, lambda: users.retag(node, *pick(TAGS))),
             (2, lambda: users.move(node, pick(self._domains))),
             (2, lambda: users.override(node, changes)),
+            (3, lambda: users.edit(policy, application)),
+            (1, lambda: users.override(node, application)),
+            (3, lambda: self._restrict(node)),
         )
         weights, calls = zip(*actions, strict=True)
         self._world.chance.choices(calls, weights)[0]()
         if self._world.happens(0.6):
             users.control(policy, "approve")
+
+    def _restrict(self, node: Node) -> None:
+        """Makes a node wait for a freeze or a window, which can also apply to its domain or to an ancestor."""
+        users, domain = self._users, self._pick((node.domain, node.domain, self._pick_owner()))
+        restrictions = (
+            partial(users.freeze, domain),
+            partial(users.set_window, domain),
+            partial(users.set_node_window, node),
+        )
+        self._pick(restrictions)(self._pick(RESTRICTION_MINUTES))
 
     def _edit_concurrently(self, policy: Policy, changes: Changes) -> None:
         """Edits a policy at its domain's controller and at its master-of-record, which conflicts if they differ."""

@@ -38,10 +38,13 @@ from tests.simulation.rollouts.model import (
     COMPONENTS,
     IRREVERSIBLE_REASON,
     MANAGED,
+    MINUTE_MS,
+    PILOT,
     ROOT,
     Edit,
     Policy,
     component_spec,
+    format_window,
     spec_of,
 )
 from tests.simulation.rollouts.nodes import Node
@@ -57,6 +60,7 @@ SOAK_MS, TIMEOUT_MS = 200, 6_000
 TRIES, RETRY_MS = 5, 300
 
 CANARY_WAVE = rollout_pb2.RolloutWave(node_filter=f"tags:{CANARY}")
+PILOT_WAVE = rollout_pb2.RolloutWave(node_filter=f"tags:{PILOT}")
 
 #: New values by key, such as "sip.version". None removes a key.
 Changes = Mapping[str, int | None]
@@ -94,6 +98,25 @@ class Users:
             ROOT,
             partial(_set_domain, domain=ROOT, drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT),
         )
+
+    def freeze(self, domain: str, minutes: int) -> None:
+        """Freezes a domain for about `minutes`."""
+        end_time = timestamp(self._plan_restriction(f"{domain} is frozen", minutes))
+        freezes = [domain_pb2.ChangeFreeze(end_time=end_time, reason="holidays")]
+        self._submit(domain, partial(_set_domain, domain=domain, freezes=freezes))
+
+    def set_window(self, domain: str, minutes: int) -> None:
+        """Gives a domain a maintenance window that opens in about `minutes`."""
+        window = format_window(self._plan_restriction(f"{domain} awaits its window", minutes))
+        constraints = node_pb2.Constraints(maintenance_window=window)
+        self._submit(domain, partial(_set_domain, domain=domain, constraints=constraints))
+
+    def _plan_restriction(self, description: str, minutes: int) -> int:
+        """Returns when a new restriction ends, which is a whole minute."""
+        end_ms = (self._world.wall_ms // MINUTE_MS + minutes) * MINUTE_MS
+        self._rollouts.restriction_ends_ms.add(end_ms)
+        self._world.trace(f"{description} until {end_ms}")
+        return end_ms
 
     def require_approval(self, domain: str) -> None:
         """Makes a domain require approvals, and waits until all controllers know that."""
@@ -246,6 +269,7 @@ class Users:
     def _recording(self, proposal: Proposal, policy: Policy) -> Iterator[None]:
         """Adds the revision that the block drafts, if any, to the model."""
         yield
+        self._rollouts.waves.note_policy(policy)
         latest, spec = read_policy_history(proposal, *policy).latest, policy.read(proposal)
         edits = self._rollouts.edits.setdefault(policy, {})
         if spec is not None:
@@ -334,11 +358,11 @@ class Users:
         return node
 
     def retag(self, node: Node, *tags: str) -> None:
-        """Replaces a node's tags, except that a canary remains one."""
+        """Replaces a node's tags, except those that select waves."""
 
         def write(context: WriteContext, domain: str) -> None:
             spec = NODE_SPEC.read(context.proposal, domain, node.subject) or node_pb2.NodeSpec()
-            spec.tags[:] = [MANAGED, *tags, *{CANARY}.intersection(spec.tags)]
+            spec.tags[:] = [MANAGED, *tags, *sorted({CANARY, PILOT}.intersection(spec.tags))]
             with reassign_on_change(context.proposal, domain, node.subject, AUTHOR):
                 context.write(domain, node.subject, NODE_SPEC, spec)
             self._reassigned(node, f"gets tags {tags}")
@@ -356,6 +380,20 @@ class Users:
             _apply(desired, changes)
             context.write(domain, node.subject, DESIRED_STATE, desired)
             self._world.trace(f"{node.name} gets the override {spec_of(desired)}")
+
+        self._submit_for(node, write)
+
+    def set_node_window(self, node: Node, minutes: int) -> None:
+        """Gives a node its own maintenance window, which opens in about `minutes`."""
+        window = format_window(self._plan_restriction(f"{node.name} awaits its window", minutes))
+
+        def write(context: WriteContext, domain: str) -> None:
+            desired = (
+                DESIRED_STATE.read(context.proposal, domain, node.subject)
+                or node_pb2.DesiredState()
+            )
+            desired.constraints.maintenance_window = window
+            context.write(domain, node.subject, DESIRED_STATE, desired)
 
         self._submit_for(node, write)
 
@@ -433,7 +471,7 @@ def _apply(source: policy_pb2.PolicySpec | node_pb2.DesiredState, changes: Chang
         merged = {**spec_of(source).get(component, {}), key: value}
         source.components.pop(component, None)
         if values := {name: each for name, each in merged.items() if each is not None}:
-            source.components[component].CopyFrom(component_spec(values))
+            source.components[component].CopyFrom(component_spec(component, values))
 
 
 def _set_domain(context: WriteContext, domain: str, **fields: Any) -> None:
