@@ -19,6 +19,7 @@ from controller.fleet.commands.deliverer import (
     AcknowledgeAnswer,
     Answered,
     CancelSeen,
+    ChangeAllowed,
     CommandSeen,
     Deliverer,
     DelivererInput,
@@ -43,12 +44,14 @@ from controller.fleet.commands.messages import (
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
+from controller.fleet.redundancy.permits import PermitDrafter, awaits_permit
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import set_time
 from controller.fleet.supply.config_files import add_labels
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
+from controller.nodelink.permits import PERMITS_PER_COMMIT
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.nodelink.session_states import SessionState
 from controller.pki.secret_delivery import SecretDelivery
@@ -101,6 +104,8 @@ class Dispatcher:
         self._deliverer: Deliverer | None = None
         #: The effects of the current round. Commands are only sent after the round's records are committed.
         self._effects: list[Effect] = []
+        #: The deliveries of the current round that wait only for their node's redundancy group.
+        self._permit_requests: list[DeliveryTarget] = []
         #: Recreated in every round, because it caches replicated state.
         self._desired_states = DesiredStates(replica.state)
 
@@ -131,6 +136,8 @@ class Dispatcher:
             return False
         if self._deliverer is None or self._changed_commands:
             return True
+        if any(target.node == link.node for target in self._permit_requests):
+            return True
         return not self._deliverer.has_served(
             link.node, link.session.token, self._clock.now_ms()
         ) or any(
@@ -160,6 +167,7 @@ class Dispatcher:
                 await self._apply_effects(journal, effects)
                 self._effects = []
                 deliverer.mark_committed()
+                await self._request_permits(journal, deliverer)
                 await self._wait_until(deliverer.next_due_ms())
 
     async def _new_deliverer(
@@ -174,6 +182,7 @@ class Dispatcher:
             answers, link_ids = [], {}
         self._inbox, self._has_dropped_inputs = deque(answers), False
         self._changed_commands.clear()
+        self._permit_requests = []
         self._domains = delivered_domains(state.authority, journal.identity.controller)
         deliverer = Deliverer(
             journal.fencing_token,
@@ -263,6 +272,15 @@ class Dispatcher:
         return accepts_command(lifecycle, action)
 
     def _may_change(self, command: CommandForNodes, node: str) -> bool:
+        """Returns whether a command may change a node now. Queues a request if only a permit is missing."""
+        if not self._meets_constraints(command, node):
+            return False
+        if awaits_permit(self._replica.state, command, node, self._clock.now_ms()):
+            self._permit_requests.append(DeliveryTarget(command.domain, command.command_id, node))
+            return False
+        return True
+
+    def _meets_constraints(self, command: CommandForNodes, node: str) -> bool:
         """Returns whether freezes and constraints currently allow a command to change a node."""
         domain, now_ms = command.domain, self._clock.now_ms()
         if command.job:
@@ -326,6 +344,24 @@ class Dispatcher:
         return (delivery, write) if delivery is not None and write is not None else None
 
     # Effects.
+
+    async def _request_permits(self, journal: Journal, deliverer: Deliverer) -> None:
+        """Commits the requested permits that the groups allow. The deliverer repeats the other requests later."""
+        groups, requests = self._replica.nodes.groups, self._permit_requests
+
+        def draft(proposal: Proposal, targets: list[DeliveryTarget]) -> list[DeliveryTarget]:
+            drafter = PermitDrafter(proposal, groups.find_nodes)
+            return [
+                target
+                for target in targets
+                if not drafter.request(target.domain, target.node, command_id=target.command_id)
+            ]
+
+        for start in range(0, len(requests) if groups.is_ready else 0, PERMITS_PER_COMMIT):
+            batch = requests[start : start + PERMITS_PER_COMMIT]
+            for target in await commit(journal, partial(draft, targets=batch)):
+                deliverer.step(ChangeAllowed(target), self._clock.now_ms())
+        self._permit_requests = []
 
     async def _apply_effects(self, journal: Journal, effects: list[Effect]) -> None:
         """Performs the effects. Delivery records are committed before any frame is sent."""

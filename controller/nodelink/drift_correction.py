@@ -11,11 +11,14 @@ from collections.abc import Iterator
 
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.report import read_latest_report
+from controller.fleet.redundancy.groups import read_permit
+from controller.fleet.redundancy.permits import Changes, find_recheck_ms
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_successions import collect_pin_successions
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
+from controller.nodelink.permits import PermitKeeper
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.nodelink.session_states import SessionState
 from controller.pki.secret_delivery import SecretDelivery
@@ -50,6 +53,9 @@ from souverix.trust.secret_messages import desired_state_digest
 #: Maximum interval between checks of a node with a maintenance window, in case the system clock is adjusted.
 MAX_WAIT_S = 600.0
 
+#: Interval between permit requests of a node that waits for its redundancy group, in case no commit wakes it.
+PERMIT_RETRY_S = 30.0
+
 #: Aspects that affect the desired state of a single node.
 _NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, NODE_ASSIGNMENT, PLACEMENT)
 
@@ -73,6 +79,7 @@ class DriftCorrector:
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._nodes: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._desired_states = DesiredStates(replica.state)
+        self._permits = PermitKeeper(replica)
         #: Domains with subtree-wide changes whose nodes have not been enqueued yet.
         self._changed_domains: set[str] = set()
         #: By node, the content of desired states that are only waiting for a maintenance window. The consumer removes
@@ -89,6 +96,7 @@ class DriftCorrector:
         """Sends desired states until cancelled."""
         self._nodes.clear()
         self.withheld.clear()
+        self._permits = PermitKeeper(self._replica)
         # After an event log rollback, the desired state is stale until recovery completes. No event signals that, so
         # poll.
         while not self._replica.steady_clock.has_recovered():  # noqa: ASYNC110
@@ -120,6 +128,13 @@ class DriftCorrector:
                                 self.withheld[node] = target.upcoming
                             if target.until_ms is not None:
                                 requeue_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
+                            if target.group_changes is not None:
+                                recheck_s = self._review_permit(
+                                    node_link, target.group_changes, now_ms
+                                )
+                                requeue_s = min(
+                                    recheck_s, MAX_WAIT_S if requeue_s is None else requeue_s
+                                )
                         self._nodes.done(node, requeue_s)
                 planned_applies = [
                     PlannedApply(link.domain, link.node, desired_config)
@@ -130,7 +145,29 @@ class DriftCorrector:
                 )
                 for link, desired_config in to_send:
                     _send_desired_state(link, desired_config)
+                    link.awaits_desired_state = link.node in self._permits.pending
+                if self._permits.is_due(is_idle=self._nodes.is_idle):
+                    await self._commit_permits(journal)
                 await self._nodes.wait()
+
+    def _review_permit(self, link: Link, changes: Changes, now_ms: int) -> float:
+        """Queues any write that a grouped node's permit needs, and returns the seconds until the next review."""
+        self._permits.review(link, changes, now_ms)
+        recheck_ms = find_recheck_ms(
+            read_permit(self._replica.state, link.domain, link.node), now_ms
+        )
+        delay_s = MAX_WAIT_S if recheck_ms is None else (recheck_ms - now_ms) / 1000
+        return min(delay_s, PERMIT_RETRY_S) if link.node in self._permits.pending else delay_s
+
+    async def _commit_permits(self, journal: Journal) -> None:
+        """Commits the pending permits. A node with a scheduled connection stays connected if it has received one."""
+        state, links = self._replica.state, list(self._permits.pending.values())
+        earlier_permits = [read_permit(state, link.domain, link.node) for link in links]
+        await self._permits.commit(journal)
+        for link, earlier_permit in zip(links, earlier_permits, strict=True):
+            permit = read_permit(state, link.domain, link.node)
+            # The commit of a permit has queued the node again.
+            link.awaits_desired_state = permit != earlier_permit
 
     def _send_successions(self, link: Link) -> None:
         """Sends the signing key successions unless the node already has them. Call this before sending any release."""
@@ -146,6 +183,7 @@ class DriftCorrector:
         return hash(tuple(report.applied_specs().items()))
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
+        self._nodes.add_all(self._permits.pop_affected(applied_commit))
         for key in applied_commit.select_keys(*_NODE_ASPECTS):
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:

@@ -52,6 +52,7 @@ from controller.readmodel.domain_summaries import DomainTree, OldestReports
 from controller.readmodel.drift_cache import DomainInputsCache, DriftCacheKey, RowInputs
 from controller.readmodel.graph_index import GraphIndex
 from controller.readmodel.node_summary import NOT_BEFORE_REPORT, measured_fields, observed_fields
+from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.stored_summary import FORMAT_ID, pack, unpack
 from controller.readmodel.summarizer import Summarizer
@@ -148,6 +149,7 @@ class LiveColumns:
         self.oldest_reports = OldestReports(self.columns)
         self.tree = DomainTree(state)
         self.graph = GraphIndex(state, changes)
+        self.groups = GroupIndex(state, self.columns, self._list_unread)
         #: Whether the initial load has completed.
         self.has_caught_up = False
         #: The offset of the first commit, such as a policy change, for which rows may still have to be recomputed.
@@ -497,6 +499,10 @@ class LiveColumns:
         stale = self.columns.find_stale_rows(READ, len(self.columns))
         return [*self._dirty_subjects, *self._partial_updates, *self.columns.subjects(stale)]
 
+    def _list_unread(self) -> Iterable[str] | None:
+        """Returns the nodes that a commit has modified since their last full read, or None during the initial load."""
+        return self._dirty_subjects if self._started and self._unread_subjects is None else None
+
     def _notify_listeners(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
         for listener in self._row_listeners:
             listener(rows, change)
@@ -537,6 +543,8 @@ class LiveColumns:
                 _log.exception("failed to summarise a node", extra={"subject": subject})
                 self.columns.clear_stale(node_id)
                 continue
+            if summary is not None:
+                self.groups.add(node_id, summary.labels)
             if self.columns.put(node_id, summary, row_inputs):
                 changed_subjects.append(subject)
             if (row := self.columns.ids.find_row(node_id)) is None:
@@ -571,6 +579,7 @@ class LiveColumns:
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Marks the nodes and domains that a commit affects for refresh."""
+        self.groups.on_commit(applied_commit)
         if applied_commit.authority_changed:
             self._invalidate_tree()
             self.domain_inputs.invalidate()

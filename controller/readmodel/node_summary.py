@@ -21,7 +21,9 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import numpy as np
 
+from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.record import read_assignment, serialize_outline
+from controller.fleet.assignment.report import LatestReport
 from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
 from controller.fleet.drift_onset import get_step_times_ms
@@ -93,7 +95,7 @@ from federation.state.scan import StateScan
 from souverix.v1 import node_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
-SUMMARY_VERSION = 13
+SUMMARY_VERSION = 14
 
 #: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1
@@ -248,6 +250,8 @@ class NodeSummary(NamedTuple):
     update_stuck: bool = False
     #: True if a component is draining for any kind of change, and so may be rejecting new work.
     is_draining: bool = False
+    #: True if a component's update is in progress.
+    is_changing: bool = False
     #: True if a component's last update did not succeed.
     update_unsuccessful: bool = False
     #: True if the node has rejected a release and has not accepted one since.
@@ -472,6 +476,7 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
             fields["is_draining"] = any(
                 component.HasField("drain") for component in actual.components
             )
+            fields["is_changing"] = is_changing(LatestReport(actual))
             fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in latest_states
             fields["update_unsuccessful"] = not latest_states.isdisjoint(UNSUCCESSFUL_STATES)
             fields["release_rejected"] = any(

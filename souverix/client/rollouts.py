@@ -33,8 +33,17 @@ def get_active_exceptions(rollout: rollout_pb2.Rollout) -> list[rollout_pb2.Roll
     return [
         exception
         for exception in rollout.exceptions
-        if exception.freeze_domain and exception.expire_time.ToMilliseconds() > time.time() * 1000
+        if (exception.freeze_domain or exception.groups)
+        and exception.expire_time.ToMilliseconds() > time.time() * 1000
     ]
+
+
+def describe_exception_scope(exception: rollout_pb2.RolloutException) -> str:
+    """Returns the rules that an exception lifts, such as "freezes and maintenance windows"."""
+    rules = ["freezes and maintenance windows"] if exception.freeze_domain else []
+    if groups := exception.groups:
+        rules.append(f"redundancy group{'s' if len(groups) > 1 else ''} {', '.join(groups)}")
+    return " and from ".join(rules)
 
 
 def is_job(rollout: rollout_pb2.Rollout) -> bool:

@@ -34,7 +34,7 @@ _INHERITED_COLLECTIONS = {
 #: The domain spec fields that subdomains inherit.
 _INHERITED_SPEC_FIELDS = (
     "drift_correction", "quarantine", "constraints", "freezes", "requires_approval", "restricted_data", "child_limits",
-    "requires_hardware_keys", "observe_only",
+    "requires_hardware_keys", "observe_only", "redundancy_groups",
 )  # fmt: skip
 
 

@@ -31,4 +31,4 @@ def install(host: Host) -> None:
         host.add_gauges(gauges.gauges)
     columns = replica.nodes.columns
     columns.pending_rollouts = partial(pending_rollouts, replica.state, columns)
-    columns.explain_wait = partial(explain_wait, replica.state, columns)
+    columns.explain_wait = partial(explain_wait, replica.state, columns, replica.nodes.groups)

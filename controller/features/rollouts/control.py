@@ -12,7 +12,12 @@ from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
-from controller.fleet.rollouts.exceptions import DEFAULT_TTL_MS, MAX_TTL_MS, exception_key
+from controller.fleet.rollouts.exceptions import (
+    DEFAULT_TTL_MS,
+    MAX_GROUPS,
+    MAX_TTL_MS,
+    exception_key,
+)
 from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView, get_authority_table, timestamp
@@ -114,9 +119,11 @@ class RolloutControl(ServicePart):
                 check_autonomy(context, permissions_to_run(rollout.job.spec.action), run.domain)
             elif rollout.history:
                 check_autonomy(context, permissions_to_roll_out(rollout.history), run.domain)
-            exception.freeze_domain = authorize_exception(
-                state_view, self._replica.authorizer, caller, run.domain, now_ms
-            )
+            if request.lifts_freezes or not request.groups:
+                exception.freeze_domain = authorize_exception(
+                    state_view, self._replica.authorizer, caller, run.domain, now_ms
+                )
+            exception.groups.extend(sorted(set(request.groups)))
             audit_override(context, caller, [run.domain], request.name, request.reason)
         elif (key.read(state_view) or RolloutException()).expire_time.ToMilliseconds() <= now_ms:
             raise WrongState(
@@ -154,8 +161,17 @@ def _validate(request: ControlRolloutRequest, *, is_job: bool) -> None:
             )
         if not 0 <= request.ttl.ToMilliseconds() <= MAX_TTL_MS:
             raise InvalidField("ttl", f"must be between zero and {MAX_TTL_MS // DAY_MS} days")
+        if len(request.groups) > MAX_GROUPS or not all(request.groups):
+            raise InvalidField(
+                "groups", f"must have at most {MAX_GROUPS} names, none of them empty"
+            )
+        for group in request.groups:
+            check_text(group, "groups")
     elif request.HasField("ttl"):
         raise InvalidField("ttl", "applies only to an override")
+    elif request.groups or request.lifts_freezes:
+        field = "groups" if request.groups else "lifts_freezes"
+        raise InvalidField(field, "applies only to an override")
     if request.skip_waves and request.action != ROLLOUT_ACTION_UNDO:
         raise InvalidField("skip_waves", "applies only to an undo")
 

@@ -108,6 +108,8 @@ class Engine:
         self._state, self._controller, self._read_model = state, controller, live
         self.roles = RolloutRoles(state, controller)
         self._active_runs: dict[str, dict[DomainRun, _ActiveRun]] = {}
+        #: The runs with nodes that wait for a redundancy group, whose other members can be in any domain.
+        self._group_waiters: dict[DomainRun, None] = {}
         #: The nodes whose rows must be refreshed, or None for all outdated rows.
         self._changed_nodes: set[str] | None = None
         #: The domains in which every run must be re-evaluated, oldest first. See `pop_stale_runs`.
@@ -145,6 +147,8 @@ class Engine:
             changed_domains = applied.authority_domains.union(key.domain for key in keys)
             self._mark_stale(self._state.authority.list_related(changed_domains))
             runs += self._all_active()
+        if self._group_waiters and applied.select_keys(aspects.CHANGE_PERMIT):
+            runs += self._group_waiters
         domains: dict[str, None] = {}
         for domain, subject, _ in applied.select_keys(*_NODE_ASPECTS):
             if self._active_runs.get(domain) and subject.startswith("nodes/"):
@@ -161,7 +165,8 @@ class Engine:
         """Returns the runs that are affected by updated rows of the read model."""
         if change is NodeChange.MEASUREMENTS and not any(self._active_runs.values()):
             return []
-        columns, runs = self._read_model.columns, []
+        columns = self._read_model.columns
+        runs = [] if change is NodeChange.MEASUREMENTS else list(self._group_waiters)
         codes = (columns.column(name, rows).tolist() for name in ("domain", "policy_statuses"))
         for domain_code, policy_statuses_code in sorted(set(zip(*codes, strict=True))):
             domain = columns.values["domain"].values[domain_code]
@@ -225,6 +230,7 @@ class Engine:
         """
         state, rollout = self._state, self._get_rollout_with_work(run)
         active_run = self._active_runs.get(run.domain, {}).pop(run, None)
+        self._group_waiters.pop(run, None)
         if rollout is None:
             return None
         previous_record = read_run_record(state, run, run.domain)
@@ -247,14 +253,18 @@ class Engine:
             or nodes.rollout.history is not rollout.history
         ):
             nodes = RolloutNodes(state, rollout)
-        selection = nodes.select(Snapshot(self._read_model.columns, now_ms, {}))
+        selection = nodes.select(
+            Snapshot(self._read_model.columns, now_ms, {}), groups=self._read_model.groups
+        )
+        if selection.group_limits is not None and selection.awaits_group().any():
+            self._group_waiters[run] = None
         tree_view = read_tree_view(state, rollout, unreachable_children)
         local_nodes = self._add_unreported_children(
             selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )
         if not rollout.is_stable:
             local_nodes = local_nodes._replace(
-                waits=list(describe_waits(state, rollout, selection))
+                waits=list(describe_waits(state, rollout, selection, self._read_model.groups))
             )
         if local_nodes.failed and not (rollout.job or rollout.is_aborted):
             local_nodes = local_nodes._replace(
@@ -318,11 +328,12 @@ class Engine:
             self._write_update(proposal, rollout, update, unconfirmed=unconfirmed)
         if not starts:
             return None
+        groups = self._read_model.groups
         if rollout.job:
-            start_job_steps(proposal, rollout, rollout.job, starts, self._controller)
+            start_job_steps(proposal, rollout, rollout.job, starts, self._controller, groups)
             return None
         remaining_starts = start_policy_steps(
-            proposal, rollout, starts, self._controller, unconfirmed=unconfirmed
+            proposal, rollout, starts, self._controller, groups, unconfirmed=unconfirmed
         )
         return decision._replace(update=None, starts=remaining_starts) if remaining_starts else None
 

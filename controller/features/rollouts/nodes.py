@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from controller.features.rollouts.counts import FAILED, IN_PROGRESS, NODE_STATES, Counts
+from controller.features.rollouts.groups import GroupLimits
 from controller.features.rollouts.rollout import Rollout, get_step_restrictions, read_run_record
 from controller.features.rollouts.verdict import count_open_waves
 from controller.features.rollouts.waves import (
@@ -41,10 +42,12 @@ from controller.fleet.desired.change_rules import (
     without_windows,
 )
 from controller.fleet.lifecycle.stages import LifecycleStage
+from controller.fleet.redundancy.groups import find_group_rule
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_revision
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import StateView
 from controller.readmodel.filter import build_rollout_filter
+from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot, is_one_of
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.internal.v1.facts_pb2 import CanaryCandidate, WaveWait
@@ -138,6 +141,8 @@ class RolloutSelection(NamedTuple):
     waiting_indexes: Rows = np.empty(0, np.int64)
     #: The result of `count_open_waves` for these nodes.
     open_wave_count: int = MAX_WAVES + 1
+    #: None if the domain has no redundancy groups, or they were not evaluated.
+    group_limits: GroupLimits | None = None
 
     def flag_mask(self, name: str) -> Mask:
         """Returns the value of the boolean `NodeClass` field `name` for every node."""
@@ -186,7 +191,17 @@ class RolloutSelection(NamedTuple):
 
     def startable(self) -> Mask:
         """Returns a mask of the nodes that can start a step now, assuming that enough slots are free."""
-        return self.in_state("ready") & self.flag_mask("may_step") & ~self.awaits_earlier_wave()
+        mask = self.in_state("ready") & self.flag_mask("may_step") & ~self.awaits_earlier_wave()
+        if self.group_limits is not None:
+            indexes = self._sort_by_priority(mask & self.flag_mask("needs_update"))
+            mask[indexes[self.group_limits.is_surplus(self.rows[indexes])]] = False
+        return mask
+
+    def awaits_group(self) -> Mask:
+        """Returns a mask of the nodes whose update must wait for another member of their redundancy group."""
+        if self.group_limits is None:
+            return np.zeros(len(self.rows), np.bool_)
+        return self.flag_mask("needs_update") & self.group_limits.is_blocked(self.rows)
 
     def awaits_earlier_wave(self) -> Mask:
         """Returns a mask of the nodes whose update must wait for an earlier wave of their own domain."""
@@ -230,10 +245,18 @@ class RolloutSelection(NamedTuple):
     def _needs_slot(self) -> Mask:
         return self.flag_mask("needs_update") & ~self.flag_mask("has_slot")
 
-    def _get_earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
-        """Returns the steps for up to `limit` nodes in `mask`, earliest wave first."""
+    def _sort_by_priority(self, mask: Mask) -> Rows:
+        """Returns the indexes in `mask`: unavailable group members first, and otherwise earliest wave first."""
         indexes = np.flatnonzero(mask)
-        indexes = indexes[np.argsort(self.waves[indexes], kind="stable")][:limit]
+        priorities = self.waves[indexes]
+        if self.group_limits is not None:
+            is_unavailable = self.group_limits.is_unavailable(self.rows[indexes])
+            priorities = priorities - is_unavailable * (MAX_WAVES + 1)
+        return indexes[np.argsort(priorities, kind="stable")]
+
+    def _get_earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
+        """Returns the steps for up to `limit` nodes in `mask`, in the order of `_sort_by_priority`."""
+        indexes = self._sort_by_priority(mask)[:limit]
         return [
             StepStart(self.node_id(i), int(self.waves[i]), self.classes[self.class_indexes[i]])
             for i in indexes.tolist()
@@ -258,14 +281,22 @@ class RolloutNodes:
         self._classes: dict[tuple[int, bool], NodeClass] = {}
 
     def select(
-        self, snapshot: Snapshot, rows: Rows | None = None, *, obeys_windows: bool = True
+        self,
+        snapshot: Snapshot,
+        rows: Rows | None = None,
+        *,
+        obeys_windows: bool = True,
+        groups: GroupIndex | None = None,
     ) -> RolloutSelection:
         """Classifies the nodes in `rows` (by default, the run's whole domain), and marks unavailable nodes as
-        deferred.
+        deferred. Redundancy groups are ignored unless `groups` is given.
         """
         if rows is None:
             rows = np.flatnonzero(snapshot.columns.in_domains({self.rollout.run.domain}))
-        selection = self.classify(snapshot, rows)
+        run, group_limits = self.rollout.run, None
+        if groups is not None and (rule := find_group_rule(self._state_view, run.domain)):
+            group_limits = GroupLimits(self._state_view, groups, snapshot, run, rule)
+        selection = self.classify(snapshot, rows, group_limits)
         if not any(node_class.is_behind for node_class in selection.classes):
             return selection
         is_ready, is_rollback = selection.in_state("ready"), selection.flag_mask("is_rollback")
@@ -277,6 +308,8 @@ class RolloutNodes:
                     selection, group, is_rollback=rolls_back, obeys_windows=obeys_windows
                 )
                 selection.states[group[~can_step]] = NODE_STATES.index("deferred")
+        if group_limits is not None:
+            selection.states[is_ready & selection.awaits_group()] = NODE_STATES.index("deferred")
         selection = selection._replace(
             waiting_indexes=self._find_waiting(selection, obeys_windows=obeys_windows)
         )
@@ -290,7 +323,9 @@ class RolloutNodes:
         )
         return selection._replace(open_wave_count=open_wave_count)
 
-    def classify(self, snapshot: Snapshot, rows: Rows) -> RolloutSelection:
+    def classify(
+        self, snapshot: Snapshot, rows: Rows, group_limits: GroupLimits | None = None
+    ) -> RolloutSelection:
         """Classifies the nodes in `rows`, without checking whether they are available for an update."""
         if not len(rows):
             return RolloutSelection(snapshot, rows, rows, rows, rows, [])
@@ -306,6 +341,8 @@ class RolloutNodes:
         ]
         is_canary = is_one_of(rows, canaries)
         waves = np.where(is_canary, 0, self._waves.assign(snapshot, rows))
+        if group_limits is not None and self.wave_count > 1:
+            waves = group_limits.advance_failed_members(rows, waves)
         is_wave_open = (
             (waves < max(1, owner_record.released_waves)) | rollout.skips_waves | rollout.is_stable
         )
@@ -334,6 +371,7 @@ class RolloutNodes:
             states[is_included],
             indexes[is_included],
             classes,
+            group_limits=group_limits,
         )
 
     def deadline_ms(self, selection: RolloutSelection) -> int | None:
@@ -353,7 +391,7 @@ class RolloutNodes:
         return min(filter(None, deadlines_ms), default=None)
 
     def _find_waiting(self, selection: RolloutSelection, *, obeys_windows: bool) -> Rows:
-        """Returns the indexes of the connected nodes whose update waits for a window, a freeze or another update.
+        """Returns the indexes of the connected nodes that wait for a window, a freeze, a group or another update.
 
         A node that lacks battery charge or does not match the strategy's condition is not waiting, because it may never
         become ready.
@@ -379,7 +417,8 @@ class RolloutNodes:
             obeys_windows=obeys_windows,
             checks_conditions=False,
         )
-        return indexes[selection.flag_mask("is_busy")[indexes] | ~is_allowed_now]
+        is_held = selection.flag_mask("is_busy") | selection.awaits_group()
+        return indexes[is_held[indexes] | ~is_allowed_now]
 
     def _constraint_levels(self, snapshot: Snapshot, rows: Rows) -> list[ConstraintLevel]:
         """Returns the domain's inherited change constraints, followed by the distinct constraints of the given

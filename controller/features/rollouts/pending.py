@@ -13,6 +13,7 @@ from controller.features.rollouts.status import parse_run_name
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.rollouts.runs import DomainRun
 from controller.readmodel.columns import Column, NodeColumns
+from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
 from federation.state.state import FederationState
@@ -64,13 +65,19 @@ def pending_rollouts(
 
 
 def explain_wait(
-    state: FederationState, columns: NodeColumns, row: int, now_ms: int, delay: drift_pb2.DriftDelay
+    state: FederationState,
+    columns: NodeColumns,
+    groups: GroupIndex,
+    row: int,
+    now_ms: int,
+    delay: drift_pb2.DriftDelay,
 ) -> None:
     """Adds the specific reason why a node is waiting for a rollout to a drift delay, if the reason is known.
 
     Args:
         state: The committed state.
         columns: The node read model.
+        groups: The index of redundancy groups.
         row: The node's row in `columns`.
         now_ms: The current time, in milliseconds since the epoch.
         delay: A delay with the generic reason ROLLOUT. It is modified in place.
@@ -82,7 +89,7 @@ def explain_wait(
     ) is None:
         return
     try:
-        selection = RolloutNodes(state, rollout).select(snapshot, rows)
+        selection = RolloutNodes(state, rollout).select(snapshot, rows, groups=groups)
     except InvalidWrite:  # The filter was written by a newer version of Souverix.
         return
     (node_class,) = selection.classes or (None,)
@@ -96,6 +103,8 @@ def explain_wait(
         delay.message += f": wave {selection.waves[0] + 1} has not started"
     elif node_class.is_busy:
         delay.message += ": another policy or job is updating the node"
+    elif selection.awaits_group()[0]:
+        delay.message += ": another member of the node's redundancy group is unavailable"
     elif not selection.startable()[0]:
         if rollout.strategy.condition:
             delay.message += ": the node does not match the strategy's condition"

@@ -14,6 +14,7 @@ from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.accounts import outstanding_slots
 from controller.features.rollouts.api import require_rollout_status
 from controller.features.rollouts.counts import ACTIVE, NODE_STATES, count_nodes
+from controller.features.rollouts.groups import find_blocking_group
 from controller.features.rollouts.nodes import (
     NodeClass,
     RolloutNodes,
@@ -47,6 +48,7 @@ from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.domain import is_known_domain
 from controller.readmodel.column_types import NEVER
+from controller.readmodel.redundancy_groups import GroupIndex
 from controller.replica.node_rules import get_current_freshness
 from controller.rpc.paging import parse_page
 from controller.rpc.services import ServicePart
@@ -91,12 +93,15 @@ class RolloutReports(ServicePart):
             reply.advice, reasons = advise(status, stale_reasons)
             reply.reasons.extend(reasons)
         unreachable, domain_reports = set(freshness.unexpectedly_unreachable(subtree)), []
+        groups = self._replica.nodes.groups
         for name in subtree:
             if rollout := read_rollout(state, run._replace(domain=name)):
                 selection = RolloutNodes(state, rollout).select(
-                    take_node_snapshot(self._replica, freshness, [name])
+                    take_node_snapshot(self._replica, freshness, [name]), groups=groups
                 )
-                domain_reports.append(_DomainReport(state, rollout, selection, name in unreachable))
+                domain_reports.append(
+                    _DomainReport(state, rollout, selection, groups, name in unreachable)
+                )
                 reply.domains.extend(domain_reports[-1].budget_usage())
                 await asyncio.sleep(0)
         if not domain_reports:
@@ -151,6 +156,7 @@ class _DomainReport(NamedTuple):
     state: FederationState
     rollout: Rollout
     selection: RolloutSelection
+    groups: GroupIndex
     is_unreachable: bool
 
     def budget_usage(self) -> Iterator[rollout_pb2.RolloutDomain]:
@@ -294,6 +300,12 @@ class _DomainReport(NamedTuple):
         active_step = find_step_in_progress(read_assignment(self.state, domain, f"nodes/{node}"))
         if active_step is not None and active_step.source != rollout.run.name:
             reasons.append(f"{active_step.source} is updating the node")
+        if node_class.needs_update and (
+            status := find_blocking_group(
+                self.state, self.groups, rollout.run, node, snapshot.now_ms
+            )
+        ):
+            reasons.append(status.describe())
         if not reasons and rollout.strategy.condition:
             return "the node does not match the strategy's condition"
         return "; ".join(dict.fromkeys(reasons))

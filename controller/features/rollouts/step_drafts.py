@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from controller.features.rollouts.groups import find_blocking_group
 from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
@@ -15,10 +16,12 @@ from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.commands.messages import get_command_subject
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.lifecycle.transitions import accepts_desired_state
+from controller.fleet.redundancy.groups import find_group, find_group_rule, is_observed
 from controller.fleet.rollouts.jobs import Job
 from controller.fleet.rollouts.strategy import get_step_limits
 from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.node import find_node
+from controller.readmodel.redundancy_groups import GroupIndex
 from federation.events.aspects import COMMAND, LIFECYCLE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -33,14 +36,18 @@ def start_policy_steps(
     rollout: Rollout,
     starts: Sequence[StepStart],
     controller: str,
+    groups: GroupIndex,
     *,
     unconfirmed: bool,
 ) -> Sequence[StepStart]:
     """Adds up to `STEPS_PER_COMMIT` node updates to the proposed commit, and returns the rest for the next commit."""
     domain, principal = rollout.run.domain, f"controller:{controller}"
     assignments = Assignments(proposal, domain)
+    has_groups = find_group_rule(proposal, domain) is not None
     for start in starts[:STEPS_PER_COMMIT]:
         if proposal.is_full or not _is_eligible(proposal, domain, start):
+            continue
+        if has_groups and start.needs_slot and _awaits_group(proposal, groups, rollout, start.node):
             continue
         node = assignments.read_node(f"nodes/{start.node}")
         last_step = find_step(node.record, rollout.run.name)
@@ -65,7 +72,12 @@ def start_policy_steps(
 
 
 def start_job_steps(
-    proposal: Proposal, rollout: Rollout, job: Job, starts: Sequence[StepStart], controller: str
+    proposal: Proposal,
+    rollout: Rollout,
+    job: Job,
+    starts: Sequence[StepStart],
+    controller: str,
+    groups: GroupIndex,
 ) -> None:
     """Drafts a job's steps, and a single command that targets all of their nodes.
 
@@ -75,12 +87,16 @@ def start_job_steps(
         job: The job to run.
         starts: The steps that the engine chose. Must not be empty.
         controller: This controller's ID, which is recorded as the command's issuer.
+        groups: Finds the members of the nodes' redundancy groups.
     """
     domain, now_ms, principal = rollout.run.domain, proposal.wall_ms, f"controller:{controller}"
     command_id = derive_command_id(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
     assignments, nodes = Assignments(proposal, domain), []
+    has_groups = find_group_rule(proposal, domain) is not None
     for start in starts:
         if proposal.is_full or not _is_eligible(proposal, domain, start):
+            continue
+        if has_groups and _awaits_group(proposal, groups, rollout, start.node):
             continue
         node = assignments.read_node(f"nodes/{start.node}")
         result = start_job_step(
@@ -114,6 +130,17 @@ def start_job_steps(
         job=job.name,
     )
     proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)
+
+
+def _awaits_group(proposal: Proposal, groups: GroupIndex, rollout: Rollout, node: str) -> bool:
+    """Returns whether a node must wait for its redundancy group, counting the changes in the proposed commit."""
+    run = rollout.run
+    if find_group(proposal, find_group_rule(proposal, run.domain), run.domain, node) is None:
+        return False
+    return (
+        not is_observed(proposal, run.domain, node)
+        or find_blocking_group(proposal, groups, run, node, proposal.wall_ms) is not None
+    )
 
 
 def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:

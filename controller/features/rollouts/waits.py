@@ -8,11 +8,13 @@ from typing import Final
 
 import numpy as np
 
+from controller.features.rollouts.groups import find_blocking_group
 from controller.features.rollouts.nodes import RolloutSelection
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.state_view import StateView
+from controller.readmodel.redundancy_groups import GroupIndex
 from souverix.internal.v1.facts_pb2 import WaveWait
 
 #: The maximum length of `WaveWait.example`, which can contain a freeze's reason.
@@ -20,7 +22,7 @@ MAX_EXAMPLE_LENGTH: Final = 400
 
 
 def describe_waits(
-    state_view: StateView, rollout: Rollout, selection: RolloutSelection
+    state_view: StateView, rollout: Rollout, selection: RolloutSelection, group_index: GroupIndex
 ) -> Iterator[WaveWait]:
     """Yields a summary of each wave in which some of a domain's own nodes are waiting."""
     indexes = selection.waiting_indexes
@@ -29,7 +31,7 @@ def describe_waits(
     groups = np.unique(selection.waves[indexes], return_index=True, return_counts=True)
     for wave, first, node_count in zip(*(array.tolist() for array in groups), strict=True):
         node = selection.node_id(indexes[first])
-        wait = _explain_node(state_view, rollout, node, selection.snapshot.now_ms)
+        wait = _explain_node(state_view, rollout, group_index, node, selection.snapshot.now_ms)
         wait.wave, wait.node_count = wave, node_count
         yield wait
 
@@ -50,13 +52,20 @@ def merge_waits(waits: Iterable[WaveWait], wave_count: int) -> list[WaveWait]:
     return [merged[wave] for wave in sorted(merged)]
 
 
-def _explain_node(state_view: StateView, rollout: Rollout, node: str, now_ms: int) -> WaveWait:
+def _explain_node(
+    state_view: StateView, rollout: Rollout, groups: GroupIndex, node: str, now_ms: int
+) -> WaveWait:
     """Returns a wait with the fields that describe one waiting node."""
     domain = rollout.run.domain
     step = find_step_in_progress(read_assignment(state_view, domain, f"nodes/{node}"))
     if step is not None and step.source != rollout.run.name:
         return WaveWait(example=f"{node} until {step.source} has updated it")
     reasons, until_ms = DesiredStates(state_view).check_change(domain, node, now_ms)
+    if not reasons and (
+        status := find_blocking_group(state_view, groups, rollout.run, node, now_ms)
+    ):
+        needs_user = not any(why.is_change for why in status.unavailable.values())
+        return WaveWait(example=f"{node}, because {status.describe()}", needs_user=needs_user)
     if not reasons:
         return WaveWait(example=node)  # The wait has just ended.
     if until_ms is None:

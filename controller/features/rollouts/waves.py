@@ -12,9 +12,9 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.features.commands.targets import can_start_update
-from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.desired.change_rules import ConstraintLevel, check_levels
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
+from controller.fleet.redundancy.groups import REACHABLE_MODES
 from controller.fleet.twin.fields import MAX_COMPONENTS, check_text
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.filter import build_rollout_filter
@@ -27,9 +27,6 @@ Mask = npt.NDArray[np.bool_]
 
 MAX_WAVES: Final = 32
 MAX_SOAK_DAYS: Final = 30
-
-#: The connectivity modes in which a node receives an update, either immediately or at its next scheduled connection.
-_REACHABLE_MODES: Final = (Mode.LIVE, Mode.DELAYED, Mode.EDGE_CACHED)
 
 
 def check_strategy(strategy: RolloutStrategy, field: str) -> None:
@@ -126,7 +123,7 @@ def is_reachable(snapshot: Snapshot, rows: Rows) -> Mask:
 
     Without a report, the controller could not check whether an update is safe or has succeeded.
     """
-    reachable_mask = is_one_of(snapshot.column("mode", rows), _REACHABLE_MODES)
+    reachable_mask = is_one_of(snapshot.column("mode", rows), REACHABLE_MODES)
     reachable_mask &= snapshot.column("report_ms", rows) != NEVER
     return reachable_mask & ~snapshot.in_stages(COMMAND_ONLY_STAGES, rows)
 

@@ -27,7 +27,13 @@ from controller.fleet.desired.change_rules import (
 from controller.fleet.desired.effective import get_policy_to_follow
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.lifecycle.transitions import accepts_desired_state
-from controller.fleet.rollouts.exceptions import get_exception_end_times, get_restrictions
+from controller.fleet.redundancy.groups import GroupRule, find_group, find_group_rule
+from controller.fleet.redundancy.permits import Changes, restrict_to_permit
+from controller.fleet.rollouts.exceptions import (
+    get_excepted_groups,
+    get_exception_end_times,
+    get_restrictions,
+)
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import read_node_platform
@@ -56,6 +62,8 @@ class MaintainedState(NamedTuple):
     awaits_report: bool = False
     #: The releases that the node can prefetch while it waits for its maintenance window, as a serialized frame.
     upcoming: bytes = b""
+    #: The changes that the node has yet to make and that need a permit. None if the node has no redundancy group.
+    group_changes: Changes | None = None
 
 
 class _DomainCache(NamedTuple):
@@ -66,6 +74,7 @@ class _DomainCache(NamedTuple):
     levels: list[ConstraintLevel]
     #: See `get_exception_end_times`.
     exception_end_times_ms: dict[str, int]
+    group_rule: GroupRule | None
 
 
 class DesiredStates:
@@ -108,10 +117,14 @@ class DesiredStates:
 
         The state contains the components that a rollout step is changing, and those whose assigned spec the node has
         not applied yet. With drift correction, it is the whole assigned spec. The state is empty during a freeze or
-        outside the maintenance window, but the node still completes an update in progress.
+        outside the maintenance window, but the node still completes an update in progress. A member of a redundancy
+        group receives only the changes that a step or its permit covers.
         """
         assigned_node = self._read_node(domain, node)
         state = self._build_maintained_state(assigned_node, now_ms)
+        if find_group(self._state_view, self._get_domain_cache(domain).group_rule, domain, node):
+            changes = restrict_to_permit(assigned_node, state.apply)
+            state = state._replace(awaits_report=True, group_changes=changes)
         for step in assigned_node.record.steps:
             if step.command_id and is_withdrawable(step):
                 state = state._replace(apply=deepcopy(state.apply))
@@ -170,6 +183,19 @@ class DesiredStates:
         serialized = upcoming_config.SerializeToString(deterministic=True)
         return self._upcoming.setdefault(serialized, serialized)
 
+    def find_excepted_groups(
+        self, domain: str, node: str, names: Collection[str], now_ms: int
+    ) -> set[str]:
+        """Returns the redundancy groups whose limit is lifted for a policy that governs one of the named components."""
+        assigned_node = self._read_node(domain, node)
+        return {
+            group
+            for policy in self._get_domain_cache(domain).exception_end_times_ms
+            if policy in assigned_node.assignments.histories
+            and not _list_policy_components(assigned_node, policy).isdisjoint(names)
+            for group in get_excepted_groups(self._state_view, domain, policy, now_ms)
+        }
+
     def check_change(self, domain: str, node: str, now_ms: int) -> ChangeVerdict:
         """Returns whether freezes and constraints allow a node to start a change."""
         return self._check_change(self._read_node(domain, node), now_ms)
@@ -209,6 +235,7 @@ class DesiredStates:
                 == domain_pb2.DRIFT_CORRECTION_CORRECT,
                 get_inherited_constraints(self._state_view, domain),
                 get_exception_end_times(self._state_view, domain),
+                find_group_rule(self._state_view, domain),
             )
         return self._domains[domain]
 
@@ -235,8 +262,9 @@ class DesiredStates:
     ) -> tuple[set[str] | None, int | None]:
         """Decides which of the components in `names` may be sent to a node now.
 
-        This is the only gate for a change that is not a rollout step: an unstaged policy edit, a node override, the
-        first spec of a new node, and a drift repair, whether automatic or requested with `apply-desired`.
+        This gate applies to every change that is not a rollout step: an unstaged policy edit, a node override, the
+        first spec of a new node, and a drift repair, whether automatic or requested with `apply-desired`. A member of
+        a redundancy group also needs a permit.
 
         Returns:
             The components to send, or None to withdraw the node's spec, and the time at which to decide again, in
@@ -290,13 +318,11 @@ class DesiredStates:
                 )
                 if not verdict.reasons:
                     excepted_policies.add(name)
-        # An unstaged edit has no step. Earlier revisions count, because withdrawing a value also changes the node.
+        # An unstaged edit has no step.
         exempt_names = {
             component
             for policy in excepted_policies.difference(node.assignments.staged)
-            for revision in node.assignments.histories[policy].revisions
-            if revision.is_approved and node.is_selected_by(policy, revision.id)
-            for component in revision.spec.components
+            for component in _list_policy_components(node, policy)
         }
         for step in open_steps(node.record)[-1:]:
             step_names = {component.name for component in step.components}
@@ -401,6 +427,19 @@ class DesiredStates:
         if not version:
             return None
         return resolve_node_release(self._supply_policy, domain, subject, name, version)
+
+
+def _list_policy_components(node: AssignedNode, policy: str) -> set[str]:
+    """Returns the components that a policy can change on a node.
+
+    Earlier revisions count, because withdrawing a value also changes the node.
+    """
+    return {
+        component
+        for revision in node.assignments.histories[policy].revisions
+        if revision.is_approved and node.is_selected_by(policy, revision.id)
+        for component in revision.spec.components
+    }
 
 
 def _copy_client_fields(action: command_pb2.Action) -> action_pb2.ResolvedAction:

@@ -44,6 +44,7 @@ _FIELD: Final = re.compile(r'\w*(?:\.components\.(?:"[^"]*"|[^.]+))?\.?\w*')
 UNAUDITED_ASPECTS: Final = frozenset(
     {
         aspects.NODE_ASSIGNMENT,
+        aspects.CHANGE_PERMIT,
         aspects.POLICY_HISTORY,
         aspects.POLICY_REVISION,
         aspects.ROLLOUT_RUN,

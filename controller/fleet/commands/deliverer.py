@@ -108,7 +108,14 @@ class Answered:
     recorded: Delivery | None
 
 
-DelivererInput = CommandSeen | CancelSeen | LinkOpened | LinkClosed | Answered
+@dataclass(frozen=True, slots=True)
+class ChangeAllowed:
+    """Input: a command that had to wait may now change its node."""
+
+    target: DeliveryTarget
+
+
+DelivererInput = CommandSeen | CancelSeen | LinkOpened | LinkClosed | Answered | ChangeAllowed
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +177,7 @@ class Deliverer:
         random_fraction: Returns a random number in [0, 1), for jitter.
         accepts_action: Given a domain, a node and an action kind, returns whether the node accepts such a command.
         is_returning: Returns whether a node is connected, but locked until its backlog is reconciled.
-        may_change: Returns whether constraints and freezes currently allow a command to change a node.
+        may_change: Returns whether constraints, freezes and redundancy groups allow a command to change a node.
         has_recovered: False while a rolled-back log may still recover lost events. Until then, only a node's answer can
             finish a delivery. Create a new deliverer when this value changes.
     """
@@ -251,6 +258,10 @@ class Deliverer:
                 self._on_link_opened(event)
             case LinkClosed():
                 self._links.pop(event.node, None)
+            case ChangeAllowed():
+                if event.target in self._open_deliveries:
+                    self._schedule_send(self._open_deliveries[event.target], now_ms)
+                    self._window.enqueue(event.target)
             case Answered():
                 return list(self._on_answer(event, now_ms))
         return []

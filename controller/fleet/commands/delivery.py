@@ -14,7 +14,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from souverix.state_machine import Transition, Transitions
 
-#: Reason code for a delivery that is blocked by a constraint or freeze, or that expired while blocked.
+#: Reason code for a delivery that a constraint, freeze or redundancy group blocks, or that expired while blocked.
 MUST_NOT_CHANGE: Final = "NODE_MUST_NOT_CHANGE"
 
 
@@ -82,7 +82,7 @@ TRANSITIONS: Final[Transitions[DeliveryState, DeliveryTrigger]] = {
     ),
     (DeliveryState.PENDING, DeliveryTrigger.EXPIRY_FORBIDDEN): Transition(
         DeliveryState.EXPIRED,
-        "a constraint or freeze blocked the command until it expired",
+        "a constraint, freeze or redundancy group blocked the command until it expired",
         reason=MUST_NOT_CHANGE,
     ),
     (DeliveryState.PENDING, DeliveryTrigger.CANCEL): Transition(

@@ -3,6 +3,8 @@
 An exception is stored in a domain, and covers the nodes in that domain's subtree until it expires. The domain is either
 the policy's or job's own domain or a descendant, so a disconnected site can grant an exception for an inherited policy.
 A domain has at most one exception for each policy or job, and a new one replaces it.
+
+An exception can also name redundancy groups whose limit it lifts. Neither kind of exception implies the other.
 """
 
 from __future__ import annotations
@@ -29,6 +31,9 @@ MAX_TTL_MS: Final = 30 * DEFAULT_TTL_MS
 
 #: The maximum number of exceptions in a rollout's status.
 MAX_LISTED: Final = 20
+
+#: The maximum number of redundancy groups that one exception names.
+MAX_GROUPS: Final = 100
 
 
 class Restrictions(NamedTuple):
@@ -86,6 +91,20 @@ def get_restrictions(state_view: StateView, domain: str, name: str, now_ms: int)
     )
 
 
+def get_excepted_groups(state_view: StateView, domain: str, name: str, now_ms: int) -> set[str]:
+    """Returns the names of the redundancy groups whose limit a policy or job may ignore in a domain.
+
+    See `get_restrictions` for the arguments.
+    """
+    return {
+        group
+        for ancestor in path_to(state_view, domain)
+        if (exception := exception_key(ancestor, name).read(state_view))
+        and now_ms < exception.expire_time.ToMilliseconds()
+        for group in exception.groups
+    }
+
+
 def get_exception_end_times(state_view: StateView, domain: str) -> dict[str, int]:
     """Maps each policy and job that has an exception on a domain's path to the time when its last exception expires.
 
@@ -114,6 +133,7 @@ def list_exceptions(state_view: StateView, run: DomainRun) -> list[RolloutExcept
             reason=write.body().reason[:MAX_REASON_LENGTH],
             expire_time=timestamp(write.body().expire_time.ToMilliseconds()),
             freeze_domain=write.body().freeze_domain,
+            groups=[group[:MAX_REASON_LENGTH] for group in write.body().groups[:MAX_GROUPS]],
             domain=domain,
             principal=write.principal,
         )

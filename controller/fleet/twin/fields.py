@@ -113,6 +113,15 @@ def check_domain_spec(spec: domain_pb2.DomainSpec) -> None:
     for index, freeze in enumerate(spec.freezes):
         _check_freeze(freeze, f"spec.freezes[{index}]")
     _check_child_limits(spec)
+    groups = spec.redundancy_groups
+    if len(groups.label.encode()) > MAX_WORD_BYTES:
+        raise _build_invalid_field(
+            "spec.redundancy_groups.label", f"is longer than {MAX_WORD_BYTES} bytes"
+        )
+    if groups.max_unavailable and not groups.label:
+        raise _build_invalid_field(
+            "spec.redundancy_groups.label", "is required if max_unavailable is set"
+        )
 
 
 def _check_child_limits(spec: domain_pb2.DomainSpec) -> None:

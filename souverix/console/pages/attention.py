@@ -57,6 +57,8 @@ NEXT_STEPS = {
     "command unsuccessful": NextStepLink("View results", "/commands/{id}"),
     "conflict open": NextStepLink("Resolve", "conflicts?id={id}"),
     "rollout blocked": NextStepLink("View rollout", "rollouts/{id}"),
+    "redundancy group blocked": NextStepLink("View nodes", "nodes"),
+    "redundancy group split": NextStepLink("View nodes", "nodes"),
     "policy degraded": NextStepLink("View rollout", "rollouts/{id}"),
     "secret restored": _REVISIONS,
     "zone patch obsolete": NextStepLink("View policy", "policies/{id}"),

@@ -14,6 +14,7 @@ from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.client.rollouts import (
     count_updated_nodes,
     count_wave_nodes,
+    describe_exception_scope,
     describe_not_updated,
     get_active_exceptions,
     is_job,
@@ -114,7 +115,10 @@ async def show_rollout(
         "is_job": is_job(rollout),
         "source": source,
         "revisions": revisions,
-        "exceptions": get_active_exceptions(rollout),
+        "exceptions": [
+            (exception, describe_exception_scope(exception))
+            for exception in get_active_exceptions(rollout)
+        ],
         "report": nodes.reply,
         "nodes": nodes,
         "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),

@@ -244,6 +244,9 @@ class Applier:
         await self.secrets.receive(desired_state)
         rejection = self._admit_applications(desired_state)
         targets = self._build_targets(desired_state)
+        # While the node is connected, the controller decides when its redundancy group allows a repair.
+        for name in desired_state.offline_components if self._is_linked() else ():
+            targets.pop(name, None)
         empty_targets = dict.fromkeys(self._components.names, Target())
         with self._applying(desired_state, targets):
             get_repair = self.reporter.configuration.declared_values.get_repair

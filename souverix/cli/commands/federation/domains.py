@@ -200,6 +200,19 @@ DOMAINS = Resource(
             callback=_make_list_callback(parse_freeze),
         ),
         option(
+            "--redundancy-label LABEL",
+            "Node label whose values group the nodes that back each other up, such as the two nodes of "
+            "an active/standby pair. Default: inherited from the parent domain.",
+            "redundancy_groups__label",
+        ),
+        option(
+            "--redundancy-max-unavailable COUNT",
+            "How many members of a redundancy group may be unavailable for any reason. A change that "
+            "would exceed this number waits. Default: 1.",
+            "redundancy_groups__max_unavailable",
+            type=click.IntRange(1, 2**32 - 1),
+        ),
+        option(
             "--requires-approval/--no-requires-approval",
             "Require a second user to approve edits to the policies of this domain and its "
             "subdomains, and reject other version changes there. A subdomain cannot opt out. "

@@ -10,6 +10,7 @@ from souverix.cli.session import Session
 from souverix.client.rollouts import (
     count_updated_nodes,
     count_wave_nodes,
+    describe_exception_scope,
     describe_not_updated,
     disconnected_domain_warnings,
     get_active_exceptions,
@@ -71,7 +72,7 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
         output.note(f"approved by {rollout.approver}")
     for exception in get_active_exceptions(rollout):
         output.note(
-            f"{exception.principal} granted an exception from freezes and maintenance windows in "
+            f"{exception.principal} granted an exception from {describe_exception_scope(exception)} in "
             f"{exception.domain} until {format_time(exception.expire_time)}: {exception.reason}"
         )
     if not (is_job(rollout) or rollout.HasField("strategy")):

@@ -284,12 +284,20 @@ _add_control_command(
     "job, and works in a disconnected site.",
     "subdomain",
 )
+@option(
+    "--group GROUP",
+    "Lift the limit of this redundancy group, which can cause an outage. Freezes and constraints then "
+    "still apply. Repeatable.",
+    "groups",
+    multiple=True,
+)
+@option("--lift-freezes", "With --group, also lift freezes and constraints.", "lifts_freezes")
 @options.required_reason_option
 @options.change_options
 def override(
     session: Session, name: str, targets_job: bool, subdomain: str | None, **option_values: Any
 ) -> None:
-    """Grant a policy or job a temporary exception from freezes, maintenance windows and other constraints.
+    """Grant a policy or job a temporary exception from freezes and constraints, or from a redundancy group's limit.
 
     The exception is audited, and covers all of the policy's revisions until it expires. Lifting a freeze requires the
     operator role in the domain that declared the freeze, unless the freeze allows local emergencies.
@@ -297,6 +305,7 @@ def override(
     \b
     souverixctl rollout override global/sip --ttl 4h --reason 'CVE-2026-1234'
     souverixctl rollout override global/sip --in zone-1 --reason 'ticket 4711'
+    souverixctl rollout override global/sip --group oslo --reason 'the standby is being replaced'
     """
     name, short_name = _get_rollout_name(name, targets_job), options.short_name(name)
     _, owner, collection, resource_id = name.split("/")

@@ -1,0 +1,264 @@
+"""Permits, which admit the changes of a grouped node that are not rollout steps: edits, drift repairs and commands.
+
+Invariant: such a change is sent only after a permit that names it has been committed.
+
+A node that holds a permit counts as unavailable. It returns the permit when its report shows that it is idle again, so
+a node that goes offline keeps the permit. Nodes without a group have no permits.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.evidence import REACTION_MS
+from controller.fleet.assignment.record import open_steps
+from controller.fleet.assignment.report import read_latest_report
+from controller.fleet.commands.delivery import DeliveryTarget
+from controller.fleet.commands.messages import (
+    CommandForNodes,
+    get_delivery_key,
+    get_delivery_state,
+)
+from controller.fleet.redundancy.groups import (
+    FindLabelledNodes,
+    Group,
+    GroupStatus,
+    Unavailability,
+    find_group,
+    find_group_rule,
+    is_busy,
+    is_observed,
+    permit_key,
+    read_group_status,
+    read_permit,
+)
+from controller.fleet.state_view import StateView, set_time
+from controller.fleet.supply.config_files import file_drifts
+from federation.events.aspects import LINK_STATE, NODE_SPEC
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import action_pb2
+from souverix.internal.v1.assignment_pb2 import ChangePermit
+from souverix.v1 import command_pb2, node_pb2
+
+#: How long a connected node may be idle without having made its change, before it loses the permit.
+IDLE_TIMEOUT_MS: Final = 120_000
+
+#: How long after the grant a command may be sent. The rest of `IDLE_TIMEOUT_MS` is for recording the dispatch.
+DISPATCH_WITHIN_MS: Final = IDLE_TIMEOUT_MS // 2
+
+#: How long a change that the node did not make waits for another permit, so that it cannot starve the group.
+RETRY_AFTER_MS: Final = 3_600_000
+
+#: The polling interval for a permit's timeouts and for the results of its commands.
+RECHECK_MS: Final = 2_000
+
+#: The actions that can interrupt a node's service. Decommissioning steps run on nodes that are already out of service.
+_DISRUPTIVE_ACTIONS: Final = ("apply_config", "apply_desired_state", "restart", "run_script")
+
+#: Maps the names of the components that a node must change to digests of their targets.
+Changes = Mapping[str, str]
+
+
+def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) -> Changes:
+    """Removes the changes that neither a step nor the permit covers from a grouped node's desired state.
+
+    Components that are already in their desired state are marked for offline repair only, because the agent would
+    otherwise repair their next drift without a permit.
+
+    Returns:
+        All changes in `config` that need a permit, including those that have one.
+    """
+    permit = read_permit(node.facts, node.domain, node.subject.partition("/")[2])
+    names = set(config.components).difference(
+        component.name for step in open_steps(node.record) for component in step.components
+    )
+    if not names:
+        return {}
+    differing_names = _find_differing_components(node, names)
+    unapplied_names, changes = node.unapplied_components(), {}
+    spec = NODE_SPEC.read(node.facts, node.domain, node.subject) or node_pb2.NodeSpec()
+    # Templates can read the labels, so they are part of the target.
+    labels = repr(sorted(spec.labels.items())).encode()
+    for name in sorted(names):
+        target = config.components[name].SerializeToString(deterministic=True)
+        digest = hashlib.sha256(target + labels).hexdigest()[:16]
+        is_permitted = permit.components.get(name) == digest
+        if name in differing_names:
+            changes[name] = digest
+            if not is_permitted:
+                del config.components[name]
+        elif not (is_permitted or name in unapplied_names):
+            config.offline_components.append(name)
+    return changes
+
+
+def _find_unpermitted(permit: ChangePermit, changes: Changes, now_ms: int) -> Changes:
+    """Returns the changes for which a node should request a permit at `now_ms`."""
+    is_backing_off = 0 < permit.retry_time.ToMilliseconds() - now_ms <= RETRY_AFTER_MS
+    return {
+        name: digest
+        for name, digest in changes.items()
+        if permit.components.get(name) != digest
+        and not (is_backing_off and permit.failed_components.get(name) == digest)
+    }
+
+
+def find_recheck_ms(permit: ChangePermit, now_ms: int) -> int | None:
+    """Returns when a node's permit must be evaluated again even if no record changes, or None."""
+    if permit.HasField("grant_time"):
+        return now_ms + RECHECK_MS
+    retry_ms = permit.retry_time.ToMilliseconds()
+    return retry_ms if retry_ms > now_ms else None
+
+
+def is_permit_outdated(
+    state_view: StateView, domain: str, node: str, changes: Changes, now_ms: int
+) -> bool:
+    """Returns whether a node needs a new permit for the changes that it has yet to make, or can return its permit."""
+    unpermitted = _find_unpermitted(read_permit(state_view, domain, node), changes, now_ms)
+    return bool(unpermitted) or _can_release(state_view, domain, node, changes, now_ms)
+
+
+def _can_release(
+    state_view: StateView, domain: str, node: str, changes: Changes, now_ms: int
+) -> bool:
+    """Returns whether a node holds a permit that it no longer needs. `changes` are those that it has not made yet."""
+    permit, subject = read_permit(state_view, domain, node), f"nodes/{node}"
+    link = LINK_STATE.read(state_view, domain, subject) if permit.HasField("grant_time") else None
+    if link is None or not is_observed(state_view, domain, node):
+        return False
+    if is_busy(read_latest_report(state_view, domain, subject)):
+        return False
+    states = {
+        get_delivery_state(state_view, get_delivery_key(DeliveryTarget(domain, command_id, node)))
+        for command_id in permit.command_ids
+    }
+    if command_pb2.DELIVERY_STATE_DISPATCHED in states:
+        return False
+    is_unfinished = command_pb2.DELIVERY_STATE_PENDING in states or any(
+        name in permit.components for name in changes
+    )
+    # The node must have had time to report a change that it has started. A time in the future was written by a leader
+    # whose clock was ahead, and must not block the group.
+    elapsed_ms = min(
+        abs(now_ms - time.ToMilliseconds()) for time in (permit.grant_time, link.since)
+    )
+    return elapsed_ms >= (IDLE_TIMEOUT_MS if is_unfinished else REACTION_MS)
+
+
+def awaits_permit(state_view: StateView, command: CommandForNodes, node: str, now_ms: int) -> bool:
+    """Returns whether a command needs a permit before it is sent to a node. A job's command has a step instead."""
+    domain = command.domain
+    if command.job or command.action.WhichOneof("action") not in _DISRUPTIVE_ACTIONS:
+        return False
+    if find_group(state_view, find_group_rule(state_view, domain), domain, node) is None:
+        return False
+    permit = read_permit(state_view, domain, node)
+    is_recent = abs(now_ms - permit.grant_time.ToMilliseconds()) < DISPATCH_WITHIN_MS
+    return not (is_recent and command.command_id in permit.command_ids)
+
+
+class PermitDrafter:
+    """Drafts permits. An instance caches each group's status, so use it for only one request to the journal."""
+
+    def __init__(self, proposal: Proposal, find_nodes: FindLabelledNodes) -> None:
+        self._proposal, self._find_nodes = proposal, find_nodes
+        self._statuses: dict[Group, GroupStatus] = {}
+
+    def update(
+        self, domain: str, node: str, changes: Changes, excepted_groups: Iterable[str], now_ms: int
+    ) -> list[str]:
+        """Requests a permit for the changes that a node has yet to make, or returns one that it no longer needs.
+
+        See `request` for the arguments and the result.
+        """
+        proposal = self._proposal
+        if wanted := _find_unpermitted(read_permit(proposal, domain, node), changes, now_ms):
+            return self.request(domain, node, changes=wanted, excepted_groups=excepted_groups)
+        if _can_release(proposal, domain, node, changes, now_ms):
+            self._release(domain, node, changes)
+        return []
+
+    def request(
+        self,
+        domain: str,
+        node: str,
+        *,
+        changes: Changes | None = None,
+        command_id: str = "",
+        excepted_groups: Iterable[str] = (),
+    ) -> list[str]:
+        """Grants or extends a node's permit, if its group allows that.
+
+        Args:
+            domain: The node's domain.
+            node: The node's ID.
+            changes: The changes of the desired state to permit.
+            command_id: The ID of a command to permit.
+            excepted_groups: The names of the groups whose limit does not apply.
+
+        Returns:
+            The IDs of the nodes whose state must change before the permit can be granted. Empty if it was granted, or
+            if the node needs none.
+        """
+        proposal = self._proposal
+        group = find_group(proposal, find_group_rule(proposal, domain), domain, node)
+        if group is None:
+            return []
+        if not is_observed(proposal, domain, node):
+            return [node]
+        if group not in self._statuses:
+            self._statuses[group] = read_group_status(proposal, group, self._find_nodes)
+        status = self._statuses[group]
+        if not (status.allows_change(node) or group.name in excepted_groups):
+            return [node, *status.unavailable]
+        status.unavailable[node] = Unavailability("is being changed", is_change=True)
+        permit = read_permit(proposal, domain, node)
+        set_time(permit.grant_time, proposal.wall_ms)
+        permit.components.update(changes or {})
+        if command_id:
+            open_ids = self._find_open_commands(domain, node, permit)
+            permit.command_ids[:] = sorted({*open_ids, command_id})
+            permit.ClearField("retry_time")  # `apply-desired` retries a failed change at once.
+        self._write(domain, node, permit)
+        return []
+
+    def _release(self, domain: str, node: str, changes: Changes) -> None:
+        """Returns a node's permit. `changes` are those that the node has not made, which are retried later."""
+        permit = ChangePermit(failed_components=changes)
+        if changes:
+            set_time(permit.retry_time, self._proposal.wall_ms + RETRY_AFTER_MS)
+        self._write(domain, node, permit)
+        self._statuses.clear()
+
+    def _find_open_commands(self, domain: str, node: str, permit: ChangePermit) -> set[str]:
+        return {
+            command_id
+            for command_id in permit.command_ids
+            if get_delivery_state(
+                self._proposal, get_delivery_key(DeliveryTarget(domain, command_id, node))
+            )
+            in (command_pb2.DELIVERY_STATE_PENDING, command_pb2.DELIVERY_STATE_DISPATCHED)
+        }
+
+    def _write(self, domain: str, node: str, permit: ChangePermit) -> None:
+        principal = f"controller:{self._proposal.identity.controller}"
+        self._proposal.write(*permit_key(domain, node), permit, principal=principal)
+
+
+def _find_differing_components(node: AssignedNode, names: Iterable[str]) -> set[str]:
+    """Returns the components that the node would change if it received their specs."""
+    drifts = file_drifts(
+        node.assignments.supply_policy,
+        node.domain,
+        node.subject,
+        node.effective.desired,
+        node.report.actual,
+    )
+    expected_states = node.expected_components(node.rendered, names)
+    return {name for name, _ in drifts} | {
+        expected.name for expected in expected_states if not node.is_running(expected)
+    }

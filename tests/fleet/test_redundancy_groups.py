@@ -1,0 +1,269 @@
+"""The product never takes down the last running member of an active/standby pair."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import pytest
+
+from tests.fleet.sites import RESTART_S, Daemon, Sites
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+
+ONE = {"maxUnavailable": 1, "soakTime": "10s"}
+TWO = ONE | {"maxUnavailable": 2}
+
+Pair = tuple[Daemon, Daemon]
+
+
+def add_grouped_pair(sites: Sites) -> Pair:
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    return sites.add_pair("oslo")
+
+
+def assert_never_down_together(first: Daemon, second: Daemon) -> None:
+    gaps_s = [abs(a_s - b_s) for a_s, _ in first.restarts for b_s, _ in second.restarts]
+    assert min(gaps_s) > RESTART_S
+
+
+def wait_for_version(sites: Sites, version: str, *daemons: Daemon) -> None:
+    sites.wait_until(
+        lambda: all(daemon.version == version and daemon.is_up for daemon in daemons), 300, 5
+    )
+
+
+def stop(sites: Sites, daemon: Daemon) -> None:
+    daemon.host.stop()
+    is_connected = f"id = {daemon.name} AND (mode = LIVE OR mode = DELAYED)"
+    sites.wait_until(lambda: not sites.fleet.root.node_ids(is_connected), step_s=10)
+
+
+def fail(sites: Sites, daemon: Daemon) -> None:
+    """Keeps a daemon down until it is updated."""
+    daemon.crashes_on = daemon.version
+    has_failed = f"id = {daemon.name} AND health = FAILED"
+    sites.wait_until(lambda: sites.fleet.root.node_ids(has_failed), step_s=5)
+
+
+def get_status(sites: Sites) -> str:
+    return sites.ctl("rollout status global/sip", code=None).out
+
+
+def test_the_active_node_waits_while_its_standby_is_down(sites: Sites) -> None:
+    active, standby = add_grouped_pair(sites)
+    sites.start(ONE)
+    stop(sites, standby)
+    sites.push("2.0", ONE)
+    sites.wait(45)
+
+    assert not active.restarts
+    assert "oslo-a, because oslo-b of redundancy group oslo is offline" in get_status(sites)
+    (item,) = sites.fleet.root.attention("REDUNDANCY_GROUP_BLOCKED")
+    assert "oslo-a cannot be changed" in item.cause
+    assert "oslo-b" in sites.ctl(item.next_step.removeprefix("souverixctl ")).out
+
+    standby.host.start()
+    wait_for_version(sites, "2.0", active, standby)
+    assert_never_down_together(active, standby)
+    sites.wait(35)
+    assert not sites.fleet.root.attention("REDUNDANCY_GROUP_BLOCKED")
+
+
+def test_two_policies_and_a_job_leave_one_of_a_pair_running(sites: Sites) -> None:
+    pair = add_grouped_pair(sites)
+    sites.start(ONE)
+    sites.push("2.0", ONE)
+    sites.ctl("create policy global/routes --config sip:route=new --soak-time 10s --yes")
+    sites.ctl("create job global/restart --action 'restart sip' --soak-time 10s --yes")
+
+    sites.wait_until(lambda: all(len(daemon.restarts) == 3 for daemon in pair), step_s=10)
+    sites.wait_until(lambda: sites.get_state() == sites.get_state("global/routes") == "COMPLETED")
+    assert_never_down_together(*pair)
+
+
+def test_two_sites_are_updated_in_parallel_one_side_at_a_time(sites: Sites) -> None:
+    oslo, lyon = add_grouped_pair(sites), sites.add_pair("lyon")
+    sites.start(TWO)
+    sites.push("2.0", TWO)
+
+    wait_for_version(sites, "2.0", *oslo, *lyon)
+    assert_never_down_together(*oslo)
+    assert_never_down_together(*lyon)
+    oslo_s, lyon_s = (sorted(daemon.restarts[0][0] for daemon in pair) for pair in (oslo, lyon))
+    assert max(oslo_s[0], lyon_s[0]) < min(oslo_s[1], lyon_s[1])
+
+
+def test_a_group_of_one_and_a_node_without_a_group_are_updated(sites: Sites) -> None:
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    daemons = sites.add_node("single", pair="bergen"), sites.add_node("ungrouped")
+    sites.start(ONE)
+    sites.push("2.0", ONE)
+    wait_for_version(sites, "2.0", *daemons)
+    sites.push("3.0", None)
+    wait_for_version(sites, "3.0", *daemons)
+
+
+def test_a_failed_member_of_a_later_wave_goes_first(sites: Sites) -> None:
+    active, standby = add_grouped_pair(sites)
+    sites.start(strategy := ONE | {"waves": [{"nodeFilter": "labels.side = a"}]})
+    fail(sites, standby)
+    sites.push("2.0", strategy)
+
+    wait_for_version(sites, "2.0", active, standby)
+    assert standby.restarts[0][0] + RESTART_S < active.restarts[0][0]
+
+
+def test_a_draining_member_is_unavailable(sites: Sites) -> None:
+    pair = add_grouped_pair(sites)
+    pair[0].has_calls = True
+    sites.ctl("set desired-state oslo-a --version sip=2.0")
+    sites.wait(5)
+    sites.ctl("set desired-state oslo-b --version sip=2.0")
+    sites.wait(90)
+    assert pair[0].hook_calls
+    assert not pair[1].hook_calls
+
+    pair[0].has_calls = False
+    wait_for_version(sites, "2.0", *pair)
+    assert_never_down_together(*pair)
+
+
+def test_an_unstaged_edit_and_a_restart_command_reach_one_member_at_a_time(sites: Sites) -> None:
+    pair = add_grouped_pair(sites)
+    sites.push("2.0", None)
+    wait_for_version(sites, "2.0", *pair)
+    sites.ctl("command restart oslo-a oslo-b --component sip")
+
+    sites.wait_until(lambda: all(len(daemon.restarts) == 2 for daemon in pair), 120, 5)
+    assert_never_down_together(*pair)
+
+
+def test_members_that_reconnect_together_do_not_change_together(sites: Sites) -> None:
+    pair = add_grouped_pair(sites)
+    for daemon in pair:
+        stop(sites, daemon)
+    sites.push("2.0", None)
+    for daemon in pair:
+        daemon.host.start()
+
+    wait_for_version(sites, "2.0", *pair)
+    assert_never_down_together(*pair)
+
+
+def test_a_failed_unstaged_edit_frees_the_group_and_apply_desired_retries_it(sites: Sites) -> None:
+    pair = add_grouped_pair(sites)
+    pair[0].crashes_on = "2.0"
+    sites.ctl("set desired-state oslo-a --version sip=2.0")
+    sites.wait(5)
+    sites.ctl("set desired-state oslo-b --version sip=2.0")
+    wait_for_version(sites, "2.0", pair[1])
+    assert pair[0].versions == ["2.0", "1.0"]
+
+    pair[0].crashes_on = "bad"
+    sites.ctl("command apply-desired oslo-a")
+    wait_for_version(sites, "2.0", *pair)
+    assert_never_down_together(*pair)
+
+
+def test_drift_is_repaired_one_member_at_a_time_and_also_while_offline(sites: Sites) -> None:
+    pair = add_grouped_pair(sites)
+    sites.ctl("set domain global --drift-correction correct --yes")
+    sites.push("1.0", None, port=5060)
+
+    def is_repaired(*daemons: Daemon) -> bool:
+        return all(json.loads(each.config_file.read_text()) and each.is_up for each in daemons)
+
+    sites.wait_until(lambda: is_repaired(*pair), 300, 5)
+    sites.wait(20)
+    for daemon in pair:
+        daemon.config_file.write_text("{}")
+    sites.wait_until(lambda: is_repaired(*pair), 300, 5)
+    assert_never_down_together(*pair)
+
+    sites.wait(20)
+    sites.fleet.root.stop()
+    pair[0].config_file.write_text("{}")
+    sites.wait_until(lambda: is_repaired(pair[0]), 300, 5)
+
+
+def test_an_abort_rolls_back_one_member_at_a_time(sites: Sites) -> None:
+    pair, _ = add_grouped_pair(sites), (busy := sites.add_node("busy"))
+    sites.start(strategy := ONE | {"maxUnavailable": 3})
+    busy.has_calls = True  # Keeps the revision from becoming stable.
+    sites.push("2.0", strategy)
+    wait_for_version(sites, "2.0", *pair)
+    sites.wait(40)
+    sites.ctl("rollout abort global/sip")
+
+    wait_for_version(sites, "1.0", *pair)
+    assert_never_down_together(*pair)
+
+
+def test_a_new_leader_knows_which_member_may_change(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share_logs_between_replicas(monkeypatch)
+    sites.fleet.root.restart()
+    pair = add_grouped_pair(sites)
+    for daemon in pair:
+        daemon.has_calls = True
+    sites.push("2.0", None)
+    sites.wait_until(lambda: any(daemon.hook_calls for daemon in pair))
+    with fail_over_to_standby(sites.fleet.root):
+        sites.wait(40)
+        assert sum(bool(daemon.hook_calls) for daemon in pair) == 1
+    for daemon in pair:
+        daemon.has_calls = False
+
+    wait_for_version(sites, "2.0", *pair)
+    assert_never_down_together(*pair)
+
+
+def test_a_disconnected_zone_enforces_an_inherited_limit(sites: Sites) -> None:
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    zone = sites.fleet.add_controller("zone", level="autonomous")
+    sites.fleet.use_local_admin(zone)
+    pair = sites.add_pair("oslo", zone)
+    sites.fleet.partition(zone)
+    sites.wait(30)
+    zone.ctl("create policy zone/sip --version sip=2.0 --yes")
+    zone.ctl("create job zone/restart --action 'restart sip' --soak-time 10s --yes")
+
+    sites.wait_until(lambda: all(len(daemon.restarts) == 2 for daemon in pair), 300, 10)
+    assert_never_down_together(*pair)
+
+
+def test_a_group_that_spans_controllers_raises_an_attention_item(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    sites.add_node("oslo-a", pair="oslo")
+    sites.add_node("oslo-b", zone, pair="oslo")
+    sites.add_node("lyon-a", zone, pair="lyon")
+    sites.wait(35)
+
+    (item,) = sites.fleet.root.attention("REDUNDANCY_GROUP_SPLIT")
+    assert item.title == "Redundancy group oslo spans controllers"
+
+
+@pytest.mark.parametrize("strategy", [ONE, None], ids=["staged", "unstaged"])
+def test_only_an_exception_that_names_the_group_lifts_its_limit(
+    sites: Sites, strategy: dict[str, object] | None
+) -> None:
+    active, standby = add_grouped_pair(sites)
+    sites.start(ONE)
+    stop(sites, standby)
+    sites.push("2.0", strategy)
+    override = "rollout override global/sip --reason 'ticket 4711'"
+    for options in ("", "--group lyon"):
+        sites.ctl(f"{override} {options}")
+        sites.wait(10)
+    tomorrow = time.strftime("%Y-%m-%d", time.gmtime(time.time() + 2 * 86_400))
+    sites.ctl(f"set domain global --freeze '2020-01-01/{tomorrow} audit' --yes")
+    sites.ctl(f"{override} --group oslo")
+    sites.wait(10)
+    assert not active.restarts
+
+    sites.ctl(f"{override} --group oslo --lift-freezes")
+    wait_for_version(sites, "2.0", active)
+    assert "redundancy group oslo" in sites.ctl("rollout status global/sip", code=None).err
+    assert "oslo" in sites.ctl("get audit --resource domains/global/policies/sip -o json").out
