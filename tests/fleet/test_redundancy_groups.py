@@ -267,3 +267,19 @@ def test_only_an_exception_that_names_the_group_lifts_its_limit(
     wait_for_version(sites, "2.0", active)
     assert "redundancy group oslo" in sites.ctl("rollout status global/sip", code=None).err
     assert "oslo" in sites.ctl("get audit --resource domains/global/policies/sip -o json").out
+
+
+def test_an_applied_limit_of_two_lets_two_of_three_members_change(sites: Sites) -> None:
+    daemons = [sites.add_node(name, pair="oslo") for name in ("a", "b", "c")]
+    assert "label" in sites.ctl("set domain global --redundancy-max-unavailable 2", code=None).err
+    sites.ctl("set domain global --redundancy-label pair --redundancy-max-unavailable 2")
+    sites.ctl("export", exported := sites.fleet.directory / "exported")
+    sites.ctl("set domain global --unset redundancy-max-unavailable --unset redundancy-label")
+    assert "pair" not in sites.ctl("get domain global -o yaml").out
+    sites.ctl("apply --take-over --yes -f", exported)
+
+    for daemon in daemons:
+        daemon.has_calls = True
+    sites.ctl("create policy global/sip --version sip=2.0 --yes")
+    sites.wait(45)
+    assert sum(bool(daemon.hook_calls) for daemon in daemons) == 2

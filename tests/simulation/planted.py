@@ -29,7 +29,9 @@ from controller.features.rollouts import progress as rollout_progress
 from controller.features.rollouts import run as run_module
 from controller.features.rollouts.budget import Ledger
 from controller.features.rollouts.engine import Engine
+from controller.fleet.assignment import desired_state as desired_state_module
 from controller.fleet.assignment import guard, membership
+from controller.fleet.redundancy.groups import GroupStatus
 from federation.events.clock import HybridClock, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.merge import Siblings, Weight, write_weight
@@ -367,6 +369,8 @@ PLANTED: dict[str, PlantedBug] = {
     "filtered-wave-borrows": PlantedBug(
         "I37", rollout_progress, "_advance_before_canary", rollout_bugs.borrow_despite_filter
     ),
+    "full-groups-admit": PlantedBug("I38", GroupStatus, "allows_change", _always(True)),
+    "permits-unchecked": PlantedBug("I38", desired_state_module, "restrict_to_permit", _always({})),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_known_parents", _always(())),
     "epochs-across-chains": PlantedBug(

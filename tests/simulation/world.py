@@ -26,7 +26,7 @@ class World:
     """Time, randomness, and the queue of events."""
 
     def __init__(self, seed: int, *, verbose: bool = False, max_events: int = MAX_EVENTS) -> None:
-        self.chance = random.Random(seed)
+        self.seed, self.chance = seed, random.Random(seed)
         self.now_ms = 0
         #: Time of the clocks that was skipped, because nothing happened.
         self.idle_ms = 0

@@ -194,7 +194,13 @@ class Checks:
             )
 
     def _is_canary(self, name: str, lead: RolloutRun, start: StepStart, node: AssignedNode) -> bool:
-        waves = self._rollouts.users.strategies[name].waves
+        rollouts = self._rollouts
+        # A failed member joins the first wave if its partner is in it.
+        if start.wave == 0 and rollouts.groups.is_failed_member(
+            node.facts, node.domain, rollouts.nodes[start.node]
+        ):
+            return True
+        waves = rollouts.users.strategies[name].waves
         if waves and waves[0].node_filter:
             return CANARY in node.declaration.tags
         return start.node in lead.canaries or start.wave == 0

@@ -16,6 +16,7 @@ from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.replica import Replica
 from tests.simulation.rollouts.budgets import Budgets
 from tests.simulation.rollouts.checks import Checks
+from tests.simulation.rollouts.groups import Groups
 from tests.simulation.rollouts.leaders import Leader
 from tests.simulation.rollouts.model import ROOT, Declaration, Edit, Policy
 from tests.simulation.rollouts.nodes import Node
@@ -57,7 +58,7 @@ class Rollouts:
         #: When the fleet was last checked at rest, and whether it can have had faults other than partitions since.
         self.last_rest_ms, self.has_recent_faults = 0, True
         self.checks, self.budgets, self.users = Checks(self), Budgets(self), Users(self)
-        self.waves = Waves(self)
+        self.waves, self.groups = Waves(self), Groups(self)
         #: When the windows that users have declared open, and when their freezes end.
         self.restriction_ends_ms: set[int] = set()
         self._timers = 0

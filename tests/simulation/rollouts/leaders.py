@@ -18,6 +18,9 @@ from controller.fleet.assignment.record import open_steps, read_assignment, writ
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
+from controller.fleet.redundancy.groups import read_permit
+from controller.fleet.redundancy.permits import Changes as GroupChanges
+from controller.fleet.redundancy.permits import PermitDrafter, find_recheck_ms, is_permit_outdated
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import find_node
@@ -26,6 +29,7 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
 from federation.events.aspects import (
     ACTUAL_STATE,
+    CHANGE_PERMIT,
     COMMAND,
     DELIVERY,
     DOMAIN_SPEC,
@@ -78,6 +82,8 @@ class Leader:
         self._queue: dict[DomainRun | Node, None] = {}
         self._deadlines_ms: dict[DomainRun | Node, int] = {}
         self._latest_ms = 0
+        #: By node name, the nodes whose permit waits for that node.
+        self._permit_waiters: dict[str, dict[Node, None]] = {}
         self._unreachable: set[str] = set()
         self._pending_writes, self._is_scheduled = 0, False
         self.queue([*self._engine.runs(), *rollouts.nodes.values()])
@@ -113,9 +119,14 @@ class Leader:
             node = nodes.get(subject.partition("/")[2])
             if node and self._state.authority.is_master_of_record(self._me, domain):
                 node.reassigned_ms = self._fleet.world.now_ms
-        subjects = (*applied.nodes(), *(key.subject for key in applied.select_keys(DELIVERY)))
+        subjects = (
+            *applied.nodes(),
+            *(key.subject for key in applied.select_keys(DELIVERY, CHANGE_PERMIT)),
+        )
         names = {subject.rpartition("/")[2] for subject in subjects}
         self.queue(node for name, node in nodes.items() if name in names)
+        for name in sorted(names):
+            self.queue(self._permit_waiters.pop(name, ()))
         affects_all = applied.authority_changed or applied.select_keys(DOMAIN_SPEC)
         self._rollouts.waves.note_nodes(nodes if affects_all else names)
 
@@ -205,7 +216,11 @@ class Leader:
     def _write_decision(
         self, proposal: Proposal, decision: RolloutDecision
     ) -> RolloutDecision | None:
-        with self._rollouts.checks.deciding(proposal, decision):
+        domain, names = decision.rollout.run.domain, [start.node for start in decision.starts]
+        with (
+            self._rollouts.checks.deciding(proposal, decision),
+            self._rollouts.groups.admitting(proposal, domain, names),
+        ):
             return self._engine.write(proposal, decision)
 
     # Steps.
@@ -286,9 +301,12 @@ class Leader:
         if is_calling and ACTUAL_STATE.read(state, domain, node.subject) != node.report:
             self._record(node, Key(domain, node.subject, ACTUAL_STATE), node.report)
         elif is_calling:
-            delivered, until_ms, *_ = self._desired.maintained_state(
-                domain, node.name, self._now_ms()
-            )
+            maintained = self._desired.maintained_state(domain, node.name, self._now_ms())
+            delivered, until_ms = maintained.apply, maintained.until_ms
+            if maintained.group_changes is not None:
+                recheck_ms = self._review_permit(node, maintained.group_changes)
+                until_ms = min(filter(None, (until_ms, recheck_ms)), default=None)
+            self._rollouts.groups.delivering(state, node, delivered)
             self._rollouts.checks.delivering(state, node, delivered)
             node.open_steps = open_steps(read_assignment(state, domain, node.subject))
             node.override = self._rollouts.declaration(state, domain, node).override
@@ -298,6 +316,24 @@ class Leader:
             link.since.FromMilliseconds(self._now_ms())
             self._record(node, Key(domain, node.subject, LINK_STATE), link)
         return until_ms
+
+    def _review_permit(self, node: Node, changes: GroupChanges) -> int | None:
+        """Requests or returns a grouped node's permit, and returns when to review it again."""
+        domain, now_ms = node.domain, self._now_ms()
+        if is_permit_outdated(self._state, domain, node.name, changes, now_ms):
+            if not self._live.groups.is_ready:
+                self.snapshot()
+            self._submit(node, partial(self._write_permit, domain=domain, node=node))
+        return find_recheck_ms(read_permit(self._state, domain, node.name), now_ms)
+
+    def _write_permit(self, proposal: Proposal, domain: str, node: Node) -> None:
+        now_ms = self._now_ms()
+        changes = DesiredStates(proposal).maintained_state(domain, node.name, now_ms).group_changes
+        if changes is not None:
+            drafter = PermitDrafter(proposal, self._live.groups.find_nodes)
+            with self._rollouts.groups.admitting(proposal, domain, [node.name]):
+                for blocker in drafter.update(domain, node.name, changes, (), now_ms):
+                    self._permit_waiters.setdefault(blocker, {})[node] = None
 
     def _send_commands(self, node: Node, *, is_connected: bool) -> None:
         state, domain = self._state, self._replica.controller.domain

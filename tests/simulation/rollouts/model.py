@@ -40,6 +40,9 @@ Values = dict[str, int]
 #: Values by component.
 Spec = dict[str, Values]
 
+#: The node label that names a redundancy group.
+GROUP_LABEL = "pair"
+
 
 class Policy(NamedTuple):
     """Identifies a policy."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -120,6 +121,10 @@ class Node:
 
     def receive(self, delivered: action_pb2.ResolvedConfig) -> None:
         """Accepts the state to maintain."""
+        if delivered.offline_components:
+            delivered = deepcopy(delivered)
+            for name in delivered.offline_components:
+                del delivered.components[name]
         self._delivered = delivered
         is_report_due = False
         for name, part in sorted(delivered.components.items()):
@@ -150,6 +155,7 @@ class Node:
         if command_id not in self.commands:
             self._world.trace(f"{self.name} runs command {command_id}")
             self._rollouts.checks.command_started(self, command_id)
+            self._rollouts.groups.change_started(self)
             fails = self._world.happens(self._rollouts.command_failure_rate)
             self.commands[command_id] = not fails
             self.has_failed |= fails
@@ -232,6 +238,7 @@ class Node:
 
     def _start(self, update: Update) -> None:
         self._world.trace(f"{self.name} starts {update.targets} {update.step}")
+        self._rollouts.groups.change_started(self)
         self.update = update
         for name in update.targets:
             component, part = self.components[name], update.parts[name]

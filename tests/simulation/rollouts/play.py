@@ -2,7 +2,7 @@
 
 Users first work during the fleet's faults, and then during long partitions. In some fleets, a rollout then meets closed
 windows, freezes and returning nodes. Finally users fix all bad releases, and make changes that must not restart
-anything.
+anything. Some fleets have redundancy groups during the faults, and again at the end.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from random import Random
 from typing import Any
 
 from controller.features.rollouts.counts import count_nodes
@@ -25,6 +26,7 @@ from tests.simulation.rollouts.model import (
     CANARY,
     CRASHES,
     FALLS_BACK,
+    GROUP_LABEL,
     IRREVERSIBLE_REASON,
     MANAGED,
     PILOT,
@@ -49,6 +51,9 @@ WITH_CORRECTION, WITH_IRREVERSIBLE_REASON, WITH_APPROVALS, WITH_JOB = 0.5, 0.3, 
 #: The share of fleets with a rollout whose waves must wait.
 WITH_WAITING_WAVES = 0.4
 
+#: The share of fleets with redundancy groups.
+WITH_GROUPS = 0.25
+
 #: After how many minutes a new window opens or a new freeze ends. The fleet comes to rest long before.
 RESTRICTION_MINUTES = (10, 10, 20)
 
@@ -64,6 +69,8 @@ class RandomHistory:
         self._rollouts = Rollouts(fleet)
         self._rollouts.command_failure_rate = 0.1
         self._users = self._rollouts.users
+        # A separate generator keeps the histories of the other fleets independent of this choice.
+        self._has_groups = Random(f"groups {self._world.seed}").random() < WITH_GROUPS
         # Most faults happen at the contested domains.
         with_nodes = [*fleet.contested, *self._world.chance.sample(fleet.controllers, 2)]
         self._domains = [each.domain for each in with_nodes]
@@ -96,6 +103,9 @@ class RandomHistory:
             )
         for _ in range(world.between(3, 5)):
             world.after(world.between(300, 600), self._add_node)
+        if self._has_groups:
+            world.after(200, users.set_group_label, GROUP_LABEL)
+            world.after(world.between(300, 600), self._add_random_pair)
         for policy in self._policies:
             values = {key: self._pick(self._good_values) for key in world.chance.sample(KEYS, 3)}
             world.after(
@@ -107,6 +117,9 @@ class RandomHistory:
 
     def finish(self) -> None:
         """Continues the history after the faults have ended."""
+        if self._has_groups:
+            # The checks at rest do not model a node that waits for a partner which never recovers.
+            self._users.set_group_label("")
         self._reconnect_lost_nodes()
         self._rollouts.outlast_restrictions()
         AtRest(self._rollouts).check()
@@ -122,6 +135,8 @@ class RandomHistory:
         at_rest.check_finished()
         self._check_inert(at_rest)
         self._check_no_restarts(at_rest)
+        if self._has_groups:
+            self._overlap_changes_of_a_pair()
 
     def start_last_rollout(self) -> None:
         """Starts a rollout that must reach every node one by one, without further help from users."""
@@ -212,6 +227,50 @@ class RandomHistory:
         # The wave may have too few nodes for its minimum.
         own.waves[1].min_succeeded = 0
         users.edit(policy, {}, staged=True)
+
+    def _overlap_changes_of_a_pair(self) -> None:
+        """Sends two rollouts, a job and an unstaged edit to a healthy pair, which must receive all of them."""
+        world, rollouts, users, pick = self._world, self._rollouts, self._users, self._pick
+        zone = pick(self._domains)
+        pair = self._add_pair(zone, "paired")
+        rollouts.settle()
+        users.set_group_label(GROUP_LABEL)
+        rollouts.settle()
+        # A remote master-of-record learns of a permit only after the replication lag.
+        replica = rollouts.replica(zone)
+        if replica.state.authority.is_master_of_record(replica.controller.name, zone):
+            rollouts.groups.observed = pair
+        if world.happens(0.4):
+            pick(pair).set_online(False)
+            rollouts.settle()
+
+        def edit(name: str, *, staged: bool) -> None:
+            policy = Policy(pick((ROOT, zone)), name)
+            users.strategies[policy.name] = strategy(budget=2)
+            changes = {"sip.version": FIXED, f"sip.{name}": 1}
+            users.edit(policy, changes, tag="paired", staged=staged)
+            rollouts.advance()
+            users.control(policy, "approve")
+
+        actions = [
+            partial(edit, "routes", staged=True),
+            partial(edit, "limits", staged=True),
+            partial(edit, "codecs", staged=False),
+            partial(users.create_job, zone, strategy(budget=2)),
+        ]
+        for action in world.chance.sample(actions, len(actions)):
+            action()
+        if zone != ROOT and world.happens(0.3):
+            rollouts.partition(zone)
+        # A step of a remote master-of-record times out if a partition keeps it from the zone. A user must resume then.
+        may_time_out = rollouts.partitioned and not rollouts.groups.observed
+        rollouts.settle()
+        rollouts.heal()
+        self._reconnect_offline_nodes()
+        (self._repair() if may_time_out else AtRest(rollouts)).check_finished()
+        rollouts.groups.observed = []
+        users.set_group_label("")
+        rollouts.settle()
 
     def _repair(self) -> AtRest:
         """Fixes bad values, and approves, resumes and retries rollouts until all of them are complete."""
@@ -405,6 +464,17 @@ class RandomHistory:
     def _add_node(self) -> None:
         canary = [CANARY] if self._world.happens(0.3) else []
         self._users.add_node(self._pick(self._domains), *self._pick(TAGS), *canary)
+
+    def _add_random_pair(self) -> None:
+        self._add_pair(self._pick(self._domains))
+
+    def _add_pair(self, domain: str, *tags: str) -> list[Node]:
+        """Adds two nodes that form a redundancy group. Without `tags`, each gets random ones."""
+        group = f"pair-{len(self._rollouts.nodes)}"
+        return [
+            self._users.add_node(domain, *(tags or self._pick((*TAGS, (CANARY,)))), group=group)
+            for _ in range(2)
+        ]
 
     def _pick_owner(self) -> str:
         """Returns a domain with nodes, or one of its ancestors."""

@@ -36,6 +36,7 @@ from souverix.v1 import artifact_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2,
 from tests.simulation.rollouts.model import (
     CANARY,
     COMPONENTS,
+    GROUP_LABEL,
     IRREVERSIBLE_REASON,
     MANAGED,
     MINUTE_MS,
@@ -98,6 +99,18 @@ class Users:
             ROOT,
             partial(_set_domain, domain=ROOT, drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT),
         )
+
+    def set_group_label(self, label: str) -> None:
+        """Declares redundancy groups for the whole fleet, or removes them if `label` is empty."""
+
+        def write(context: WriteContext) -> None:
+            subject = f"domains/{ROOT}"
+            spec = DOMAIN_SPEC.read(context.proposal, ROOT, subject) or domain_pb2.DomainSpec()
+            spec.redundancy_groups.label = label
+            context.write(ROOT, subject, DOMAIN_SPEC, spec)
+
+        self._world.trace(f"nodes are grouped by {label or 'no label'}")
+        self._submit(ROOT, write)
 
     def freeze(self, domain: str, minutes: int) -> None:
         """Freezes a domain for about `minutes`."""
@@ -341,15 +354,20 @@ class Users:
 
     # Nodes.
 
-    def add_node(self, domain: str, *tags: str) -> Node:
-        """Creates a node."""
+    def add_node(self, domain: str, *tags: str, group: str = "") -> Node:
+        """Creates a node. `group` is the name of its redundancy group, if any."""
+        labels = {GROUP_LABEL: group} if group else {}
         nodes = self._rollouts.nodes
         node = Node(self._rollouts, f"m{len(nodes)}", domain)
         nodes[node.name] = node
 
         def write(context: WriteContext) -> None:
             draft_node(
-                context, domain, node.subject, node_pb2.NodeSpec(tags=[MANAGED, *tags]), None
+                context,
+                domain,
+                node.subject,
+                node_pb2.NodeSpec(tags=[MANAGED, *tags], labels=labels),
+                None,
             )
             self._reassigned(node, f"joins {domain} with tags {tags}")
             self._rollouts.checks.node_created(context.proposal, domain, node)

@@ -165,6 +165,7 @@ class _RevisionView:
             f"{node.name} gets {name} during a freeze or outside its window",
         )
         is_repair = (find_step(assigned.record, name) or Step()).state in BROKEN_PHASES
+        is_repair |= self._rollouts.groups.is_failed_member(self.state, domain, node)
         if is_repair or self._rollout.skips_waves or node.name in self._borrowed:
             return
         own_wave = self._find_wave(node, assigned.declaration.tags)
