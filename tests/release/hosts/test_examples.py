@@ -3,6 +3,7 @@
 # ruff: noqa: T201 pytest shows what a failed test has printed
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -195,3 +196,95 @@ def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(
 
         shell.run(remove)
         wait_until(lambda: not register(), "Kamailio has stopped", timeout_s=120)
+
+
+#: Sends OPTIONS to all servers at the same time, and logs the time of each round and the number of answers. The example
+#: answers with 405, for which sipsak exits with 1.
+SIP_CLIENT = """
+ping() {
+    timeout 2 sipsak --sip-uri "sip:$1" > /dev/null 2>&1
+    [ $? = 1 ] && echo answered
+}
+while sleep 0.1; do
+    echo "$(date +%T) $(for address in "$@"; do ping "$address" & done | wc -l)" >> /run/sip-rounds
+done
+"""
+
+
+def test_a_kamailio_pair_stays_in_service_during_overlapping_changes(tmp_path: Path) -> None:
+    """A new configuration, a restart job and a release that cannot start are all submitted at the same time."""
+    pack, deploy, *_ = commands_on("../deploy/examples/kamailio/README.md")
+    pair = {"oslo-a": "192.0.2.7", "oslo-b": "192.0.2.8"}
+    machines: Hosts
+
+    def ctl(*arguments: str) -> str:
+        return machines[OPERATOR].call("souverixctl", *arguments).stdout
+
+    def serves(expires_s: int) -> bool:
+        """Returns whether both servers register a subscriber for the given time."""
+        sipsak = "timeout 5 sipsak -vvv --usrloc-mode --expires 9999 --auth-username alice --password change-me"
+        results = (
+            machines[OPERATOR].call(*sipsak.split(), "--sip-uri", f"sip:alice@{address}")
+            for address in pair.values()
+        )
+        return all(f";expires={expires_s}" in result.stdout for result in results)
+
+    preparation = f"{INSTALL}cd /examples/kamailio\n{pack}"
+    with (
+        remote_hosts(tmp_path, pair, "sipsak", preparation=preparation) as (_, machines),
+        OperatorShell(machines[OPERATOR], tmp_path / OPERATOR) as shell,
+    ):
+        shell.run(START)
+        for node in pair:
+            join(shell, node)
+        shell.run(f"cd /examples/kamailio\n{deploy}")
+        # Members that are still verifying their installation count as unavailable, and so are free to change.
+        wait_until(
+            lambda: all(
+                "UPDATE_STATE_SUCCEEDED" in ctl("describe", "node", node, "-o", "json")
+                for node in pair
+            ),
+            "both servers are installed",
+            timeout_s=180,
+        )
+        assert serves(600)
+        shell.run("""
+souverixctl label node oslo-a pair=oslo
+souverixctl label node oslo-b pair=oslo
+souverixctl set domain zone-1 --redundancy-label pair
+sed -i 's/^listen=.*/listen=udp:203.0.113.1:5060/' release/kamailio.cfg.j2
+tar --create --file bad.tar --directory release .
+souverixctl create artifact zone-1/kamailio-2 --kind files --component kamailio --component-version 2.0 \\
+    --payload bad.tar
+""")
+        operator = machines[OPERATOR]
+        operator.write("/run/sip-client", SIP_CLIENT)
+        operator.run("systemd-run", "--unit=sip-client", "sh", "/run/sip-client", *pair.values())
+
+        shell.run("""
+souverixctl create policy zone-1/expiry --priority 1 --config kamailio:max_expires_s=300 --yes
+souverixctl create job zone-1/restart --action 'restart kamailio' --soak-time 5s --yes
+souverixctl set policy zone-1/kamailio --version kamailio=2.0 --soak-time 5s --on-failure abort --yes
+""")
+        wait_until(
+            lambda: "ABORTED" in ctl("get", "rollout", "zone-1/kamailio"),
+            "the bad release is aborted",
+            timeout_s=400,
+        )
+        wait_until(
+            lambda: "COMPLETED" in ctl("get", "job", "zone-1/restart"),
+            "the job has restarted both servers",
+            timeout_s=300,
+        )
+        wait_until(lambda: serves(300), "both servers have the new configuration", timeout_s=300)
+
+        job = json.loads(ctl("get", "job", "zone-1/restart", "-o", "json"))
+        assert job["job"]["rollout"]["waves"][0]["succeeded"] == len(pair)
+        on_old_release = ctl("get", "nodes", "--filter", "version.kamailio = 1.0")
+        assert all(node in on_old_release for node in pair)
+        journals = [machines[node].run("journalctl", "--unit=example-kamailio") for node in pair]
+        rounds = operator.run("cat", "/run/sip-rounds")
+        print(*journals, rounds, sep="\n")
+        assert any("Cannot assign requested address" in journal for journal in journals)
+        # The client has noticed that single servers were down, but never both.
+        assert {line.split()[1] for line in rounds.splitlines()} == {"1", "2"}
