@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.assignment.permits import PermitDrafter, awaits_permit
 from controller.fleet.commands.deliverer import (
     AcknowledgeAnswer,
     Answered,
@@ -44,7 +45,6 @@ from controller.fleet.commands.messages import (
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.desired.change_rules import check_levels, get_inherited_freezes
 from controller.fleet.lifecycle.transitions import accepts_command
-from controller.fleet.redundancy.permits import PermitDrafter, awaits_permit
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import set_time
 from controller.fleet.supply.config_files import add_labels

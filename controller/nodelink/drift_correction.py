@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Iterator
 
 from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.assignment.permits import Changes, find_recheck_ms
+from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.report import read_latest_report
-from controller.fleet.redundancy.groups import read_permit
-from controller.fleet.redundancy.permits import Changes, find_recheck_ms
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.config_files import add_labels
 from controller.fleet.supply.pin_successions import collect_pin_successions

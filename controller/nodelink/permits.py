@@ -1,6 +1,6 @@
 """Requests and returns the permits for the desired states of grouped nodes.
 
-The rules are in `controller/fleet/redundancy/permits.py`.
+The rules are in `controller/fleet/assignment/permits.py`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.redundancy.permits import (
+from controller.fleet.assignment.permits import (
     Changes,
     PermitDrafter,
     is_permit_outdated,

@@ -12,10 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.assignment.record import OUTLINE_CACHE_SIZE, Assignment
-from controller.fleet.assignment.states import UNAVAILABLE
-from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES, LifecycleStage
-from controller.fleet.redundancy.groups import (
+from controller.fleet.assignment.redundancy_groups import (
     PERMITS,
     REACHABLE_MODES,
     SERVING_HEALTHS,
@@ -23,6 +20,9 @@ from controller.fleet.redundancy.groups import (
     find_group_rule,
     read_permit,
 )
+from controller.fleet.assignment.states import UNAVAILABLE
+from controller.fleet.commands.targets import delivering_controller
+from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES, LifecycleStage
 from controller.fleet.twin.node import find_node
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Interner, NodeColumns

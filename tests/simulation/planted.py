@@ -31,7 +31,7 @@ from controller.features.rollouts.budget import Ledger
 from controller.features.rollouts.engine import Engine
 from controller.fleet.assignment import desired_state as desired_state_module
 from controller.fleet.assignment import guard, membership
-from controller.fleet.redundancy.groups import GroupStatus
+from controller.fleet.assignment.redundancy_groups import GroupStatus
 from federation.events.clock import HybridClock, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.merge import Siblings, Weight, write_weight

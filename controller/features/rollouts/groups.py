@@ -8,14 +8,14 @@ from __future__ import annotations
 import numpy as np
 
 from controller.features.rollouts.waves import Mask, Rows, is_reachable
-from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.redundancy.groups import (
+from controller.fleet.assignment.redundancy_groups import (
     GroupRule,
     GroupStatus,
     find_group,
     find_group_rule,
     read_group_status,
 )
+from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.rollouts.exceptions import get_excepted_groups
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView, get_authority_table

@@ -27,6 +27,7 @@ from controller.features.rollouts.waves import (
 )
 from controller.fleet.assignment import states as step_states
 from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress
+from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
 from controller.fleet.assignment.states import (
     BROKEN_PHASES,
@@ -42,7 +43,6 @@ from controller.fleet.desired.change_rules import (
     without_windows,
 )
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.redundancy.groups import find_group_rule
 from controller.fleet.revisions.history import PolicyHistory, Revision, read_revision
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.state_view import StateView

@@ -10,13 +10,13 @@ from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import find_step, write_assignment
+from controller.fleet.assignment.redundancy_groups import find_group, find_group_rule, is_observed
 from controller.fleet.assignment.states import BROKEN_PHASES, UNAVAILABLE
 from controller.fleet.assignment.stepping import StartResult, start_job_step, start_step
 from controller.fleet.commands.issuing import MAX_TTL_S, derive_command_id
 from controller.fleet.commands.messages import get_command_subject
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
 from controller.fleet.lifecycle.transitions import accepts_desired_state
-from controller.fleet.redundancy.groups import find_group, find_group_rule, is_observed
 from controller.fleet.rollouts.jobs import Job
 from controller.fleet.rollouts.strategy import get_step_limits
 from controller.fleet.state_view import StateView, timestamp

@@ -12,9 +12,9 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.features.commands.targets import can_start_update
+from controller.fleet.assignment.redundancy_groups import REACHABLE_MODES
 from controller.fleet.desired.change_rules import ConstraintLevel, check_levels
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES
-from controller.fleet.redundancy.groups import REACHABLE_MODES
 from controller.fleet.twin.fields import MAX_COMPONENTS, check_text
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.filter import build_rollout_filter

@@ -8,5 +8,7 @@ node: it *pins* one revision of each policy, and the node receives the merge of 
 - `guard` withholds components that are unsafe to deliver.
 - `rules` chooses a node's next revision, and `stepping` pins it.
 - `tracking` advances a step through its `states`, based on the `evidence` in the node's `report`.
-- `membership` pins the stable revisions for new, retagged and moved nodes.
+- `draining` withdraws a step that has been postponed.
+- `membership` assigns revisions to new, retagged and moved nodes.
+- `redundancy_groups` decides whether a node's partners allow a change, and `permits` admits changes that have no step.
 """

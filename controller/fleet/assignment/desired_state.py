@@ -12,7 +12,9 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
+from controller.fleet.assignment.permits import Changes, restrict_to_permit
 from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
+from controller.fleet.assignment.redundancy_groups import GroupRule, find_group, find_group_rule
 from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.assignment.tracking import get_limits
@@ -27,8 +29,6 @@ from controller.fleet.desired.change_rules import (
 from controller.fleet.desired.effective import get_policy_to_follow
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.lifecycle.transitions import accepts_desired_state
-from controller.fleet.redundancy.groups import GroupRule, find_group, find_group_rule
-from controller.fleet.redundancy.permits import Changes, restrict_to_permit
 from controller.fleet.rollouts.exceptions import (
     get_excepted_groups,
     get_exception_end_times,

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from controller.fleet.assignment.record import read_assignment
+from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.redundancy.groups import read_permit
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import find_node
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LINK_STATE, NODE_SPEC

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.assignment.permits import Changes as GroupChanges
+from controller.fleet.assignment.permits import PermitDrafter, find_recheck_ms, is_permit_outdated
 from controller.fleet.assignment.record import open_steps, read_assignment, write_assignment
+from controller.fleet.assignment.redundancy_groups import read_permit
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery_key
-from controller.fleet.redundancy.groups import read_permit
-from controller.fleet.redundancy.permits import Changes as GroupChanges
-from controller.fleet.redundancy.permits import PermitDrafter, find_recheck_ms, is_permit_outdated
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.node import find_node

@@ -10,14 +10,14 @@ import numpy as np
 
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import Cadence, ProbeContext, probe
-from controller.fleet.attention.rules import Severity
-from controller.fleet.redundancy.groups import (
+from controller.fleet.assignment.redundancy_groups import (
     MAX_NAMED_MEMBERS,
     Group,
     GroupRule,
     find_group_rule,
     read_group_status,
 )
+from controller.fleet.attention.rules import Severity
 from controller.fleet.state_view import summarize_names
 from controller.readmodel.snapshot import Snapshot
 from souverix.v1 import attention_pb2

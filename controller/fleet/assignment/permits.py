@@ -15,14 +15,7 @@ from typing import Final
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.evidence import REACTION_MS
 from controller.fleet.assignment.record import open_steps
-from controller.fleet.assignment.report import read_latest_report
-from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import (
-    CommandForNodes,
-    get_delivery_key,
-    get_delivery_state,
-)
-from controller.fleet.redundancy.groups import (
+from controller.fleet.assignment.redundancy_groups import (
     FindLabelledNodes,
     Group,
     GroupStatus,
@@ -34,6 +27,13 @@ from controller.fleet.redundancy.groups import (
     permit_key,
     read_group_status,
     read_permit,
+)
+from controller.fleet.assignment.report import read_latest_report
+from controller.fleet.commands.delivery import DeliveryTarget
+from controller.fleet.commands.messages import (
+    CommandForNodes,
+    get_delivery_key,
+    get_delivery_state,
 )
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import file_drifts

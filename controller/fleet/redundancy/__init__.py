@@ -1,1 +1,0 @@
-"""Redundancy groups, which limit how many of the nodes that back each other up may be out of service."""
