@@ -26,8 +26,13 @@ from controller.fleet.lifecycle.stages import (
     LifecycleStage,
     get_lifecycle_stage,
 )
-from controller.fleet.state_view import StateView, get_authority_table, summarize_names
-from controller.fleet.twin.node import find_node
+from controller.fleet.state_view import (
+    StateView,
+    exists,
+    find_node_placement,
+    get_authority_table,
+    summarize_names,
+)
 from federation.events.aspects import CHANGE_PERMIT, DOMAIN_SPEC, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1.assignment_pb2 import ChangePermit
@@ -129,12 +134,12 @@ def read_group_status(
     """Reads the availability of every member of a group. Retired nodes are not members."""
     status = GroupStatus(group, set(), {})
     for node in find_nodes(group.rule.label, group.name):
-        if (located_node := find_node(state_view, f"nodes/{node}")) is None:
+        placement = find_node_placement(state_view, subject := f"nodes/{node}")
+        if placement is None or not exists(state_view, domain := placement.domain, subject):
             continue
-        domain = located_node.placement.domain
         if find_group(state_view, find_group_rule(state_view, domain), domain, node) != group:
             continue
-        stage = get_lifecycle_stage(LIFECYCLE.read(state_view, domain, located_node.subject))
+        stage = get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject))
         if stage is LifecycleStage.RETIRED:
             continue
         if unavailability := _find_unavailability(state_view, domain, node, stage):
