@@ -305,7 +305,7 @@ def test_write_reports_the_conflict_that_it_closes(
     assert closed == [[f"conflicts/{conflict}"], []]
     file.write_text("node: {name: nodes/n1, spec: {region: x}}")
     assert "open conflict" in root.ctl("diff -f", file, code=ExitCode.DIFFERENT).out
-    assert "would close" in root.ctl("diff --take-over -f", file, code=ExitCode.DIFFERENT).err
+    assert "open conflict" in root.ctl("diff --take-over -f", file, code=ExitCode.DIFFERENT).err
 
     assert "conflict" not in root.ctl("set desired-state n1 --config app:a=1").err
     assert f"would close conflict {conflict}" in root.ctl("label node n1 a=1 --dry-run").err
