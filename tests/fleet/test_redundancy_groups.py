@@ -57,9 +57,12 @@ def test_the_active_node_waits_while_its_standby_is_down(sites: Sites) -> None:
     sites.wait(45)
 
     assert not active.restarts
-    assert "oslo-a, because oslo-b of redundancy group oslo is offline" in get_status(sites)
+    status = get_status(sites)
+    assert "oslo-a, because oslo-b of redundancy group oslo is offline; repair the group" in status
     (item,) = sites.fleet.root.attention("REDUNDANCY_GROUP_BLOCKED")
     assert "oslo-a cannot be changed" in item.cause
+    advice = item.cause.split("`")[1].removeprefix("souverixctl ")
+    sites.ctl(advice.replace("POLICY", "global/sip"), "--dry-run")
     assert "oslo-b" in sites.ctl(item.next_step.removeprefix("souverixctl ")).out
 
     standby.host.start()

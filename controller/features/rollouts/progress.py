@@ -142,7 +142,7 @@ def _hold_for_waiting_nodes(run: RolloutRun, rollout: Rollout, index: int) -> bo
         run.reason += f"; to proceed without this wave, {_explain_skipping(rollout)}"
     else:
         run.reason += (
-            "; to update them sooner, grant an exception with `souverixctl rollout override`"
+            "; to lift a window, freeze or group limit, see `souverixctl rollout override --help`"
         )
     run.is_stalled = wait.needs_user and not count_nodes([run.waves[index]], *ACTIVE)
     return True

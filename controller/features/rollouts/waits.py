@@ -64,8 +64,11 @@ def _explain_node(
     if not reasons and (
         status := find_blocking_group(state_view, groups, rollout.run, node, now_ms)
     ):
-        needs_user = not any(why.is_change for why in status.unavailable.values())
-        return WaveWait(example=f"{node}, because {status.describe()}", needs_user=needs_user)
+        example = f"{node}, because {status.describe()}"
+        if any(why.is_change for why in status.unavailable.values()):
+            return WaveWait(example=example)
+        advice = "repair the group, or accept an outage with `souverixctl rollout override --group`"
+        return WaveWait(example=f"{example}; {advice}", needs_user=True)
     if not reasons:
         return WaveWait(example=node)  # The wait has just ended.
     if until_ms is None:

@@ -105,7 +105,7 @@ def _check_blocked(context: ProbeContext, group: Group) -> Condition | None:
         site if site and tree.is_within(site, rule.domain) else rule.domain,
         f"{summarize_names(blocked_nodes, MAX_NAMED_MEMBERS)} cannot be changed, because "
         f"{status.describe()}; repair or delete the unavailable nodes, or accept an outage with "
-        f"`souverixctl rollout override POLICY --group {shlex.quote(group.name)}`",
+        f"`souverixctl rollout override POLICY --group {shlex.quote(group.name)} --reason REASON`",
     )
 
 

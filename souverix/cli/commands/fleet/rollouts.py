@@ -63,14 +63,18 @@ ROLLOUTS.add_get("Each rollout has the same name as its policy.")
 ROLLOUTS.add_describe()
 
 
-def require_not_stopped(rollout: rollout_pb2.Rollout) -> None:
-    """Raises `RolloutStopped` if the rollout of a policy or job is paused, aborted or expired."""
+def require_not_stopped(rollout: rollout_pb2.Rollout, next_step: str = "") -> None:
+    """Raises `RolloutStopped` if the rollout of a policy or job is paused, aborted or expired.
+
+    By default, the error's next step is to run `rollout status`.
+    """
     if is_rollout_stopped(rollout):
         name, noun = options.short_name(rollout.name), "job" if is_job(rollout) else "rollout"
         raise RolloutStopped(
             f"{noun} {name} is {enum_field_name(rollout, 'state')}"
             + (rollout.reason and f": {rollout.reason}"),
-            f"see `souverixctl rollout status {name}{' --job' if is_job(rollout) else ''}`",
+            next_step
+            or f"see `souverixctl rollout status {name}{' --job' if is_job(rollout) else ''}`",
         )
 
 
@@ -78,7 +82,8 @@ add_wait(
     ROLLOUTS,
     "state=COMPLETED",
     partial(check_fields, ROLLOUTS, on_mismatch=require_not_stopped),
-    extra_help="Exits with code 11 if the rollout is paused or aborted and does not meet the condition.",
+    extra_help="Exits with code 11 if the rollout is paused or aborted and does not meet the condition. "
+    "A policy without a rollout strategy is COMPLETED at once, even if its nodes then fail to update.",
 )
 
 
@@ -157,7 +162,7 @@ def status(session: Session, name: str, targets_job: bool, watch: bool, limit: i
     else:
         output.document({"rollout": as_document(rollout), **as_document(report)})
     if watch:
-        require_not_stopped(rollout)
+        require_not_stopped(rollout, "for the ways to proceed, see `souverixctl rollout --help`")
 
 
 def _watch_rollout(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb2.Rollout:
@@ -254,7 +259,10 @@ _add_control_command(
     "it.",
 )
 _add_control_command(
-    "pause", "paused", "Pause a rollout. Updates in progress continue, but no new updates start."
+    "pause",
+    "paused",
+    "Pause a rollout. Updates in progress continue, postponed updates are withdrawn, and no new "
+    "updates start. Later revisions stay paused while they retain the paused change.",
 )
 _add_control_command("resume", "resumed", "Resume a paused rollout, accepting the failures so far.")
 _add_control_command(
@@ -299,8 +307,9 @@ def override(
 ) -> None:
     """Grant a policy or job a temporary exception from freezes and constraints, or from a redundancy group's limit.
 
-    The exception is audited, and covers all of the policy's revisions until it expires. Lifting a freeze requires the
-    operator role in the domain that declared the freeze, unless the freeze allows local emergencies.
+    The exception is audited, and covers all of the policy's revisions until it expires. It replaces the domain's
+    earlier exception for the policy or job. Lifting a freeze requires the operator role in the domain that declared
+    the freeze, unless the freeze allows local emergencies. No exception lifts observe-only mode.
 
     \b
     souverixctl rollout override global/sip --ttl 4h --reason 'CVE-2026-1234'
@@ -361,12 +370,13 @@ def undo(session: Session, name: str, **option_values: Any) -> None:
         session, request, name, lambda: (current_policy, restored_policy), option_values
     )
     reply = session.connection.call(request)
+    # Restoring the latest revision changes no content. Users do this to skip a rollout's waves.
+    is_rollback = target_revision.id != revisions[0].id
+    outcome = "rolled back" if is_rollback else "reissued"
     present_write(
-        session,
-        reply,
-        f"policy {options.short_name(name)} rolled back as revision {reply.revision}",
+        session, reply, f"policy {options.short_name(name)} {outcome} as revision {reply.revision}"
     )
-    if warning := format_ownership_warning(current_policy):
+    if is_rollback and (warning := format_ownership_warning(current_policy)):
         session.output.warn(warning)
 
 
