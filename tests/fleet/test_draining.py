@@ -234,3 +234,21 @@ def test_a_postponed_restart_command_ends_its_drain(sites: Sites, is_cancelled: 
     assert (busy.versions, list_verbs(busy)) == ([], CANCELLED)
     (command,) = sites.fleet.root.api.ListCommands(ListCommandsRequest()).commands
     assert command.deliveries.cancelled == 1
+
+
+def test_a_pause_after_an_abort_does_not_interrupt_the_drain_of_a_rollback(sites: Sites) -> None:
+    updated, busy = sites.add_node("n1"), sites.add_node("n2")
+    sites.start(strategy := STRATEGY | {"maxUnavailable": 2})
+    busy.has_calls = True  # Keeps the revision from becoming stable.
+    sites.push("2.0", strategy)
+    sites.wait_until(lambda: "SUCCEEDED" in sites.ctl("get node n1 -o json").out, step_s=10)
+    sites.wait(20)
+    updated.has_calls = True
+    updated.hook_calls.clear()
+    sites.ctl(f"rollout abort {POLICY}")
+    sites.ctl(f"rollout pause {POLICY}")
+    sites.wait(70)
+    assert list_verbs(updated) == ["before-change"]
+
+    updated.has_calls = False
+    sites.wait_until(lambda: updated.versions == ["2.0", "1.0"], timeout_s=120, step_s=10)

@@ -36,7 +36,7 @@ def check_may_start(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdic
     history = node.assignments.histories.get(step.source)
     target = history.target if history else None
     if step.revision == id_or_empty(target):
-        if target is not None and target.is_paused:
+        if target is not None and target.is_paused and not _is_rollback(node, step):
             return ChangeVerdict(("the rollout is paused",), None)
     elif history is None or step.revision != id_or_empty(history.stable):
         return ChangeVerdict(("the revision was aborted or replaced",), None)
@@ -58,6 +58,13 @@ def undo_step(node: AssignedNode, step: Step, now_ms: int) -> None:
     step.source = source  # The policy's domain may have moved.
     if step.state == StepPhase.UPDATING.value:
         set_time(step.start_time, now_ms)
+
+
+def _is_rollback(node: AssignedNode, step: Step) -> bool:
+    """Returns whether a policy step returns its node from an aborted revision to the stable one, despite any pause."""
+    replaced = node.assignments.revision(step.source, get_replaced_revision(step))
+    stable = node.assignments.histories[step.source].stable
+    return replaced is not None and replaced.is_aborted and step.revision == id_or_empty(stable)
 
 
 def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
