@@ -82,3 +82,22 @@ def test_a_disconnected_site_grants_an_exception_for_an_inherited_policy(fleet: 
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert [config_of(node)["port"] for node in nodes] == [2, 1]
     assert "dropped calls" in root.ctl("rollout status global/sip", code=None).err
+
+
+def test_a_job_does_not_inherit_the_exception_of_a_deleted_job(sites: Sites) -> None:
+    daemon = sites.add_node("n1")
+    create = "create job global/restart --action 'restart sip' --soak-time 1s --yes"
+    sites.ctl(f"set domain global {FREEZE} --yes")
+    sites.ctl(create)
+    sites.ctl("rollout override --job global/restart --reason 'it hangs'")
+    sites.wait_until(lambda: daemon.restarts and daemon.is_up, 120, 5)
+    sites.wait(20)
+
+    sites.ctl("delete job global/restart")
+    sites.ctl(create)
+    sites.wait(20)
+    assert len(daemon.restarts) == 1
+    assert "it hangs" not in sites.ctl("rollout status --job global/restart", code=None).err
+
+    sites.ctl("rollout override --job global/restart --reason 'it hangs again'")
+    sites.wait_until(lambda: len(daemon.restarts) == 2, 120, 5)

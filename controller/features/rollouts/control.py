@@ -116,6 +116,7 @@ class RolloutControl(ServicePart):
         if ttl_ms:
             if rollout.job:
                 _require_running(rollout.job, now_ms)
+                exception.job_create_time.FromMilliseconds(rollout.job.create_ms)
                 check_autonomy(context, permissions_to_run(rollout.job.spec.action), run.domain)
             elif rollout.history:
                 check_autonomy(context, permissions_to_roll_out(rollout.history), run.domain)

@@ -20,7 +20,8 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.marks import MAX_REASON_LENGTH
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
-from federation.events.aspects import ROLLOUT_EXCEPTION
+from federation.events.aspects import EXISTENCE, ROLLOUT_EXCEPTION
+from federation.events.codec import Write
 from federation.events.identifiers import Key
 from souverix.v1.rollout_pb2 import RolloutException
 
@@ -78,8 +79,8 @@ def get_restrictions(state_view: StateView, domain: str, name: str, now_ms: int)
     active_exceptions = [
         exception
         for ancestor in path
-        if (exception := exception_key(ancestor, name).read(state_view))
-        and exception.freeze_domain in path
+        if (write := _find_exception(state_view, ancestor, name))
+        and (exception := write.body()).freeze_domain in path
         and now_ms < exception.expire_time.ToMilliseconds()
     ]
     if not active_exceptions:
@@ -99,9 +100,9 @@ def get_excepted_groups(state_view: StateView, domain: str, name: str, now_ms: i
     return {
         group
         for ancestor in path_to(state_view, domain)
-        if (exception := exception_key(ancestor, name).read(state_view))
-        and now_ms < exception.expire_time.ToMilliseconds()
-        for group in exception.groups
+        if (write := _find_exception(state_view, ancestor, name))
+        and now_ms < write.body().expire_time.ToMilliseconds()
+        for group in write.body().groups
     }
 
 
@@ -139,7 +140,25 @@ def list_exceptions(state_view: StateView, run: DomainRun) -> list[RolloutExcept
         )
         for domain in sorted(domains)
         if tree.is_within(domain, run.domain)
-        and (write := state_view.winner(exception_key(domain, run.name)))
+        and (write := _find_exception(state_view, domain, run.name))
     ]
     exceptions.sort(key=lambda exception: -exception.expire_time.ToMilliseconds())
     return exceptions[:MAX_LISTED]
+
+
+def _find_exception(
+    state_view: StateView, domain: str, name: str
+) -> Write[RolloutException] | None:
+    """Returns the write of a domain's exception for a policy or job, even if it has expired, or None.
+
+    An exception that was granted to a deleted job does not apply to a new job with the same name.
+    """
+    write = state_view.winner(exception_key(domain, name))
+    if write is None or not (exception := write.body()).HasField("job_create_time"):
+        return write
+    owner, _, subject = name.removeprefix("domains/").partition("/")
+    existence = EXISTENCE.read(state_view, owner, subject)
+    is_same_job = existence is not None and (
+        existence.time.ToMilliseconds() == exception.job_create_time.ToMilliseconds()
+    )
+    return write if is_same_job else None
