@@ -286,3 +286,32 @@ def test_an_applied_limit_of_two_lets_two_of_three_members_change(sites: Sites) 
     sites.ctl("create policy global/sip --version sip=2.0 --yes")
     sites.wait(45)
     assert sum(bool(daemon.hook_calls) for daemon in daemons) == 2
+
+
+def test_members_that_connect_at_intervals_take_turns(sites: Sites) -> None:
+    pair = add_grouped_pair(sites)
+    for daemon in pair:
+        daemon.host.stop()
+        daemon.host.configure({"connect_interval_s": 30})
+        daemon.host.start()
+    sites.wait(40)
+    sites.push("2.0", None)
+
+    wait_for_version(sites, "2.0", *pair)
+    assert_never_down_together(*pair)
+
+
+def test_a_rollout_does_not_name_a_member_in_another_domain(sites: Sites) -> None:
+    for domain in ("north", "south"):
+        sites.ctl(f"create domain {domain} --parent global")
+    _, standby = add_grouped_pair(sites)
+    sites.ctl("set placement oslo-a --domain north")
+    sites.ctl("set placement oslo-b --domain south")
+    sites.start(ONE, "north/sip")
+    stop(sites, standby)
+    sites.push("2.0", ONE, "north/sip")
+    sites.wait(20)
+
+    status = sites.ctl("rollout status north/sip -o json", code=None).out
+    assert "oslo-b" not in status
+    assert "a member of redundancy group oslo in another domain is unavailable" in status

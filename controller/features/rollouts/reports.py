@@ -305,7 +305,7 @@ class _DomainReport(NamedTuple):
                 self.state, self.groups, rollout.run, node, snapshot.now_ms
             )
         ):
-            reasons.append(status.describe())
+            reasons.append(status.describe(self.state, domain))
         if not reasons and rollout.strategy.condition:
             return "the node does not match the strategy's condition"
         return "; ".join(dict.fromkeys(reasons))

@@ -64,7 +64,7 @@ def _explain_node(
     if not reasons and (
         status := find_blocking_group(state_view, groups, rollout.run, node, now_ms)
     ):
-        example = f"{node}, because {status.describe()}"
+        example = f"{node}, because {status.describe(state_view, domain)}"
         if any(why.is_change for why in status.unavailable.values()):
             return WaveWait(example=example)
         advice = "repair the group, or accept an outage with `souverixctl rollout override --group`"

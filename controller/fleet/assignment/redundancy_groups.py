@@ -88,6 +88,8 @@ class GroupStatus(NamedTuple):
     group: Group
     available: set[str]
     unavailable: dict[str, Unavailability]
+    #: The domain of each member.
+    domains: dict[str, str]
 
     def allows_change(self, node: str) -> bool:
         """Returns whether a change may start on a member.
@@ -100,12 +102,18 @@ class GroupStatus(NamedTuple):
             return True
         return len(self.unavailable.keys() - {node}) < self.group.rule.max_unavailable
 
-    def describe(self) -> str:
-        """Returns a clause such as "oslo-b of redundancy group oslo is offline"."""
-        clauses = [
-            f"{node}{'' if index else f' of redundancy group {self.group.name}'} {why.reason}"
-            for index, (node, why) in enumerate(sorted(self.unavailable.items()))
-        ]
+    def describe(self, state_view: StateView, reader_domain: str) -> str:
+        """Returns a clause such as "oslo-b of redundancy group oslo is offline".
+
+        The clause is for users of `reader_domain`, so it does not identify members outside that domain's subtree.
+        """
+        tree, clauses = get_authority_table(state_view), list[str]()
+        for node, why in sorted(self.unavailable.items()):
+            group = "" if clauses else f" of redundancy group {self.group.name}"
+            if tree.is_within(self.domains[node], reader_domain):
+                clauses.append(f"{node}{group} {why.reason}")
+            else:
+                clauses.append(f"a member{group} in another domain is unavailable")
         return summarize_names(clauses, MAX_NAMED_MEMBERS)
 
 
@@ -132,7 +140,7 @@ def read_group_status(
     state_view: StateView, group: Group, find_nodes: FindLabelledNodes
 ) -> GroupStatus:
     """Reads the availability of every member of a group. Retired nodes are not members."""
-    status = GroupStatus(group, set(), {})
+    status = GroupStatus(group, set(), {}, {})
     for node in find_nodes(group.rule.label, group.name):
         placement = find_node_placement(state_view, subject := f"nodes/{node}")
         if placement is None or not exists(state_view, domain := placement.domain, subject):
@@ -142,6 +150,7 @@ def read_group_status(
         stage = get_lifecycle_stage(LIFECYCLE.read(state_view, domain, subject))
         if stage is LifecycleStage.RETIRED:
             continue
+        status.domains[node] = domain
         if unavailability := _find_unavailability(state_view, domain, node, stage):
             status.unavailable[node] = unavailability
         else:

@@ -98,13 +98,15 @@ def _check_blocked(context: ProbeContext, group: Group) -> Condition | None:
     # Raise the item where the members are, so that users of that site can see it.
     tree = replica.state.authority
     site = tree.find_domain_served_by(group.controller or "")
+    domain = site if site and tree.is_within(site, rule.domain) else rule.domain
+    reason = status.describe(replica.state, domain)
     return _build_condition(
         context,
         REDUNDANCY_GROUP_BLOCKED,
         group,
-        site if site and tree.is_within(site, rule.domain) else rule.domain,
+        domain,
         f"{summarize_names(blocked_nodes, MAX_NAMED_MEMBERS)} cannot be changed, because "
-        f"{status.describe()}; repair or delete the unavailable nodes, or accept an outage with "
+        f"{reason}; repair or delete the unavailable nodes, or accept an outage with "
         f"`souverixctl rollout override POLICY --group {shlex.quote(group.name)} --reason REASON`",
     )
 
