@@ -315,3 +315,16 @@ def test_a_rollout_does_not_name_a_member_in_another_domain(sites: Sites) -> Non
     status = sites.ctl("rollout status north/sip -o json", code=None).out
     assert "oslo-b" not in status
     assert "a member of redundancy group oslo in another domain is unavailable" in status
+
+
+def test_a_member_that_has_rolled_back_does_not_hold_up_its_partner(sites: Sites) -> None:
+    pair = add_grouped_pair(sites)
+    sites.start(ONE)
+    sites.push("2.0-bad", ONE)
+    sites.wait_until(lambda: sites.get_state() == "PAUSED")
+    sites.wait(2 * RESTART_S)
+    (partner,) = (daemon for daemon in pair if not daemon.restarts)
+
+    sites.ctl(f"set desired-state {partner.name} --config sip:route=new")
+
+    sites.wait_until(lambda: partner.restarts, timeout_s=30)

@@ -29,6 +29,8 @@ from controller.fleet.assignment.redundancy_groups import (
     read_permit,
 )
 from controller.fleet.assignment.report import read_latest_report
+from controller.fleet.assignment.states import StepPhase
+from controller.fleet.assignment.tracking import comparable_specs
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import (
     CommandForNodes,
@@ -77,7 +79,10 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) ->
     )
     if not names:
         return {}
-    differing_names = _find_differing_components(node, names)
+    differing_names, failed_names = (
+        _find_differing_components(node, names),
+        _find_failed_components(node),
+    )
     unapplied_names, changes = node.unapplied_components(), {}
     spec = NODE_SPEC.read(node.facts, node.domain, node.subject) or node_pb2.NodeSpec()
     # Templates can read the labels, so they are part of the target.
@@ -86,13 +91,31 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) ->
         target = config.components[name].SerializeToString(deterministic=True)
         digest = hashlib.sha256(target + labels).hexdigest()[:16]
         is_permitted = permit.components.get(name) == digest
-        if name in differing_names:
+        if name in differing_names and name in failed_names:
+            del config.components[name]  # Only a new step repeats a failed one.
+        elif name in differing_names:
             changes[name] = digest
             if not is_permitted:
                 del config.components[name]
         elif not (is_permitted or name in unapplied_names):
             config.offline_components.append(name)
     return changes
+
+
+def _find_failed_components(node: AssignedNode) -> set[str]:
+    """Returns the components whose assigned spec is the one that a step has failed to apply."""
+    failed_components = [
+        component
+        for step in node.record.steps
+        if step.state == StepPhase.FAILED.value
+        for component in step.components
+    ]
+    return {
+        component.name
+        for component in failed_components
+        if comparable_specs(node.expected_components(node.rendered, [component.name]))
+        == comparable_specs([component])
+    }
 
 
 def _find_unpermitted(permit: ChangePermit, changes: Changes, now_ms: int) -> Changes:
