@@ -181,7 +181,8 @@ def test_secrets_of_stable_and_pinned_revisions_survive_a_key_rotation(
 def test_a_tag_from_a_resolved_conflict_assigns_the_stable_revision(
     fleet: Fleet, zone: Controller, resolution: str
 ) -> None:
-    node = fleet.add_node("n1", zone)
+    zone.ctl("create node n1")
+    fleet.advance(seconds=3)
     fleet.partition(zone)
     fleet.advance(seconds=1)
     fleet.root.ctl("set node n1 --tag trial")
@@ -192,8 +193,7 @@ def test_a_tag_from_a_resolved_conflict_assigns_the_stable_revision(
 
     [conflict] = open_conflicts(zone)
     zone.ctl(f"set conflict {conflict.name} {resolution}")
-    fleet.advance(seconds=3)
-    assert ports([node]) == [1]
+    assert zone.node("n1").assigned_revisions["domains/zone/policies/trial"].startswith("1-")
 
 
 def test_a_tag_that_arrives_after_a_move_assigns_the_stable_revision(

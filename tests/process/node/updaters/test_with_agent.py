@@ -202,7 +202,7 @@ def test_a_release_without_a_file_list_does_not_restart(tmp_path: Path, *, is_in
 
     assert not gateway.place.joinpath("running").exists()
     assert (gateway.measured.digest, gateway.measured.damage) == (target.payload * is_intact, "")
-    gateway.bring_to(replace(target, command="1"))
+    gateway.bring_to(replace(target, repair="1"))
     assert gateway.place.joinpath("running").exists() != is_intact
     assert gateway.measured.digest == target.payload
 
