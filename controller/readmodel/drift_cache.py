@@ -181,6 +181,7 @@ def _report_inputs(
             *(component.config_hash, component.HasField("configuration")),
             *(component.updater, component.is_application, component.is_unmanaged),
             *(component.version_was_declared, component.configuration_was_declared),
+            component.applied_spec_digest,
             describe_file_drift(component.files, get_node_labels(domain, subject, spec))[0]
             if component.HasField("files")
             else None,

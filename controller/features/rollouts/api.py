@@ -16,6 +16,7 @@ from controller.features.rollouts.status import (
     build_rollout_status,
     parse_run_name,
 )
+from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
 )
@@ -37,6 +38,8 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
+from souverix.formatting import format_count
+from souverix.internal.v1.assignment_pb2 import NodePolicyStatuses
 from souverix.v1 import rollout_pb2
 
 #: Sort ranks for `active_first`. Running and new rollouts have rank 0.
@@ -108,7 +111,40 @@ async def require_rollout_status(replica: Replica, name: str) -> rollout_pb2.Rol
         await replica.nodes.catch_up()
         if not replica.nodes.has_stale_rows():
             _recount(replica, run, status)
+    elif status.complete and not (run.is_job or status.HasField("strategy")):
+        await replica.nodes.catch_up()
+        if reason := _describe_pending_nodes(replica, run):
+            status.state, status.reason = rollout_pb2.ROLLOUT_STATE_TAIL, reason
     return status
+
+
+def _describe_pending_nodes(replica: Replica, run: DomainRun) -> str:
+    """Describes the nodes that have not applied an unstaged policy yet, or returns an empty string if all have.
+
+    Such a policy has no run records, so the nodes' reports are the only evidence that it has been delivered.
+    """
+    if replica.nodes.has_stale_rows():
+        return "this controller is still comparing the nodes with their policies"
+    columns = replica.nodes.columns
+    rows = np.flatnonzero(columns.in_domains(set(replica.state.authority.list_subtree(run.domain))))
+    codes, statuses = (
+        columns.column("policy_statuses", rows),
+        columns.values["policy_statuses"].values,
+    )
+    pending_codes = [
+        code
+        for code in np.unique(codes).tolist()
+        if run.name in NodePolicyStatuses.FromString(statuses[code]).pending_unstaged_policies
+    ]
+    rows = rows[np.isin(codes, pending_codes)]
+    rows = rows[~Snapshot(columns, wall_clock_ms(), {}).in_stages((LifecycleStage.RETIRED,), rows)]
+    if not len(rows):
+        return ""
+    node = columns.ids.get_id(int(rows[0]))
+    return (
+        f"not applied yet on {format_count(len(rows), 'node')}, such as {node}; "
+        f"see `souverixctl describe node {node}`"
+    )
 
 
 def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> None:

@@ -461,9 +461,12 @@ class AssignedNode:
         """Serializes the node's status for each staged policy. The read model stores it, so rollouts can count nodes
         cheaply.
         """
+        policy_statuses = NodePolicyStatuses(
+            pending_unstaged_policies=self._find_pending_unstaged_policies()
+        )
         if not self.assignments.staged:
-            return b""
-        policy_statuses, failed_components = NodePolicyStatuses(), self.failed_components()
+            return policy_statuses.SerializeToString()
+        failed_components = self.failed_components()
         assigned_merge = _MergeResult(self.effective, self.rendered.guarded)
         for policy, history in self.assignments.staged.items():
             revisions = (
@@ -476,6 +479,26 @@ class AssignedNode:
                     self._build_policy_status(policy, assigned_merge, failed_components)
                 )
         return policy_statuses.SerializeToString(deterministic=True)
+
+    def _find_pending_unstaged_policies(self) -> list[str]:
+        """Returns the unstaged policies with a component that the node can apply, but has neither applied nor runs."""
+        policies = [
+            policy
+            for policy in self.effective.policies
+            if policy.name not in self.assignments.staged
+        ]
+        if not (policies and (names := self.unapplied_components())):
+            return []
+        pending_names = {
+            component.name
+            for component in self.expected_components(self.rendered, names)
+            if not self.is_running(component)
+        }
+        return sorted(
+            policy.name
+            for policy in policies
+            if not pending_names.isdisjoint(policy.spec.components)
+        )
 
     def _explain_unapplied(self, names: Iterable[str]) -> str:
         """Returns why the report does not show the assigned spec of the named components, or an empty string."""

@@ -82,8 +82,7 @@ add_wait(
     ROLLOUTS,
     "state=COMPLETED",
     partial(check_fields, ROLLOUTS, on_mismatch=require_not_stopped),
-    extra_help="Exits with code 11 if the rollout is paused or aborted and does not meet the condition. "
-    "A policy without a rollout strategy is COMPLETED at once, even if its nodes then fail to update.",
+    extra_help="Exits with code 11 if the rollout is paused or aborted and does not meet the condition.",
 )
 
 

@@ -41,6 +41,7 @@ def test_unstaged_and_unrelated_policies_need_no_write() -> None:
     site.promote("trial")
     site.join()
     assert not site.node.record.generation
+    site.report(V1)
     assert not site.node.serialize_policy_statuses()
 
 
