@@ -37,6 +37,8 @@ UNSET_FIELDS = {
     "ComponentState.is_unmanaged": "needs a component without an updater",
     "ApplyStatus.managed": "needs `souverixctl apply`",
     "ManualChange.reason": "needs `souverixctl apply`",
+    "ComponentState.drain": "needs a hook that postpones a change",
+    "Drain": "needs a hook that postpones a change",
     "Trust.tpm": "needs a TPM",
     "TpmBinding": "needs a TPM",
     "ReconnectIncident.backlog": "needs a tampered backlog",
