@@ -28,7 +28,7 @@ def get_effective_quarantine_rules(
 
 def find_domains_requiring_approval(state_view: StateView, domains: Iterable[str]) -> list[str]:
     """Filters `domains` to the domains whose own spec requires approval for software changes, preserving order."""
-    return [domain for domain in domains if _requires_approval(state_view, domain)]
+    return [domain for domain in domains if _read_live_spec(state_view, domain).requires_approval]
 
 
 def find_approval_domain(state_view: StateView, domain: str) -> str:
@@ -51,7 +51,13 @@ def find_observe_only_domains(state_view: StateView, domain: str) -> list[str]:
         *path_to(state_view, domain)[:-1],
         *get_authority_table(state_view).list_subtree(domain),
     )
-    return [related for related in related_domains if _is_observe_only(state_view, related)]
+    return [name for name in related_domains if _read_live_spec(state_view, name).observe_only]
+
+
+def find_observe_only_domain(state_view: StateView, domain: str) -> str:
+    """Returns the topmost domain that makes `domain` observe-only, or an empty string."""
+    path = path_to(state_view, domain)
+    return next((name for name in path if _read_live_spec(state_view, name).observe_only), "")
 
 
 def path_to(state_view: StateView, domain: str) -> Sequence[str]:
@@ -59,20 +65,12 @@ def path_to(state_view: StateView, domain: str) -> Sequence[str]:
     return get_authority_table(state_view).get_path(domain) or (domain,)
 
 
-def _requires_approval(state_view: StateView, domain: str) -> bool:
+def _read_live_spec(state_view: StateView, domain: str) -> domain_pb2.DomainSpec:
+    """Returns a domain's own spec, which is empty if the domain is unknown or deleted."""
     spec = DOMAIN_SPEC.read(state_view, domain, f"domains/{domain}")
-    if spec is None or not spec.requires_approval:
-        return False
     existence = EXISTENCE.read(state_view, domain, f"domains/{domain}")
-    return existence is None or bool(existence.exists)
-
-
-def _is_observe_only(state_view: StateView, domain: str) -> bool:
-    spec = DOMAIN_SPEC.read(state_view, domain, f"domains/{domain}")
-    if spec is None or not spec.observe_only:
-        return False
-    existence = EXISTENCE.read(state_view, domain, f"domains/{domain}")
-    return existence is None or bool(existence.exists)
+    is_deleted = existence is not None and not existence.exists
+    return domain_pb2.DomainSpec() if spec is None or is_deleted else spec
 
 
 def _iter_specs_to_root(state_view: StateView, domain: str) -> Iterator[domain_pb2.DomainSpec]:
