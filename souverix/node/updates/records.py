@@ -448,8 +448,7 @@ class ComponentRecord:
     def find_last_update(self, target: Target) -> Update | None:
         """Returns the latest finished update that attempted `target`, or None.
 
-        Within a rollout attempt, updates requested by a command and by the desired state are equivalent. After the
-        rollout attempt ends, its updates still count as attempts at the desired state.
+        After a rollout attempt ends, its updates still count as attempts at the desired state.
         """
 
         def is_attempt_at_target(update: Update) -> bool:
@@ -461,10 +460,7 @@ class ComponentRecord:
                 return True
             if target.attempt:
                 is_same_attempt = attempted_target.attempt == target.attempt
-                is_same_command = bool(target.command) and attempted_target.key == target.key
-                return is_same_command or (
-                    is_same_attempt and attempted_target.is_same_change(target)
-                )
+                return is_same_attempt and attempted_target.is_same_change(target)
             is_from_past_rollout = bool(attempted_target.attempt) and not target.command
             if not target.repair:
                 attempted_target = replace(attempted_target, repair="")
