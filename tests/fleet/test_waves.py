@@ -90,6 +90,40 @@ def test_a_filter_that_matches_no_node_stalls_until_the_suggested_command_is_run
     assert production.versions == ["2.0"]
 
 
+def test_a_repair_is_not_the_canary_of_a_wave_with_a_filter(sites: Sites) -> None:
+    lab, broken = sites.add_node("lab"), sites.add_node("n1")
+    sites.start(strategy := LAB | {"maxUnavailable": 2})
+    sites.push("2.0", strategy)
+    sites.wait_until(lambda: broken.restarts)
+    broken.crashes_on = ".0"  # The rollback to 1.0 fails too.
+    sites.wait_until(lambda: sites.get_state() == "PAUSED", step_s=10)
+    lab.host.stop()
+    production = sites.add_node("n2")
+    sites.wait(60)
+
+    sites.push("2.1", strategy)
+    sites.wait_until(lambda: broken.version == "2.1")
+    sites.wait(60)
+    assert "2.1" not in production.versions
+    assert "lab: no node that matches" in sites.ctl("rollout status global/sip").out
+
+    lab.host.start()
+    sites.wait_until(lambda: production.version == "2.1", step_s=10)
+
+
+def test_a_wave_in_an_observe_only_domain_names_the_remedy(sites: Sites) -> None:
+    sites.add_node("lab")
+    sites.start(LAB)
+    sites.ctl("set domain global --observe-only")
+    sites.push("2.0", LAB)
+    sites.wait(15)
+
+    (item,) = sites.fleet.root.attention("ROLLOUT_BLOCKED")
+    assert "--skip-waves" not in item.cause
+    sites.ctl(re.findall(r"`souverixctl (.+)`", item.cause)[0])
+    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+
+
 def test_a_returning_zone_follows_the_waves(sites: Sites) -> None:
     zone = sites.fleet.add_controller("zone")
     sites.add_node("lab", side="a")

@@ -3,7 +3,8 @@
 Invariant: the second wave opens only after the revision has changed at least one node and that node has stayed healthy
 for the soak time. For example, if all nodes in a first wave of 5 % are offline, a node from a later wave becomes the
 canary, and the remaining nodes wait for its result. A first wave with a filter never borrows a canary, because its
-author has chosen which nodes may take the risk.
+author has chosen which nodes may take the risk. For the same reason, the repair of a node in a later wave, which does
+not wait for its wave, is no evidence for the first wave.
 
 Invariant: a wave that cannot start has not passed. For example, the lab is updated at noon, and production only at
 night. The pilot wave holds the later waves and the promotion until one of its nodes has soaked.
@@ -50,7 +51,7 @@ def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
     if run.awaited_domains:
         run.reason = f"no report yet from {format_count(run.awaited_domains, 'domain')}"
         return False
-    if not has_successful_canary(run):
+    if not has_successful_canary(run, rollout):
         return _advance_before_canary(run, rollout)
     waves = rollout.strategy.waves
     # A wave that passed while its nodes were offline holds the rollout again if they return and must wait.
@@ -74,9 +75,18 @@ def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
     return rollout.skips_waves or not _hold_for_waiting_nodes(run, rollout, len(waves))
 
 
-def has_successful_canary(run: RolloutRun) -> bool:
-    """Returns whether any node was updated to the target revision, completed its soak time, and is still healthy."""
-    return count_nodes(run.waves, "succeeded") > 0
+def has_successful_canary(run: RolloutRun, rollout: Rollout) -> bool:
+    """Returns whether a node was updated to the target revision, completed its soak time, and is still healthy.
+
+    Until a first wave with a filter has passed, only its own nodes count.
+    """
+    is_any_wave = run.released_waves > 1 or _may_borrow_canary(rollout)
+    return count_nodes(run.waves if is_any_wave else run.waves[:1], "succeeded") > 0
+
+
+def _may_borrow_canary(rollout: Rollout) -> bool:
+    waves = rollout.strategy.waves
+    return rollout.skips_waves or not (waves and waves[0].node_filter)
 
 
 def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
@@ -95,7 +105,7 @@ def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
         if deferred_count := count_nodes(run.waves, "deferred"):
             run.reason = f"the revision changes no node, but {format_count(deferred_count, 'node')} cannot take it now"
         return not count_nodes(run.waves, *UNFINISHED)
-    may_borrow = rollout.skips_waves or not (waves and waves[0].node_filter)
+    may_borrow = _may_borrow_canary(rollout)
     # A borrowed canary must not overtake the waiting nodes of an earlier wave.
     earlier_wave_count = (candidate.wave if candidate.node else len(run.waves)) if may_borrow else 1
     if any(_hold_for_waiting_nodes(run, rollout, index) for index in range(earlier_wave_count)):
@@ -138,7 +148,9 @@ def _hold_for_waiting_nodes(run: RolloutRun, rollout: Rollout, index: int) -> bo
         return False
     nodes = format_count(wait.node_count, "node")
     run.reason = f"{wave_display_name(wave, index)}: {nodes} waiting, such as {wait.example}"
-    if index < len(waves) and not rollout.skips_waves:
+    if wait.remedy:
+        run.reason += f"; {wait.remedy}"
+    elif index < len(waves) and not rollout.skips_waves:
         run.reason += f"; to proceed without this wave, {_explain_skipping(rollout)}"
     else:
         run.reason += (

@@ -260,7 +260,7 @@ def _aggregate_counts(
         for candidate in (local_nodes.candidate, *(report.candidate for report in reports))
         if candidate and candidate.node
     ]
-    if candidates and not (rollout.is_stable or has_successful_canary(run)):
+    if candidates and not (rollout.is_stable or has_successful_canary(run, rollout)):
         run.candidate.CopyFrom(
             min(
                 candidates,

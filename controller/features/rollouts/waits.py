@@ -13,11 +13,12 @@ from controller.features.rollouts.nodes import RolloutSelection
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
+from controller.fleet.domain_rules import find_observe_only_domain
 from controller.fleet.state_view import StateView
 from controller.readmodel.redundancy_groups import GroupIndex
 from souverix.internal.v1.facts_pb2 import WaveWait
 
-#: The maximum length of `WaveWait.example`, which can contain a freeze's reason.
+#: The maximum length of each string in a `WaveWait`. An example can contain a freeze's reason.
 MAX_EXAMPLE_LENGTH: Final = 400
 
 
@@ -46,7 +47,10 @@ def merge_waits(waits: Iterable[WaveWait], wave_count: int) -> list[WaveWait]:
     for wait in sorted(waits, key=lambda wait: wait.needs_user):
         wave = min(wait.wave, wave_count - 1)
         example = WaveWait(
-            wave=wave, example=wait.example[:MAX_EXAMPLE_LENGTH], needs_user=wait.needs_user
+            wave=wave,
+            example=wait.example[:MAX_EXAMPLE_LENGTH],
+            needs_user=wait.needs_user,
+            remedy=wait.remedy[:MAX_EXAMPLE_LENGTH],
         )
         merged.setdefault(wave, example).node_count += wait.node_count
     return [merged[wave] for wave in sorted(merged)]
@@ -72,7 +76,10 @@ def _explain_node(
     if not reasons:
         return WaveWait(example=node)  # The wait has just ended.
     if until_ms is None:
-        return WaveWait(example=f"{node}, because {'; '.join(reasons)}", needs_user=True)
+        wait = WaveWait(example=f"{node}, because {'; '.join(reasons)}", needs_user=True)
+        if observed := find_observe_only_domain(state_view, domain):
+            wait.remedy = f"to proceed, run `souverixctl set domain {observed} --no-observe-only`"
+        return wait
     until = datetime.fromtimestamp(until_ms // 1000, UTC)
     return WaveWait(
         example=f"{node} until {until:%Y-%m-%dT%H:%M:%SZ}, because {'; '.join(reasons)}"

@@ -120,7 +120,13 @@ class Counted:
         lacks_slots = status.used >= status.budget or self._rollouts.checks.has_replaced_holder(
             status.name
         )
-        if status.state in _UPDATING and not lacks_slots:
+        # A repaired node of a later wave is not the canary of a wave with a filter.
+        lacks_canary = (
+            status.released_waves == 1
+            and any(each.node_filter for each in status.strategy.waves[:1])
+            and not count_nodes(status.waves[:1], "succeeded")
+        )
+        if status.state in _UPDATING and not (lacks_slots or lacks_canary):
             self._require(not {"succeeded", "ready"} <= states, "I19", "it has stalled")
 
     def _is_true(self, twin: Twin) -> bool:
