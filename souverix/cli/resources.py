@@ -56,6 +56,9 @@ class NodeImpact:
     fields: Sequence[str]
     #: Returns the node filter for a spec. An empty filter matches all nodes.
     node_filter: Callable[[Any], str] = lambda spec: ""
+    #: Prints the plan for a dry run, given the current and the proposed resource. Unlike `Resource.preview`, it costs a
+    #: real write no requests.
+    print_plan: Callable[[Session, Any, Any], None] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -237,6 +240,10 @@ class Resource:
         if self.preview:
             with suppress(ApiError):  # The actual write will report the error.
                 self.preview(session, *fetch_before_and_after(), option_values["validate_only"])
+        print_plan = self.node_impact and self.node_impact.print_plan
+        if print_plan and option_values["validate_only"] and session.output.is_table:
+            with suppress(ApiError):
+                print_plan(session, *fetch_before_and_after())
 
         def count_nodes() -> int | None:
             try:

@@ -29,10 +29,10 @@ from controller.features.policies.vulnerabilities import (
     severity_rejections,
 )
 from controller.features.rollouts.plan import (
-    count_unstaged_updates,
     coverage_warnings,
     describe_observe_only,
     filter_warnings,
+    list_observed_domains,
     plan_rollout,
 )
 from controller.features.rollouts.waves import check_strategy
@@ -225,9 +225,10 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             reply.blockers.extend(blockers)
             reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
         else:
-            reply.unstaged_update_count = count_unstaged_updates(
-                state, nodes.columns, domain, effects.updated_rows()
+            is_observed = nodes.columns.in_domains(
+                list_observed_domains(state, domain), effects.updated_rows()
             )
+            reply.unstaged_update_count = int((~is_observed).sum())
             reply.warnings.extend(removal_warnings(history))
         reply.warnings.extend(filter(None, [describe_observe_only(state, domain)]))
         reply.blockers.extend(

@@ -19,7 +19,7 @@ from controller.features.policies.restarts import FindPayload, RestartPlan
 from controller.features.policies.risks import NodeUpdate
 from controller.features.policies.sampling import MAX_EXAMPLE_NODES, CandidateNodes
 from controller.features.policies.vulnerabilities import release_changes
-from controller.features.rollouts.plan import format_name_list
+from controller.features.rollouts.plan import format_name_list, list_observed_domains
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import owner_domain
@@ -122,8 +122,9 @@ class PolicyEffects:
         edited_policies = [policy for policy in self._edits.values() if policy]
         max_samples = MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
         groups = await self._candidates.sample_groups(edited_policies, max_samples)
-        restarts = RestartPlan(self._state, columns, max_samples)
         owner, deadline_s = self._name.split("/")[1], time.monotonic() + MAX_READING_S
+        observed_domains = list_observed_domains(self._state, owner)
+        restarts = RestartPlan(self._state, columns, max_samples, observed_domains)
         for rows in groups:
             await asyncio.sleep(0)
             ids = [

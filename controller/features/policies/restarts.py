@@ -88,8 +88,17 @@ class _Change:
 class RestartPlan:
     """Collects the updates of a plan, and determines how they affect running components."""
 
-    def __init__(self, state: FederationState, columns: NodeColumns, max_nodes: int) -> None:
-        """Templates that depend on the node are rendered for at most `max_nodes` nodes per release."""
+    def __init__(
+        self,
+        state: FederationState,
+        columns: NodeColumns,
+        max_nodes: int,
+        observed_domains: set[str],
+    ) -> None:
+        """Templates that depend on the node are rendered for at most `max_nodes` nodes per release. The nodes in
+        `observed_domains` are observe-only, and never restart.
+        """
+        self._observed_domains = observed_domains
         self._state, self._columns, self._max_nodes = state, columns, max_nodes
         self._changes: list[_Change] = []
         self._size_bytes = 0
@@ -97,7 +106,9 @@ class RestartPlan:
 
     def add(self, node: AssignedNode, update: NodeUpdate, rows: Rows) -> None:
         """Adds the update of `node`, which represents all nodes in `rows`."""
-        for component in update.components:
+        if self._observed_domains:
+            rows = rows[~self._columns.in_domains(self._observed_domains, rows)]
+        for component in update.components if len(rows) else ():
             name, spec = component.name, update.specs[component.name]
             current = node.report.get_component_state(name)
             is_installed = bool(current.version or current.config_hash)

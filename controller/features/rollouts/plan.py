@@ -13,7 +13,6 @@ from controller.fleet.domain_rules import find_observe_only_domains
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.rollouts.strategy import disruption_budget, get_step_limits
 from controller.fleet.state_view import StateView
-from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import build_rollout_filter, reads_inventory
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import get_current_freshness
@@ -107,16 +106,13 @@ def filter_warnings(
         )
 
 
-def count_unstaged_updates(
-    state: FederationState, columns: NodeColumns, owner: str, rows: Rows
-) -> int:
-    """Returns how many of `rows` an unstaged policy in `owner` updates, which excludes observe-only domains."""
-    observed_domains = {
+def list_observed_domains(state: FederationState, owner: str) -> set[str]:
+    """Returns the domains in which a policy of `owner` updates no nodes, because they are or inherit observe-only."""
+    return {
         domain
         for root in find_observe_only_domains(state, owner)
         for domain in state.authority.list_subtree(root)
     }
-    return len(rows) - int(columns.in_domains(observed_domains, rows).sum())
 
 
 def describe_observe_only(state_view: StateView, owner: str) -> str:

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.confirmation import Subtree
 from souverix.cli.documents import read_resource
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.sizes import parse_size
@@ -27,6 +28,7 @@ from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
 from souverix.client.errors import BadInput
+from souverix.formatting import format_count
 from souverix.settings.options import combined, option
 from souverix.v1 import child_limit_pb2, data_policy_pb2, domain_pb2
 
@@ -145,6 +147,21 @@ def _format_inherited_requirement_warning(
     return ""
 
 
+def _print_plan(session: Session, before: domain_pb2.Domain, after: domain_pb2.Domain) -> None:
+    """Prints how many nodes can change if an update ends observe-only mode. Raises `ApiError`."""
+    if before.spec.observe_only and not after.spec.observe_only:
+        count = Subtree(before.id, "drift.state != IN_SPEC").count(session)
+        nodes = (
+            "an unknown number of nodes"
+            if count is None
+            else f"up to {format_count(count, 'node')}"
+        )
+        session.output.line(
+            f"plan: releases the waiting changes of {nodes}, and any waiting jobs and commands"
+        )
+        session.output.note(f"to list the nodes, run `souverixctl get drift domains/{before.id}`")
+
+
 DOMAINS = Resource(
     message=domain_pb2.Domain,
     noun="domain",
@@ -248,7 +265,9 @@ DOMAINS = Resource(
     ),
     reading={"view": "SUMMARY"},
     node_impact=NodeImpact(
-        methods=("Update",), fields=("drift_correction", "observe_only", "quarantine")
+        methods=("Update",),
+        fields=("drift_correction", "observe_only", "quarantine"),
+        print_plan=_print_plan,
     ),
     warning=_format_inherited_requirement_warning,
 )
