@@ -238,6 +238,8 @@ class _Comparison:
         if self._map_key is not None:
             value = value.get(self._map_key, "")
         elif field.enum_type is not None:
+            if not value:
+                return f"{self._path} is unknown"
             value = enum_name(field.enum_type, value)
         text = (
             str(value).lower()

@@ -48,6 +48,20 @@ def test_waiting_for_a_stopped_job_fails(fleet: Fleet) -> None:
     ctl("rollout status --job global/restart --watch", code=ExitCode.STOPPED)
 
 
+@pytest.mark.parametrize(("action", "word"), [("pause", "paused"), ("abort", "aborted")])
+@pytest.mark.parametrize("reason", ["", "busy hour"])
+def test_the_status_names_who_stopped_a_rollout(
+    fleet: Fleet, action: str, word: str, reason: str
+) -> None:
+    ctl, alice = fleet.root.ctl, fleet.add_user("alice", "domain-admin")
+    ctl("create node offline")
+    ctl("create job global/restart --action restart --yes")
+    ctl(f"rollout {action} --job global/restart --reason '{reason}'", user=alice)
+    fleet.advance(seconds=5)
+    shown = ctl("get job global/restart -o json").json["job"]["rollout"]["reason"]
+    assert shown == (f"{reason} ({word} by user:alice)" if reason else f"{word} by user:alice")
+
+
 def stop_at_the_lab(sites: Sites, action: str = "pause") -> Daemon:
     """Stops 2.0 after the canary, for a fault that no health check sees. Returns the production daemon."""
     lab, production = sites.add_node("lab"), sites.add_node("n1")

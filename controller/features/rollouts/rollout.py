@@ -10,6 +10,7 @@ from controller.fleet.revisions.history import (
     get_policy_for_key,
     read_policy_history,
 )
+from controller.fleet.revisions.holds import is_manual
 from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
 from controller.fleet.rollouts.exceptions import (
@@ -42,6 +43,8 @@ class Rollout:
     is_paused: bool = False
     is_aborted: bool = False
     stop_reason: str = ""
+    #: The users who stopped the rollout, such as "paused by user:alice", or an empty string.
+    stopped_by: str = ""
     #: Why the latest change is waiting for approval, or an empty string.
     approval_blocker: str = ""
     skips_waves: bool = False
@@ -123,6 +126,7 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
         is_paused=current.is_paused,
         is_aborted=current.is_aborted,
         stop_reason=_stop_reason(current.marks),
+        stopped_by=_name_stopping_users(current.marks),
         approval_blocker=approval_blocker,
         skips_waves=current.skips_waves,
         epoch=f"{current.id}/{(target or current).marks.resumes}",
@@ -141,6 +145,7 @@ def _build_job_rollout(run: DomainRun, job: jobs.Job) -> Rollout:
         is_paused=job.marks.is_paused,
         is_aborted=job.marks.has_abort,
         stop_reason=_stop_reason(job.marks),
+        stopped_by=_name_stopping_users(job.marks),
         approval_blocker=jobs.why_unapproved(job),
         epoch=f"{job.revision}/{job.marks.resumes}",
         job=job,
@@ -149,3 +154,12 @@ def _build_job_rollout(run: DomainRun, job: jobs.Job) -> Rollout:
 
 def _stop_reason(marks: Marks) -> str:
     return next((stop.reason for stop in marks.stops if stop.reason), "")
+
+
+def _name_stopping_users(marks: Marks) -> str:
+    return ", ".join(
+        f"{'aborted' if stop.abort else 'paused'} by {stop.principal}"
+        for stop in marks.stops
+        # The reason of a pause that is inherited from an earlier revision already names the user.
+        if is_manual(stop) and stop.principal not in stop.reason
+    )

@@ -79,6 +79,8 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     owner_record = read_run_record(state_view, run, run.owner)
     approval_blocker = rollout.approval_blocker
     status.state, status.reason = _get_current_state(rollout, owner_record)
+    if (users := rollout.stopped_by) and status.state in AWAITING_USER:
+        status.reason = f"{status.reason} ({users})" if status.reason else users
     status.awaits_approval, status.complete = (
         bool(approval_blocker),
         not (approval_blocker or rollout.is_staged),

@@ -53,7 +53,7 @@ async def test_share_includes_only_the_domains_own_nodes(served: Controller) -> 
         ),
         **ADMIN,
     )
-    await until_shown(served, lambda each: each.reason == "foreign", WHOLE)
+    await until_shown(served, lambda each: each.reason.startswith("foreign (paused by "), WHOLE)
     share = (
         await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=SHARE), **ALICE)
     ).rollout
