@@ -18,6 +18,7 @@ from typing import NamedTuple
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.desired.change_rules import get_inherited_constraints, schedules_changes
 from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
@@ -113,7 +114,7 @@ class DriftComparison(NamedTuple):
 class DomainInputs(NamedTuple):
     """Digests of the drift inputs that all nodes in a domain share. A digest is empty if there is no such input."""
 
-    #: All policies and releases from the root down to the domain.
+    #: All policies and releases from the root down to the domain, and whether its domains delay changes.
     policies: bytes = b""
     #: The timestamp caps of the domain.
     timestamp_caps: bytes = b""
@@ -278,6 +279,11 @@ class DomainInputsCache:
                 # Trust affects the result: if several artifacts have the same version, a verified artifact is
                 # preferred.
                 parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
+            levels = get_inherited_constraints(self._state, domain)
+            if any(level.blocker for level in levels):
+                parts.append(b"observe-only")
+            elif schedules_changes(levels):
+                parts.append(b"scheduled")
             policies_digest = _digest(parts) if parts else b""
             self._tags[policies_digest] = frozenset(
                 tag

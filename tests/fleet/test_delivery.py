@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from federation.events.aspects import NODE_ASSIGNMENT
 from souverix.v1 import node_pb2
 from tests.fleet.sites import Sites, format_window
@@ -74,6 +76,62 @@ def test_a_disconnected_zone_delivers_an_edit_in_its_window(sites: Sites) -> Non
     sites.fleet.root.stop()
     sites.wait(180)
     assert daemon.versions == ["2.0"]
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        ("set domain global --maintenance-window '{window}'", "allows changes only during"),
+        ("set desired-state a --maintenance-window '{window}'", "allows changes only during"),
+        ("set domain global --freeze '2000-01-01/2100-01-01 holidays'", "is frozen: holidays"),
+    ],
+)
+def test_an_edit_that_waits_is_not_drift(sites: Sites, command: str, reason: str) -> None:
+    root, daemon = sites.fleet.root, sites.add_node("a")
+    sites.push("1.0", None)
+    sites.wait(60)
+    sites.ctl(command.format(window=format_window(60, 120)))
+    sites.push("2.0", None)
+    sites.wait(30)
+    assert root.node_ids("drift.state = OUT_OF_DATE") == ["a"]
+    assert not root.attention("NODE_DRIFT")
+    assert reason in sites.ctl("get drift a").out
+
+    daemon.version = "0.9"
+    sites.wait(90)
+    assert root.node_ids("drift.state = DRIFTING") == ["a"]
+    assert root.attention("NODE_DRIFT")
+
+
+def test_a_first_spec_is_drift_only_if_it_is_merely_observed_or_has_failed(sites: Sites) -> None:
+    root, daemon = sites.fleet.root, sites.add_node("a")
+    sites.ctl("set domain global --observe-only --maintenance-window", format_window(3, 60))
+    sites.push("2.0-bad", None)
+    sites.wait(5)
+    assert root.node_ids("drift.state = DRIFTING") == ["a"]
+
+    sites.ctl("set domain global --no-observe-only")
+    sites.wait(5)
+    assert root.node_ids("drift.state = OUT_OF_DATE") == ["a"]
+    assert not root.attention("NODE_DRIFT")
+
+    sites.wait_until(lambda: daemon.versions == ["2.0-bad", "1.0"], step_s=10)
+    sites.wait(30)
+    assert root.node_ids("drift.state = DRIFTING") == ["a"]
+
+
+def test_plans_in_an_observe_only_domain_show_what_really_changes(sites: Sites) -> None:
+    sites.add_node("a")
+    create = "create policy global/sip --version sip=2.0"
+    assert "restart" in sites.ctl(create, "--dry-run").out
+    sites.ctl("set domain global --observe-only")
+    assert "restart" not in sites.ctl(create, "--dry-run").out
+
+    sites.ctl(create)
+    sites.wait(5)
+    plan = sites.ctl("set domain global --no-observe-only --dry-run").out
+    assert "plan: releases the waiting changes of up to 1 node" in plan
+    assert "plan:" not in sites.ctl("set domain global --display-name all --dry-run").out
 
 
 def test_an_observe_only_domain_changes_no_node_and_completes_no_rollout(sites: Sites) -> None:

@@ -172,7 +172,7 @@ class NodeReads(ServicePart):
         rollout_delays = [
             candidate
             for candidate in node.drift.delays
-            if candidate.reason == drift_pb2.DELAY_REASON_ROLLOUT
+            if candidate.reason == drift_pb2.DELAY_REASON_ROLLOUT and candidate.policy
         ]
         row = nodes.read_now(node.name) if rollout_delays else None
         for delay in rollout_delays:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
+from itertools import product
 from typing import NamedTuple
 
 from controller.fleet.configuration_drift import compute_configuration_hash
@@ -36,6 +37,20 @@ class LatestReport(NamedTuple):
     def applied_specs(self) -> dict[str, str]:
         """Returns the digest of each component's applied spec, which is empty if the component has none."""
         return {state.name: state.applied_spec_digest for state in self.actual.components}
+
+    def is_at_last_spec(self, name: str) -> bool:
+        """Returns whether a component still runs the last spec that it received, or has never received one."""
+        state = self.get_component_state(name)
+        if not state.applied_spec_digest:
+            return not (
+                state.version_was_declared or state.configuration_was_declared or state.updates
+            )
+        # Only the spec's digest is known, and the spec may have left any of these values undeclared.
+        values = (state.version, state.config_hash, get_reported_updater(self.actual, name))
+        return any(
+            _digest_spec_values(*declared) == state.applied_spec_digest
+            for declared in product(*(("", value) for value in values))
+        )
 
     def is_missing(self, name: str) -> bool:
         """Returns whether a component is known not to be installed. A stored configuration alone is not an
@@ -81,7 +96,11 @@ def compute_spec_digest(spec: node_pb2.ComponentSpec) -> str:
     """Returns the ID under which a node reports a declared component spec as applied."""
     has_configuration = spec.HasField("configuration")
     config_hash = compute_configuration_hash(spec.configuration) if has_configuration else ""
-    parts = "\0".join((spec.target_version, config_hash, spec.updater))
+    return _digest_spec_values(spec.target_version, config_hash, spec.updater)
+
+
+def _digest_spec_values(version: str, config_hash: str, updater: str) -> str:
+    parts = "\0".join((version, config_hash, updater))
     return hashlib.sha256(parts.encode()).hexdigest()[:16]
 
 

@@ -101,6 +101,16 @@ def without_windows(levels: Iterable[ConstraintLevel]) -> list[ConstraintLevel]:
     return [level._replace(constraints=_without_window(level.constraints)) for level in levels]
 
 
+def schedules_changes(levels: Sequence[ConstraintLevel]) -> bool:
+    """Returns whether `levels` allow changes only at certain times, because of a maintenance window or a freeze.
+
+    The result is false for an observe-only domain, which allows no changes at all.
+    """
+    return not any(level.blocker for level in levels) and any(
+        level.constraints.maintenance_window or level.freezes for level in levels
+    )
+
+
 def check_levels(levels: Iterable[ConstraintLevel], now_ms: int) -> ChangeVerdict:
     """Checks whether `levels` allow changes at `now_ms`, ignoring node conditions and update duration."""
     spans = [period for level in levels for period in _iter_allowed_periods(level, now_ms)]

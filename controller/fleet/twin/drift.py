@@ -4,6 +4,9 @@ Drift is computed on demand and never stored. During a rollout, a node's assigne
 The resulting differences are *unassigned*. They make the node out of date rather than drifting, and do not affect the
 score or severity, so waiting for a rollout never raises an alert or quarantines a node. `drift_delays.py` explains why
 a difference is unassigned.
+
+An edit without a rollout is unassigned in the same way, if the node has a maintenance window or a freeze and has not
+received the edit yet. This does not depend on whether the window is open, so no alert is raised when it opens.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.configuration_drift import (
@@ -20,6 +23,11 @@ from controller.fleet.configuration_drift import (
     FieldDifference,
     difference_message,
     merge_drift_rules,
+)
+from controller.fleet.desired.change_rules import (
+    ConstraintLevel,
+    get_inherited_constraints,
+    schedules_changes,
 )
 from controller.fleet.desired.effective import (
     EffectiveState,
@@ -39,7 +47,7 @@ from controller.fleet.state_view import (
     timestamp,
 )
 from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.config_files import get_node_labels
+from controller.fleet.supply.config_files import FILES_FIELD, get_node_labels
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
 from controller.fleet.twin.component_views import (
@@ -95,6 +103,8 @@ class NodeDrift:
     node: AssignedNode
     #: The reason for each component that the assignment guard withholds from the node, by component name.
     guarded: Mapping[str, str]
+    #: The fields of the differences that wait for delivery in a maintenance window or after a freeze.
+    undelivered_fields: Container[str]
 
     @property
     def assigned_objects(self) -> list[DriftObject]:
@@ -194,6 +204,7 @@ class DriftAnalyzer:
         self._assignments: dict[str, Assignments] = {}
         self._supply_policy = AdmissionPolicy(state_view, now_ms)
         self._compliance = ComplianceChecker()
+        self._get_constraints = cache(partial(get_inherited_constraints, state_view))
 
     def assignments(self, domain: str) -> Assignments:
         """Returns the cached reader for the desired and assigned state of a domain's nodes."""
@@ -234,6 +245,11 @@ class DriftAnalyzer:
             differences = [
                 item._replace(is_assigned=item.field in assigned_fields) for item in differences
             ]
+        undelivered_fields = self._find_undelivered_fields(node, differences)
+        differences = [
+            item._replace(is_assigned=False) if item.field in undelivered_fields else item
+            for item in differences
+        ]
 
         unknown = [*map(str, components.unknown)]
         if (policy.policy and report is None) or (desired.desired.policy and not policy.policy):
@@ -271,7 +287,28 @@ class DriftAnalyzer:
             min(next_violation_ms, waivers.next_expiry_ms()),
             node,
             rendered.guarded,
+            undelivered_fields,
         )
+
+    def _find_undelivered_fields(
+        self, node: AssignedNode, differences: Sequence[DriftObject]
+    ) -> set[str]:
+        """Returns the fields that differ only because a node with a window or freeze has not received an edit yet."""
+        if not differences or not schedules_changes(
+            [
+                *self._get_constraints(node.domain),
+                ConstraintLevel(node.subject, node.desired.desired.constraints),
+            ]
+        ):
+            return set()
+        components = set(filter(node.report.is_at_last_spec, node.unapplied_components()))
+        return {
+            item.field
+            for item in differences
+            if item.is_assigned
+            and (item.field == POLICY_FIELD or item.governed.component in components)
+            and not _is_content_difference(item)
+        }
 
     def _check_value_limits(
         self, limits: ValueLimits, actual: node_pb2.ActualState, rules: ComparisonRules
@@ -312,6 +349,14 @@ class DriftAnalyzer:
             drift.policy_version = nearest_policy.spec.version
             drift.stale_by.FromMilliseconds(max(0, self.now_ms - nearest_policy.time_ms))
         return drift
+
+
+def _is_content_difference(difference: DriftObject) -> bool:
+    """Returns whether files or a release's content differ, which no edit of a spec explains."""
+    detail = difference.detail
+    if isinstance(detail, drift_pb2.VersionDrift):
+        return detail.actual == detail.desired
+    return difference.governed.name == FILES_FIELD
 
 
 def _violations(

@@ -39,6 +39,13 @@ def _iter_assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
     unassigned_drift = [
         item for item in unassigned_drift if item.governed.component not in drift.guarded
     ]
+    if fields := [
+        item.field for item in unassigned_drift if item.field in drift.undelivered_fields
+    ]:
+        yield _explain_undelivered(node, fields, drift.now_ms)
+        unassigned_drift = [
+            item for item in unassigned_drift if item.field not in drift.undelivered_fields
+        ]
     lagging_policies = set(node.outdated_policies())
     causes = _find_delay_causes(node, unassigned_drift, lagging_policies)
     for policy, history in node.assignments.staged.items():
@@ -47,6 +54,15 @@ def _iter_assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
             delay = _build_delay(reason, policy, revision, text)
             delay.fields.extend(name for name, policies in causes.items() if policy in policies)
             yield delay
+
+
+def _explain_undelivered(node: AssignedNode, fields: list[str], now_ms: int) -> DriftDelay:
+    verdict = check_change_allowed(node.facts, node.domain, node.subject, node.desired, now_ms)
+    if verdict.reasons:
+        message = f"the change is waiting: {'; '.join(verdict.reasons)}"
+        return DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=fields)
+    message = "the change has not reached this node yet"
+    return DriftDelay(reason=drift_pb2.DELAY_REASON_ROLLOUT, message=message, fields=fields)
 
 
 def _find_delay_causes(
