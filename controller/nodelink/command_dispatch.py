@@ -16,6 +16,7 @@ from functools import partial
 
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.permits import PermitDrafter, awaits_permit
+from controller.fleet.assignment.redundancy_groups import find_blocking_group
 from controller.fleet.commands.deliverer import (
     AcknowledgeAnswer,
     Answered,
@@ -191,6 +192,7 @@ class Dispatcher:
             self._accepts_action,
             self._is_returning,
             self._may_change,
+            self._find_blocking_group,
             has_recovered=self._has_recovered,
         )
         effects: list[Effect] = []
@@ -279,6 +281,14 @@ class Dispatcher:
             self._permit_requests.append(DeliveryTarget(command.domain, command.command_id, node))
             return False
         return True
+
+    def _find_blocking_group(self, command: CommandForNodes, node: str) -> str:
+        """Returns the name of the redundancy group that denies a command its permit, or an empty string."""
+        state, find_nodes = self._replica.state, self._replica.nodes.groups.find_known_nodes
+        if not awaits_permit(state, command, node, self._clock.now_ms()):
+            return ""
+        status = find_blocking_group(state, find_nodes, command.domain, node)
+        return status.group.name if status else ""
 
     def _meets_constraints(self, command: CommandForNodes, node: str) -> bool:
         """Returns whether freezes and constraints currently allow a command to change a node."""

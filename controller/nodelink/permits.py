@@ -44,7 +44,8 @@ class PermitKeeper:
 
     def review(self, link: Link, changes: Changes, now_ms: int) -> None:
         """Adds a grouped node to `pending` if its permit does not suit the changes that it has yet to make."""
-        if is_permit_outdated(self._replica.state, link.domain, link.node, changes, now_ms):
+        state, find_nodes = self._replica.state, self._replica.nodes.groups.find_known_nodes
+        if is_permit_outdated(state, find_nodes, link.domain, link.node, changes, now_ms):
             self.pending[link.node] = link
 
     def is_due(self, *, is_idle: bool) -> bool:
@@ -56,7 +57,7 @@ class PermitKeeper:
         )
 
     async def commit(self, journal: Journal) -> None:
-        """Grants or returns the pending permits, as far as the groups allow, and empties `pending`."""
+        """Grants, withdraws or returns the pending permits, as far as the groups allow, and empties `pending`."""
         links, self.pending = list(self.pending.values()), {}
         for start in range(0, len(links), PERMITS_PER_COMMIT):
             if self._replica.nodes.groups.is_ready:

@@ -23,6 +23,7 @@ import numpy as np
 
 from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.record import read_assignment, serialize_outline
+from controller.fleet.assignment.redundancy_groups import has_serving_component
 from controller.fleet.assignment.report import LatestReport
 from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
@@ -252,6 +253,8 @@ class NodeSummary(NamedTuple):
     is_draining: bool = False
     #: True if a component's update is in progress.
     is_changing: bool = False
+    #: True if a component is healthy or degraded, even if another one has failed.
+    has_serving_component: bool = False
     #: True if a component's last update did not succeed.
     update_unsuccessful: bool = False
     #: True if the node has rejected a release and has not accepted one since.
@@ -477,6 +480,7 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
                 component.HasField("drain") for component in actual.components
             )
             fields["is_changing"] = is_changing(LatestReport(actual))
+            fields["has_serving_component"] = has_serving_component(actual)
             fields["update_stuck"] = node_pb2.UPDATE_STATE_STUCK in latest_states
             fields["update_unsuccessful"] = not latest_states.isdisjoint(UNSUCCESSFUL_STATES)
             fields["release_rejected"] = any(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,10 +18,12 @@ from controller.fleet.assignment.redundancy_groups import (
     REACHABLE_MODES,
     SERVING_HEALTHS,
     GroupRule,
+    MemberFacts,
     find_group_rule,
+    find_unavailability,
     read_permit,
 )
-from controller.fleet.assignment.states import UNAVAILABLE
+from controller.fleet.assignment.states import BROKEN_PHASES, IN_PROGRESS
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.lifecycle.stages import COMMAND_ONLY_STAGES, LifecycleStage
 from controller.fleet.twin.node import find_node
@@ -34,6 +37,15 @@ from souverix.v1 import node_pb2
 
 Rows = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
+
+
+class AvailabilityMasks(NamedTuple):
+    """Which nodes are unavailable. The other masks are the fields of their `Unavailability`."""
+
+    is_unavailable: Mask
+    is_change: Mask
+    may_be_serving: Mask
+    has_failed: Mask
 
 
 class GroupIndex:
@@ -91,6 +103,10 @@ class GroupIndex:
         nodes -= {node for node in nodes if self._read_labels(node).get(label) != value}
         return sorted(nodes)
 
+    def find_known_nodes(self, label: str, value: str) -> list[str]:
+        """Like `find_nodes`, but finds nothing until the index is ready. Never use it to admit a change."""
+        return self.find_nodes(label, value) if self.is_ready else []
+
     def find_domains(self, rule: GroupRule) -> dict[str | None, set[str]]:
         """Returns the domains to which a rule applies, by the ID of the controller that serves them."""
         if rule not in self._domains:
@@ -120,26 +136,40 @@ class GroupIndex:
         """Returns the group names that the results of `get_group_codes` stand for. Call that method first."""
         return self._value_codes[label][0]
 
-    def find_unavailable(self, snapshot: Snapshot, rows: Rows) -> tuple[Mask, Mask]:
-        """Returns masks of the nodes that count as unavailable, and of those among them that may still be serving.
-
-        The conditions are the same as in `read_group_status`.
-        """
+    def find_unavailable(self, snapshot: Snapshot, rows: Rows) -> AvailabilityMasks:
+        """Applies `find_unavailability` to the nodes in `rows`, once for each distinct combination of facts."""
         columns = self._columns
-        step_codes, indexes = np.unique(columns.column("steps", rows), return_inverse=True)
-        outlines = (columns.values["steps"].values[code] for code in step_codes.tolist())
-        is_out = (
-            np.fromiter(map(_has_unavailable_step, outlines), np.bool_)[indexes]
-            | ~is_one_of(columns.column("mode", rows), REACHABLE_MODES)
-            | (columns.column("health", rows) == node_pb2.RUNTIME_HEALTH_FAILED)
-            | (columns.column("report_ms", rows) == NEVER)
-            | columns.column("is_draining", rows)
+        step_codes, step_indexes = np.unique(columns.column("steps", rows), return_inverse=True)
+        outlines = [columns.values["steps"].values[code] for code in step_codes.tolist()]
+
+        def has_step_in(states: frozenset[int]) -> Mask:
+            has_step = (not states.isdisjoint(_list_step_states(each)) for each in outlines)
+            return np.fromiter(has_step, np.bool_)[step_indexes]
+
+        health = columns.column("health", rows)
+        facts = {
+            "has_reported": columns.column("report_ms", rows) != NEVER,
+            "is_connected": is_one_of(columns.column("mode", rows), REACHABLE_MODES),
+            "is_out_of_service": snapshot.in_stages(COMMAND_ONLY_STAGES, rows),
+            "is_changing": has_step_in(IN_PROGRESS)
             | columns.column("is_changing", rows)
-            | snapshot.in_stages(COMMAND_ONLY_STAGES, rows)
-            | np.isin(rows, self._find_permit_rows())
-        )
-        is_unknown = ~(is_out | is_one_of(columns.column("health", rows), SERVING_HEALTHS))
-        return is_out | is_unknown, is_unknown
+            | np.isin(rows, self._find_permit_rows()),
+            "is_draining": columns.column("is_draining", rows),
+            "has_broken_step": has_step_in(BROKEN_PHASES),
+            "has_failed": health == node_pb2.RUNTIME_HEALTH_FAILED,
+            "has_serving_health": is_one_of(health, SERVING_HEALTHS),
+            "has_serving_component": columns.column("has_serving_component", rows),
+        }
+        keys = np.zeros(len(rows), np.uint16)
+        for mask in facts.values():
+            keys = keys << 1 | mask
+        _, examples, indexes = np.unique(keys, return_index=True, return_inverse=True)
+        verdicts = np.zeros((len(AvailabilityMasks._fields), len(examples)), np.bool_)
+        for index, example in enumerate(examples):
+            member = MemberFacts(**{name: bool(mask[example]) for name, mask in facts.items()})
+            if why := find_unavailability(member):
+                verdicts[:, index] = True, why.is_change, why.may_be_serving, why.has_failed
+        return AvailabilityMasks(*verdicts[:, indexes])
 
     def _find_permit_rows(self) -> list[int]:
         if self._permit_holders is None:
@@ -184,5 +214,5 @@ class GroupIndex:
 
 
 @lru_cache(OUTLINE_CACHE_SIZE)
-def _has_unavailable_step(outline: bytes) -> bool:
-    return any(step.state in UNAVAILABLE for step in Assignment.FromString(outline).steps)
+def _list_step_states(outline: bytes) -> tuple[int, ...]:
+    return tuple(step.state for step in Assignment.FromString(outline).steps)

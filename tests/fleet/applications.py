@@ -79,7 +79,7 @@ def patch_updater_service(
 ) -> None:
     """Runs each agent's updater service as a task, which calls `run_updater` instead of starting programs.
 
-    Each node must declare exactly one component.
+    The components of a node run independently, so one step must not change several of them.
     """
     patch.setattr("souverix.node.process.supervise_updater", _run_updater_service)
     patch.setattr("souverix.node.updates.runner.run_updater", run_updater)
@@ -90,7 +90,9 @@ async def _run_updater_service(settings_file: Path, state_dir: Path, stop: async
     directory.create()
     with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        ((name, settings),) = read_service_settings(settings_file).components.items()
-        component = Component(name, settings, state_dir, state_dir)
+        components = [
+            Component(name, settings, state_dir, state_dir)
+            for name, settings in read_service_settings(settings_file).components.items()
+        ]
         while not stop.is_set():
-            await wait_for_any(stop, timeout_s=component.step())
+            await wait_for_any(stop, timeout_s=min(component.step() for component in components))

@@ -38,6 +38,8 @@ class Daemon:
         self.version = "1.0"
         #: While this is true, the hook postpones changes.
         self.has_calls = False
+        #: While this is true, the hook postpones the end of a drain.
+        self.is_warming_up = False
         self.is_dead = False
         #: The daemon stays down on any version that contains this string.
         self.crashes_on = "bad"
@@ -63,6 +65,8 @@ class Daemon:
         self.hook_calls.append(verb)
         if self.has_calls and verb == "before-change":
             return CallResult(_POSTPONE_EXIT_CODE, "calls in progress")
+        if self.is_warming_up and verb == "after-change":
+            return CallResult(_POSTPONE_EXIT_CODE, "warming up")
         return CallResult(0, "")
 
     def run_verb(self, verb: str, environment: Mapping[str, str]) -> CallResult:
@@ -108,6 +112,16 @@ class Sites:
             (controller or self.fleet.root).ctl("label node", name, *pairs)
         self.wait(3)
         return daemon
+
+    def add_exporter(self, daemon: Daemon) -> Daemon:
+        """Adds the second component `exporter` to the node of `daemon`."""
+        name = f"{daemon.name}-exporter"
+        exporter = self._daemons[name] = Daemon(name, self.fleet.directory / f"{name}.json")
+        component = {"updater": "/bin/true", "environment": {"NODE": name}}
+        daemon.host.stop()
+        daemon.host.configure({"components.exporter": component})
+        daemon.host.start()
+        return exporter
 
     def add_pair(self, site: str, controller: Controller | None = None) -> tuple[Daemon, Daemon]:
         """Adds the nodes `SITE-a` and `SITE-b`, with the labels `pair` and `side`."""

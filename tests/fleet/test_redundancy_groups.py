@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from souverix.v1.command_pb2 import ListCommandsRequest
 from tests.fleet.sites import RESTART_S, Daemon, Sites
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
@@ -59,6 +60,8 @@ def test_the_active_node_waits_while_its_standby_is_down(sites: Sites) -> None:
     assert not active.restarts
     status = get_status(sites)
     assert "oslo-a, because oslo-b of redundancy group oslo is offline; repair the group" in status
+    (node_row,) = (line for line in status.splitlines() if line.startswith("oslo-a "))
+    assert "oslo-b of redundancy group" in node_row
     (item,) = sites.fleet.root.attention("REDUNDANCY_GROUP_BLOCKED")
     assert "oslo-a cannot be changed" in item.cause
     advice = item.cause.split("`")[1].removeprefix("souverixctl ")
@@ -253,6 +256,7 @@ def test_only_an_exception_that_names_the_group_lifts_its_limit(
     sites: Sites, strategy: dict[str, object] | None
 ) -> None:
     active, standby = add_grouped_pair(sites)
+    sites.add_node("lyon-a", pair="lyon")
     sites.start(ONE)
     stop(sites, standby)
     sites.push("2.0", strategy)
@@ -328,3 +332,172 @@ def test_a_member_that_has_rolled_back_does_not_hold_up_its_partner(sites: Sites
     sites.ctl(f"set desired-state {partner.name} --config sip:route=new")
 
     sites.wait_until(lambda: partner.restarts, timeout_s=30)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "create policy global/sip --version sip=2.0 --soak-time 10s --yes",
+        "create job global/restart --action 'restart sip' --soak-time 10s --yes",
+        "create policy global/sip --version sip=2.0 --yes",
+        "command restart oslo-a --component sip",
+    ],
+    ids=["staged", "job", "unstaged", "command"],
+)
+def test_a_postponed_change_is_withdrawn_if_the_partner_dies(sites: Sites, change: str) -> None:
+    pair = add_grouped_pair(sites)
+    for daemon in pair:
+        daemon.has_calls = True
+    sites.ctl(change)
+    sites.wait_until(lambda: any(daemon.hook_calls for daemon in pair))
+    draining, partner = pair if pair[0].hook_calls else pair[::-1]
+    stop(sites, partner)
+    sites.wait(5)
+    draining.has_calls = partner.has_calls = False
+    sites.wait(45)
+    assert not draining.restarts
+    assert draining.hook_calls[-1] == "cancel-change"
+
+    if change.startswith("command"):
+        (command,) = sites.fleet.root.api.ListCommands(ListCommandsRequest()).commands
+        assert command.deliveries.cancelled == 1
+    else:
+        partner.host.start()
+        sites.wait_until(lambda: draining.restarts and partner.restarts, 150, 5)
+        assert_never_down_together(*pair)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "set policy global/sip --version sip=3.0 --yes",
+        "rollout abort global/sip",
+        "command restart {} --component sip",
+        "set desired-state {} --config sip:route=new",
+    ],
+    ids=["revision", "abort", "command", "override"],
+)
+def test_a_soaking_member_is_not_changed_again_while_its_partner_is_down(
+    sites: Sites, change: str
+) -> None:
+    pair = add_grouped_pair(sites)
+    sites.start(ONE)
+    sites.push("2.0", ONE | {"soakTime": "90s"})
+    sites.wait_until(lambda: "SOAKING" in get_status(sites), step_s=5)
+    soaking, partner = pair if pair[0].restarts else pair[::-1]
+    stop(sites, partner)
+    assert "SOAKING" in get_status(sites)
+    sites.ctl(change.format(soaking.name))
+    sites.wait(30)
+    assert soaking.versions == ["2.0"]
+
+    partner.host.start()
+    sites.wait_until(lambda: len(soaking.restarts) > 1, 200, 5)
+
+
+@pytest.mark.parametrize("strategy", [TWO, None], ids=["staged", "unstaged"])
+def test_members_with_the_same_failed_component_take_turns(
+    sites: Sites, strategy: dict[str, object] | None
+) -> None:
+    pair = add_grouped_pair(sites)
+    sites.start(TWO)
+    for daemon in pair:
+        sites.add_exporter(daemon).is_dead = True
+    sites.wait_until(lambda: len(sites.fleet.root.node_ids("health = FAILED")) == 2, 120, 5)
+    sites.wait(10)
+    sites.push("2.0", strategy)
+    wait_for_version(sites, "2.0", *pair)
+    assert_never_down_together(*pair)
+
+    stop(sites, pair[1])
+    sites.push("3.0", strategy)
+    wait_for_version(sites, "3.0", pair[0])
+
+
+def test_a_drain_that_never_ends_raises_an_attention_item(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    probes = "controller.features.attention.probes"
+    monkeypatch.setattr(f"{probes}.redundancy_groups.SLOW_CHANGE_MS", 90_000)
+    pair, root = add_grouped_pair(sites), sites.fleet.root
+    sites.start(ONE)
+    for daemon in pair:
+        daemon.is_warming_up = True
+    sites.push("2.0", ONE)
+    sites.wait(70)
+    assert not root.attention("REDUNDANCY_GROUP_BLOCKED")
+    sites.wait(60)
+    (item,) = root.attention("REDUNDANCY_GROUP_BLOCKED")
+    assert "of redundancy group oslo is draining (" in item.cause
+    assert "warming up" in item.cause
+
+    for daemon in pair:
+        daemon.is_warming_up = False
+    wait_for_version(sites, "2.0", *pair)
+
+
+def test_an_exception_for_an_unknown_group_is_rejected(sites: Sites) -> None:
+    add_grouped_pair(sites)
+    sites.ctl("create domain north --parent global")
+    sites.start(ONE)
+    override = "rollout override global/sip --reason 'ticket 4711' --group"
+    sites.ctl(f"{override} oslo")
+
+    for options in ("olso", "oslo --in north"):
+        assert "no such redundancy group" in sites.ctl(f"{override} {options}", code=None).err
+    assert "redundancy group oslo" in sites.ctl("rollout status global/sip", code=None).err
+
+
+def test_plans_and_commands_name_the_group_that_blocks_them(sites: Sites) -> None:
+    _, standby = add_grouped_pair(sites)
+
+    def list_plans() -> list[str]:
+        changes = (
+            "create policy global/sip --version sip=2.0 --soak-time 10s",
+            "create policy global/sip --version sip=2.0",
+            "create job global/restart --action 'restart sip'",
+        )
+        outputs = (sites.ctl(f"{change} --dry-run") for change in changes)
+        return [output.out + output.err for output in outputs]
+
+    assert not any("redundancy group" in plan for plan in list_plans())
+    stop(sites, standby)
+    for plan in list_plans():
+        assert "oslo-a would wait, because oslo-b of redundancy group oslo is offline" in plan
+
+    command = sites.ctl("command restart oslo-a --component sip --ttl 20s -o json").json["command"]
+    for state in ("PENDING", "EXPIRED"):
+        sites.wait(12)
+        status = sites.ctl("get command", command["id"]).out
+        assert state in status
+        assert "blocked by redundancy group oslo" in status
+
+
+def test_a_restored_controller_enforces_the_limit(sites: Sites) -> None:
+    pair, root = add_grouped_pair(sites), sites.fleet.root
+    for daemon in pair:
+        daemon.has_calls = True
+    sites.push("2.0", None)
+    sites.wait_until(lambda: any(daemon.hook_calls for daemon in pair))
+    root.restore(root.back_up())
+    sites.wait(45)
+    assert sum(bool(daemon.hook_calls) for daemon in pair) == 1
+    for daemon in pair:
+        daemon.has_calls = False
+
+    wait_for_version(sites, "2.0", *pair)
+    assert_never_down_together(*pair)
+
+
+def test_an_air_gapped_zone_enforces_the_limit(sites: Sites) -> None:
+    root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
+    sites.ctl("set domain global --redundancy-label pair --yes")
+    root.send_bundle(island)
+    pair = sites.add_pair("oslo", island)
+    sites.push("2.0", None)
+    root.send_bundle(island)
+    island.ctl("create policy island/routes --config sip:route=new --soak-time 10s --yes")
+
+    wait_for_version(sites, "2.0", *pair)
+    sites.wait_until(lambda: all("new" in each.config_file.read_text() for each in pair), 300, 5)
+    assert_never_down_together(*pair)

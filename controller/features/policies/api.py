@@ -28,6 +28,7 @@ from controller.features.policies.vulnerabilities import (
     downstream_severity_warnings,
     severity_rejections,
 )
+from controller.features.rollouts.groups import group_warnings
 from controller.features.rollouts.plan import (
     coverage_warnings,
     describe_observe_only,
@@ -216,20 +217,18 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         spec = (
             edited_policy.spec if edited_policy else stored_spec
         )  # A deletion rolls out under the last strategy.
+        snapshot = take_node_snapshot(self._replica, freshness, subtree)
+        rows = effects.updated_rows()
         if spec.HasField("strategy"):
-            snapshot = take_node_snapshot(self._replica, freshness, subtree)
-            plan, blockers = plan_rollout(
-                state, snapshot, request.name, spec.strategy, effects.updated_rows()
-            )
+            plan, blockers = plan_rollout(state, snapshot, request.name, spec.strategy, rows)
             reply.plan.CopyFrom(plan)
             reply.blockers.extend(blockers)
             reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
         else:
-            is_observed = nodes.columns.in_domains(
-                list_observed_domains(state, domain), effects.updated_rows()
-            )
+            is_observed = nodes.columns.in_domains(list_observed_domains(state, domain), rows)
             reply.unstaged_update_count = int((~is_observed).sum())
             reply.warnings.extend(removal_warnings(history))
+        reply.warnings.extend(group_warnings(state, nodes.groups, snapshot, request.name, rows))
         reply.warnings.extend(filter(None, [describe_observe_only(state, domain)]))
         reply.blockers.extend(
             iter_revision_blockers(state, history, edited_policy.spec if edited_policy else None)

@@ -8,6 +8,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.rollout import read_rollout
 from controller.features.rollouts.status import build_rollout_message, parse_run_name
+from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.resource import POLICY, ResourceKind
 from controller.fleet.revisions import marks
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
@@ -20,7 +21,12 @@ from controller.fleet.rollouts.exceptions import (
 )
 from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
 from controller.fleet.rollouts.runs import DomainRun
-from controller.fleet.state_view import StateView, get_authority_table, timestamp
+from controller.fleet.state_view import (
+    StateView,
+    find_node_placement,
+    get_authority_table,
+    timestamp,
+)
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
@@ -124,6 +130,7 @@ class RolloutControl(ServicePart):
                 exception.freeze_domain = authorize_exception(
                     state_view, self._replica.authorizer, caller, run.domain, now_ms
                 )
+            self._require_groups(state_view, run.domain, request.groups)
             exception.groups.extend(sorted(set(request.groups)))
             audit_override(context, caller, [run.domain], request.name, request.reason)
         elif (key.read(state_view) or RolloutException()).expire_time.ToMilliseconds() <= now_ms:
@@ -131,6 +138,39 @@ class RolloutControl(ServicePart):
                 f"domain {run.domain} has no active exception for {run.name}", subject=request.name
             )
         context.write(*key, exception)
+
+    def _require_groups(self, state_view: StateView, domain: str, names: Collection[str]) -> None:
+        """Raises `InvalidField` unless each named redundancy group has a member in the subtree of `domain`."""
+        if not names:
+            return
+        index = self._replica.nodes.groups
+        if not index.is_ready:
+            raise WrongState(
+                "this controller is still indexing its nodes; try again shortly",
+                subject=f"domains/{domain}",
+            )
+        labels = {
+            subdomain: rule.label
+            for subdomain in get_authority_table(state_view).list_subtree(domain)
+            if (rule := find_group_rule(state_view, subdomain))
+        }
+        distinct_labels = set(labels.values())
+        for name in names:
+            if not any(
+                (placement := find_node_placement(state_view, f"nodes/{node}"))
+                and labels.get(placement.domain) == label
+                for label in distinct_labels
+                for node in index.find_nodes(label, name)
+            ):
+                hint = (
+                    f"a group's name is the value of the node label {' or '.join(sorted(distinct_labels))}"
+                    if labels
+                    else "no redundancy label is declared"
+                )
+                raise InvalidField(
+                    "groups",
+                    f"names {name!r}, but this controller knows no such redundancy group in {domain}; {hint}",
+                )
 
 
 def _control_policy(

@@ -5,15 +5,18 @@ The result comes from the read model, and decides which steps are proposed. Each
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Final
+
 import numpy as np
 
 from controller.features.rollouts.waves import Mask, Rows, is_reachable
 from controller.fleet.assignment.redundancy_groups import (
+    Group,
     GroupRule,
     GroupStatus,
-    find_group,
+    find_blocking_group,
     find_group_rule,
-    read_group_status,
 )
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.rollouts.exceptions import get_excepted_groups
@@ -22,6 +25,10 @@ from controller.fleet.state_view import StateView, get_authority_table
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
 from souverix.v1 import node_pb2
+
+#: The maximum number of nodes whose group a plan reads from the log, and of groups that it warns about.
+MAX_PLANNED_NODES: Final = 64
+MAX_GROUP_WARNINGS: Final = 8
 
 
 class GroupLimits:
@@ -39,13 +46,27 @@ class GroupLimits:
         controller = delivering_controller(get_authority_table(state_view), run.domain)
         domains = index.find_domains(rule).get(controller, set())
         rows, codes = index.find_members(snapshot, rule.label, domains)
-        is_unavailable, may_be_serving = index.find_unavailable(snapshot, rows)
-        self._unavailable_rows, self._unknown_rows = rows[is_unavailable], rows[may_be_serving]
+        is_unavailable, is_change, may_be_serving, has_failed = index.find_unavailable(
+            snapshot, rows
+        )
+        self._unavailable_rows = rows[is_unavailable]
         names = index.get_group_names(rule.label)
-        #: By group code, how many more members may become unavailable.
-        self._room = rule.max_unavailable - np.bincount(codes[is_unavailable], minlength=len(names))
+        limits = np.full(len(names), rule.max_unavailable)
         excepted_groups = get_excepted_groups(state_view, run.domain, run.name, snapshot.now_ms)
-        self._room[[0, *names.existing_codes(excepted_groups)]] = len(snapshot.columns)
+        limits[[0, *names.existing_codes(excepted_groups)]] = len(snapshot.columns) + 1
+
+        def count_others(mask: Mask) -> Rows:
+            counts: Rows = np.bincount(codes[mask], minlength=len(names))[codes] - mask
+            return counts
+
+        #: By group code, how many more members may become unavailable.
+        self._room = limits - np.bincount(codes[is_unavailable], minlength=len(names))
+        # This is `GroupStatus.allows_change` for all members at once.
+        blocker_counts = np.where(
+            has_failed, count_others(has_failed & is_change), count_others(is_unavailable)
+        )
+        is_down = is_unavailable & ~may_be_serving
+        self._blocked_rows = rows[(blocker_counts >= limits[codes]) & ~is_down]
 
     def is_unavailable(self, rows: Rows) -> Mask:
         """Returns a mask of the group members that already count as unavailable."""
@@ -53,9 +74,7 @@ class GroupLimits:
 
     def is_blocked(self, rows: Rows) -> Mask:
         """Returns a mask of the nodes that must wait for another member of their group."""
-        room = self._room[self._index.get_group_codes(self._label, rows)]
-        is_unknown = np.isin(rows, self._unknown_rows)
-        return np.where(is_unknown, room < 0, (room <= 0) & ~self.is_unavailable(rows))
+        return np.isin(rows, self._blocked_rows)
 
     def is_surplus(self, rows: Rows) -> Mask:
         """Returns a mask of the nodes for which no room is left if `rows`, none of them blocked, start in order."""
@@ -86,15 +105,59 @@ class GroupLimits:
         return np.where(has_failed, earliest_waves[codes], waves)
 
 
-def find_blocking_group(
+def find_group_blocking_run(
     state_view: StateView, index: GroupIndex, run: DomainRun, node: str, now_ms: int
 ) -> GroupStatus | None:
     """Returns the status of a node's redundancy group if the group keeps a run from changing the node, or else None.
 
     Unlike `GroupLimits`, this reads the members' records, so the result is exact.
     """
-    group = find_group(state_view, find_group_rule(state_view, run.domain), run.domain, node)
-    if group is None or group.name in get_excepted_groups(state_view, run.domain, run.name, now_ms):
-        return None
-    status = read_group_status(state_view, group, index.find_nodes)
-    return None if status.allows_change(node) else status
+    excepted_groups = get_excepted_groups(state_view, run.domain, run.name, now_ms)
+    return find_blocking_group(state_view, index.find_nodes, run.domain, node, excepted_groups)
+
+
+def group_warnings(
+    state_view: StateView, index: GroupIndex, snapshot: Snapshot, name: str, rows: Rows
+) -> Iterator[str]:
+    """Yields a warning for each group in which the policy or job `name` would wait for a member that is down.
+
+    `rows` are the nodes that would be changed.
+    """
+    if not index.is_ready:
+        return
+    _, owner, subject = name.split("/", 2)
+    columns, groups = snapshot.columns, set[Group]()
+    for row in _find_partners_of_down_members(state_view, index, snapshot, rows)[
+        :MAX_PLANNED_NODES
+    ]:
+        node = columns.ids.get_id(row)
+        run = DomainRun(
+            columns.values["domain"].values[columns.column("domain")[row]], owner, subject
+        )
+        status = find_group_blocking_run(state_view, index, run, node, snapshot.now_ms)
+        if status is None or status.group in groups:
+            continue
+        if len(groups) == MAX_GROUP_WARNINGS:
+            yield "more redundancy groups block nodes"
+            return
+        groups.add(status.group)
+        yield f"{node} would wait, because {status.describe(state_view, owner)}"
+
+
+def _find_partners_of_down_members(
+    state_view: StateView, index: GroupIndex, snapshot: Snapshot, rows: Rows
+) -> list[int]:
+    """Returns the available nodes in `rows` whose group is full of members that will not return without help."""
+    domains, partners = snapshot.columns.values["domain"].values, list[int]()
+    rules = {
+        find_group_rule(state_view, domains[code])
+        for code in np.unique(snapshot.columns.column("domain", rows)).tolist()
+    }
+    for rule in sorted(rule for rule in rules if rule is not None):
+        rule_domains = set[str]().union(*index.find_domains(rule).values())
+        members, codes = index.find_members(snapshot, rule.label, rule_domains)
+        masks = index.find_unavailable(snapshot, members)
+        counts = np.bincount(codes, weights=masks.is_unavailable & ~masks.is_change)
+        is_partner = (counts[codes] >= rule.max_unavailable) & ~masks.is_unavailable
+        partners += np.intersect1d(members[is_partner], rows).tolist()
+    return partners

@@ -6,6 +6,7 @@ import numpy as np
 
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import take_node_snapshot
+from controller.features.rollouts.groups import group_warnings
 from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
 from controller.features.rollouts.status import build_rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
@@ -74,6 +75,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             blockers.append("the job requires another user's approval")
         warnings = [
             *filter_warnings(state, domain, spec.strategy, spec.node_filter),
+            *group_warnings(state, replica.nodes.groups, snapshot, request.name, rows),
             *coverage_warnings(replica, domain),
         ]
         return job_pb2.PreviewJobResponse(plan=plan, blockers=blockers, warnings=warnings)

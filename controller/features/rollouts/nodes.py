@@ -309,7 +309,8 @@ class RolloutNodes:
                 )
                 selection.states[group[~can_step]] = NODE_STATES.index("deferred")
         if group_limits is not None:
-            selection.states[is_ready & selection.awaits_group()] = NODE_STATES.index("deferred")
+            is_held = selection.in_state("ready") & selection.awaits_group()
+            selection.states[is_held] = NODE_STATES.index("deferred")
         selection = selection._replace(
             waiting_indexes=self._find_waiting(selection, obeys_windows=obeys_windows)
         )

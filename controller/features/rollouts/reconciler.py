@@ -273,8 +273,15 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             self._assignments_in(domain),
             partial(self._has_recent_heartbeat, subject),
         )
+        find_nodes = self.replica.nodes.groups.find_known_nodes
         record, is_changed, deadline_ms = advance_steps(
-            self.state, domain, subject, wall_clock_ms(), has_recent_heartbeat, assignments
+            self.state,
+            domain,
+            subject,
+            wall_clock_ms(),
+            has_recent_heartbeat,
+            find_nodes,
+            assignments,
         )
         assignment_summary = serialize_outline(record)
         if deadline_ms or is_changed or needs_tracking(assignment_summary, assignments):
@@ -297,7 +304,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
                 save(proposal, domain, subject, deepcopy(record), self.principal)
             elif (current := find_node(proposal, subject)) and current.placement.domain == domain:
                 refreshed = advance_steps(
-                    proposal, domain, subject, wall_clock_ms(), has_recent_heartbeat
+                    proposal, domain, subject, wall_clock_ms(), has_recent_heartbeat, find_nodes
                 )
                 if refreshed.is_changed:
                     save(proposal, domain, subject, refreshed.record, self.principal)

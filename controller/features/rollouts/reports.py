@@ -14,7 +14,7 @@ from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.accounts import outstanding_slots
 from controller.features.rollouts.api import require_rollout_status
 from controller.features.rollouts.counts import ACTIVE, NODE_STATES, count_nodes
-from controller.features.rollouts.groups import find_blocking_group
+from controller.features.rollouts.groups import find_group_blocking_run
 from controller.features.rollouts.nodes import (
     NodeClass,
     RolloutNodes,
@@ -301,7 +301,7 @@ class _DomainReport(NamedTuple):
         if active_step is not None and active_step.source != rollout.run.name:
             reasons.append(f"{active_step.source} is updating the node")
         if node_class.needs_update and (
-            status := find_blocking_group(
+            status := find_group_blocking_run(
                 self.state, self.groups, rollout.run, node, snapshot.now_ms
             )
         ):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from controller.features.rollouts.groups import find_blocking_group
+from controller.features.rollouts.groups import find_group_blocking_run
 from controller.features.rollouts.nodes import StepStart
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
@@ -47,7 +47,7 @@ def start_policy_steps(
     for start in starts[:STEPS_PER_COMMIT]:
         if proposal.is_full or not _is_eligible(proposal, domain, start):
             continue
-        if has_groups and start.needs_slot and _awaits_group(proposal, groups, rollout, start.node):
+        if has_groups and _awaits_group(proposal, groups, rollout, start):
             continue
         node = assignments.read_node(f"nodes/{start.node}")
         last_step = find_step(node.record, rollout.run.name)
@@ -96,7 +96,7 @@ def start_job_steps(
     for start in starts:
         if proposal.is_full or not _is_eligible(proposal, domain, start):
             continue
-        if has_groups and _awaits_group(proposal, groups, rollout, start.node):
+        if has_groups and _awaits_group(proposal, groups, rollout, start):
             continue
         node = assignments.read_node(f"nodes/{start.node}")
         result = start_job_step(
@@ -132,15 +132,20 @@ def start_job_steps(
     proposal.write(domain, get_command_subject(command_id), COMMAND, command, principal=principal)
 
 
-def _awaits_group(proposal: Proposal, groups: GroupIndex, rollout: Rollout, node: str) -> bool:
+def _awaits_group(
+    proposal: Proposal, groups: GroupIndex, rollout: Rollout, start: StepStart
+) -> bool:
     """Returns whether a node must wait for its redundancy group, counting the changes in the proposed commit."""
-    run = rollout.run
+    run, node = rollout.run, start.node
+    if not start.node_class.needs_update:
+        return False
     if find_group(proposal, find_group_rule(proposal, run.domain), run.domain, node) is None:
         return False
+    # The rollback of a node that holds a slot is recorded even while the node is offline.
+    needs_connection = start.needs_slot or rollout.job is not None
     return (
-        not is_observed(proposal, run.domain, node)
-        or find_blocking_group(proposal, groups, run, node, proposal.wall_ms) is not None
-    )
+        needs_connection and not is_observed(proposal, run.domain, node)
+    ) or find_group_blocking_run(proposal, groups, run, node, proposal.wall_ms) is not None
 
 
 def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:

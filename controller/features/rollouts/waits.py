@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from controller.features.rollouts.groups import find_blocking_group
+from controller.features.rollouts.groups import find_group_blocking_run
 from controller.features.rollouts.nodes import RolloutSelection
 from controller.features.rollouts.rollout import Rollout
 from controller.fleet.assignment.desired_state import DesiredStates
@@ -66,7 +66,7 @@ def _explain_node(
         return WaveWait(example=f"{node} until {step.source} has updated it")
     reasons, until_ms = DesiredStates(state_view).check_change(domain, node, now_ms)
     if not reasons and (
-        status := find_blocking_group(state_view, groups, rollout.run, node, now_ms)
+        status := find_group_blocking_run(state_view, groups, rollout.run, node, now_ms)
     ):
         example = f"{node}, because {status.describe(state_view, domain)}"
         if any(why.is_change for why in status.unavailable.values()):

@@ -14,7 +14,12 @@ from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.permits import Changes, restrict_to_permit
 from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
-from controller.fleet.assignment.redundancy_groups import GroupRule, find_group, find_group_rule
+from controller.fleet.assignment.redundancy_groups import (
+    GroupRule,
+    find_group,
+    find_group_rule,
+    read_permit,
+)
 from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.assignment.tracking import get_limits
@@ -125,12 +130,13 @@ class DesiredStates:
         if find_group(self._state_view, self._get_domain_cache(domain).group_rule, domain, node):
             changes = restrict_to_permit(assigned_node, state.apply)
             state = state._replace(awaits_report=True, group_changes=changes)
+            if command_id := read_permit(self._state_view, domain, node).withdrawn_command_id:
+                state = _with_postponed_command(state, command_id, is_withdrawn=True)
         for step in assigned_node.record.steps:
             if step.command_id and is_withdrawable(step):
-                state = state._replace(apply=deepcopy(state.apply))
-                instructions = state.apply.postponed_command
-                instructions.command_id = step.command_id
-                instructions.is_withdrawn = bool(step.withdrawal_reason)
+                state = _with_postponed_command(
+                    state, step.command_id, is_withdrawn=bool(step.withdrawal_reason)
+                )
         return state
 
     def _build_maintained_state(self, assigned_node: AssignedNode, now_ms: int) -> MaintainedState:
@@ -427,6 +433,15 @@ class DesiredStates:
         if not version:
             return None
         return resolve_node_release(self._supply_policy, domain, subject, name, version)
+
+
+def _with_postponed_command(
+    state: MaintainedState, command_id: str, *, is_withdrawn: bool
+) -> MaintainedState:
+    config = deepcopy(state.apply)
+    config.postponed_command.command_id = command_id
+    config.postponed_command.is_withdrawn = is_withdrawn
+    return state._replace(apply=config)
 
 
 def _list_policy_components(node: AssignedNode, policy: str) -> set[str]:

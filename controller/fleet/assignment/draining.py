@@ -10,25 +10,56 @@ returns to its state before the step, or reports that it has started, and the st
 
 from __future__ import annotations
 
+from typing import Final
+
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.record import Step, drop_steps, get_replaced_revision
+from controller.fleet.assignment.redundancy_groups import (
+    FindLabelledNodes,
+    find_blocking_group,
+    find_group,
+    find_group_rule,
+)
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.assignment.states import StepPhase
+from controller.fleet.assignment.states import BROKEN_PHASES, StepPhase
 from controller.fleet.desired.change_rules import (
     ChangeVerdict,
     check_change_allowed,
     check_levels,
 )
-from controller.fleet.rollouts.exceptions import get_restrictions
+from controller.fleet.rollouts.exceptions import get_excepted_groups, get_restrictions
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import set_time
 
+#: The polling interval for the redundancy group of a postponed step, whose members can be in any domain.
+GROUP_RECHECK_MS: Final = 2_000
 
-def check_may_start(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
-    """Returns why a postponed step may no longer start, or else until when it may.
+
+def check_may_start(
+    node: AssignedNode, step: Step, now_ms: int, find_nodes: FindLabelledNodes
+) -> ChangeVerdict:
+    """Returns why a postponed step may no longer start, or else when to check again.
 
     These rules must not be stricter than those for starting a step, or the step would start again immediately.
     """
+    verdict = _check_rollout(node, step, now_ms)
+    facts, domain, node_id = node.facts, node.domain, node.subject.partition("/")[2]
+    is_repair = node.record.replaced_steps.get(step.id, Step()).state in BROKEN_PHASES
+    if (
+        verdict.reasons
+        or is_repair
+        or find_group(facts, find_group_rule(facts, domain), domain, node_id) is None
+    ):
+        return verdict
+    excepted_groups = get_excepted_groups(facts, domain, step.source, now_ms)
+    if status := find_blocking_group(facts, find_nodes, domain, node_id, excepted_groups):
+        reason = f"too many members of redundancy group {status.group.name} are unavailable"
+        return ChangeVerdict((reason,), None)
+    recheck_ms = now_ms + GROUP_RECHECK_MS
+    return ChangeVerdict((), min(verdict.until_ms or recheck_ms, recheck_ms))
+
+
+def _check_rollout(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
     if step.is_urgent:
         return ChangeVerdict((), None)
     if step.command_id:

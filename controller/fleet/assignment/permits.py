@@ -4,12 +4,15 @@ Invariant: such a change is sent only after a permit that names it has been comm
 
 A node that holds a permit counts as unavailable. It returns the permit when its report shows that it is idle again, so
 a node that goes offline keeps the permit. Nodes without a group have no permits.
+
+If the group stops allowing a change that a hook is postponing, the change is removed from the permit. The node then
+cancels the change, unless it has started. The permit itself is returned as usual.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from controller.fleet.assignment.assigned import AssignedNode
@@ -20,6 +23,7 @@ from controller.fleet.assignment.redundancy_groups import (
     Group,
     GroupStatus,
     Unavailability,
+    find_blocking_group,
     find_group,
     find_group_rule,
     is_busy,
@@ -34,6 +38,8 @@ from controller.fleet.assignment.tracking import comparable_specs
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import (
     CommandForNodes,
+    get_answered_state,
+    get_delivery,
     get_delivery_key,
     get_delivery_state,
 )
@@ -42,7 +48,7 @@ from controller.fleet.supply.config_files import file_drifts
 from federation.events.aspects import LINK_STATE, NODE_SPEC
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
-from souverix.internal.v1.assignment_pb2 import ChangePermit
+from souverix.internal.v1.assignment_pb2 import ChangePermit, StepComponent
 from souverix.v1 import command_pb2, node_pb2
 
 #: How long a connected node may be idle without having made its change, before it loses the permit.
@@ -74,9 +80,7 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) ->
         All changes in `config` that need a permit, including those that have one.
     """
     permit = read_permit(node.facts, node.domain, node.subject.partition("/")[2])
-    names = set(config.components).difference(
-        component.name for step in open_steps(node.record) for component in step.components
-    )
+    names = set(config.components) - _find_step_components(node)
     if not names:
         return {}
     differing_names, failed_names = (
@@ -102,19 +106,30 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) ->
     return changes
 
 
+def _find_step_components(node: AssignedNode) -> set[str]:
+    """Returns the components whose change a step covers. An edit during the soak time is a further change."""
+    return {
+        component.name
+        for step in open_steps(node.record)
+        for component in step.components
+        if step.state != StepPhase.SOAKING.value or _is_assigned(node, component)
+    }
+
+
+def _is_assigned(node: AssignedNode, component: StepComponent) -> bool:
+    """Returns whether a step's spec for a component is still the node's assigned spec."""
+    expected_components = node.expected_components(node.rendered, [component.name])
+    return comparable_specs(expected_components) == comparable_specs([component])
+
+
 def _find_failed_components(node: AssignedNode) -> set[str]:
     """Returns the components whose assigned spec is the one that a step has failed to apply."""
-    failed_components = [
-        component
+    return {
+        component.name
         for step in node.record.steps
         if step.state == StepPhase.FAILED.value
         for component in step.components
-    ]
-    return {
-        component.name
-        for component in failed_components
-        if comparable_specs(node.expected_components(node.rendered, [component.name]))
-        == comparable_specs([component])
+        if _is_assigned(node, component)
     }
 
 
@@ -138,11 +153,52 @@ def find_recheck_ms(permit: ChangePermit, now_ms: int) -> int | None:
 
 
 def is_permit_outdated(
-    state_view: StateView, domain: str, node: str, changes: Changes, now_ms: int
+    state_view: StateView,
+    find_nodes: FindLabelledNodes,
+    domain: str,
+    node: str,
+    changes: Changes,
+    now_ms: int,
 ) -> bool:
-    """Returns whether a node needs a new permit for the changes that it has yet to make, or can return its permit."""
-    unpermitted = _find_unpermitted(read_permit(state_view, domain, node), changes, now_ms)
-    return bool(unpermitted) or _can_release(state_view, domain, node, changes, now_ms)
+    """Returns whether a node's permit may have to be granted, withdrawn or returned.
+
+    `changes` are those that the node has yet to make.
+    """
+    if _find_unpermitted(read_permit(state_view, domain, node), changes, now_ms):
+        return True
+    if _without_postponed_changes(state_view, domain, node) is not None:
+        return find_blocking_group(state_view, find_nodes, domain, node) is not None
+    return _can_release(state_view, domain, node, changes, now_ms)
+
+
+def _without_postponed_changes(
+    state_view: StateView, domain: str, node: str
+) -> ChangePermit | None:
+    """Returns a node's permit without the changes that a hook is postponing, or None if it covers no such change."""
+    permit = read_permit(state_view, domain, node)
+    if not permit.HasField("grant_time"):
+        return None
+    drains = [
+        component.drain
+        for component in read_latest_report(state_view, domain, f"nodes/{node}").actual.components
+        if component.drain.reason and not component.drain.is_ending
+    ]
+    if not drains:
+        return None
+    permit.components.clear()
+    if any(drain.is_for_command for drain in drains):
+        deliveries = (
+            get_delivery(state_view, DeliveryTarget(domain, command_id, node))
+            for command_id in permit.command_ids
+        )
+        # A node runs its commands in order, so the hook is postponing the oldest one without an answer.
+        unanswered = [
+            (delivery.dispatch_time.ToMilliseconds(), delivery.command_id)
+            for delivery in deliveries
+            if delivery.HasField("dispatch_time") and get_answered_state(delivery) is None
+        ]
+        _, permit.withdrawn_command_id = min(unanswered, default=(0, ""))
+    return permit if permit != read_permit(state_view, domain, node) else None
 
 
 def _can_release(
@@ -162,7 +218,7 @@ def _can_release(
     if command_pb2.DELIVERY_STATE_DISPATCHED in states:
         return False
     is_unfinished = command_pb2.DELIVERY_STATE_PENDING in states or any(
-        name in permit.components for name in changes
+        permit.components.get(name) == digest for name, digest in changes.items()
     )
     # The node must have had time to report a change that it has started. A time in the future was written by a leader
     # whose clock was ahead, and must not block the group.
@@ -192,18 +248,30 @@ class PermitDrafter:
         self._statuses: dict[Group, GroupStatus] = {}
 
     def update(
-        self, domain: str, node: str, changes: Changes, excepted_groups: Iterable[str], now_ms: int
+        self,
+        domain: str,
+        node: str,
+        changes: Changes,
+        excepted_groups: Collection[str],
+        now_ms: int,
     ) -> list[str]:
-        """Requests a permit for the changes that a node has yet to make, or returns one that it no longer needs.
+        """Requests a permit for the changes that a node has yet to make, or withdraws or returns the node's permit.
 
         See `request` for the arguments and the result.
         """
-        proposal = self._proposal
+        proposal, blockers = self._proposal, []
         if wanted := _find_unpermitted(read_permit(proposal, domain, node), changes, now_ms):
-            return self.request(domain, node, changes=wanted, excepted_groups=excepted_groups)
-        if _can_release(proposal, domain, node, changes, now_ms):
-            self._release(domain, node, changes)
-        return []
+            blockers = self.request(domain, node, changes=wanted, excepted_groups=excepted_groups)
+            if not blockers:
+                return []
+        if (reduced_permit := _without_postponed_changes(proposal, domain, node)) is not None:
+            if find_blocking_group(proposal, self._find_nodes, domain, node, excepted_groups):
+                self._write(domain, node, reduced_permit)
+        elif _can_release(proposal, domain, node, changes, now_ms):
+            # A node that waits for its next change must not keep the permit, or two members could wait for each other.
+            unmade_changes = {name: changes[name] for name in changes.keys() - wanted.keys()}
+            self._release(domain, node, unmade_changes)
+        return blockers
 
     def request(
         self,
@@ -212,7 +280,7 @@ class PermitDrafter:
         *,
         changes: Changes | None = None,
         command_id: str = "",
-        excepted_groups: Iterable[str] = (),
+        excepted_groups: Collection[str] = (),
     ) -> list[str]:
         """Grants or extends a node's permit, if its group allows that.
 
@@ -238,7 +306,10 @@ class PermitDrafter:
         status = self._statuses[group]
         if not (status.allows_change(node) or group.name in excepted_groups):
             return [node, *status.unavailable]
-        status.unavailable[node] = Unavailability("is being changed", is_change=True)
+        why = status.unavailable.get(node) or Unavailability(
+            "is being changed", may_be_serving=True
+        )
+        status.unavailable[node] = why._replace(is_change=True)
         permit = read_permit(proposal, domain, node)
         set_time(permit.grant_time, proposal.wall_ms)
         permit.components.update(changes or {})

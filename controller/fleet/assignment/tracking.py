@@ -14,6 +14,12 @@ from controller.fleet.assignment.record import (
     find_step_in_progress,
     is_withdrawable,
 )
+from controller.fleet.assignment.redundancy_groups import (
+    FindLabelledNodes,
+    find_group,
+    find_group_rule,
+    read_permit,
+)
 from controller.fleet.assignment.states import (
     AWAITING_RESULT,
     TRANSITIONS,
@@ -66,6 +72,7 @@ def advance_steps(
     subject: str,
     now_ms: int,
     has_recent_heartbeat: Callable[[], bool],
+    find_nodes: FindLabelledNodes,
     assignments: Assignments | None = None,
 ) -> StepProgress:
     """Advances each of a node's steps by at most one state transition.
@@ -76,10 +83,11 @@ def advance_steps(
         subject: The node, as "nodes/{id}".
         now_ms: The current time, in milliseconds since the epoch.
         has_recent_heartbeat: Returns whether the node's last heartbeat is recent.
+        find_nodes: Finds the members of the node's redundancy group.
         assignments: An optional cache, which must have been created for the same `state_view` and `domain`.
     """
     node = (assignments or Assignments(state_view, domain)).read_node(subject)
-    return _StepTracker(node, now_ms, has_recent_heartbeat).advance_all()
+    return _StepTracker(node, now_ms, has_recent_heartbeat, find_nodes).advance_all()
 
 
 def needs_tracking(outline: bytes, assignments: Assignments) -> bool:
@@ -121,8 +129,13 @@ class _StepTracker:
     """Evaluates one node's steps at one point in time."""
 
     def __init__(
-        self, node: AssignedNode, now_ms: int, has_recent_heartbeat: Callable[[], bool]
+        self,
+        node: AssignedNode,
+        now_ms: int,
+        has_recent_heartbeat: Callable[[], bool],
+        find_nodes: FindLabelledNodes,
     ) -> None:
+        self._find_nodes = find_nodes
         self._node, self._report = node, node.report
         self._now_ms, self._has_recent_heartbeat = now_ms, has_recent_heartbeat
         self._is_changed = False
@@ -293,7 +306,7 @@ class _StepTracker:
             step.was_postponed, step.withdrawal_reason = False, ""
             self._is_changed = True
         elif not step.withdrawal_reason:
-            verdict = check_may_start(self._node, step, self._now_ms)
+            verdict = check_may_start(self._node, step, self._now_ms, self._find_nodes)
             if verdict.reasons:
                 step.withdrawal_reason = "; ".join(verdict.reasons)[:MAX_DETAIL_LENGTH]
                 set_time(step.update_time, self._now_ms)
@@ -453,6 +466,8 @@ class _StepTracker:
             return True
         if step.state == StepPhase.STUCK.value or not (expected_states and self._has_effect(step)):
             return False
+        if self._awaits_permit(step):
+            return True
         previous_components = {component.name: component for component in step.components}
         for component in expected_states:
             component.known_health = previous_components[component.name].known_health
@@ -461,6 +476,17 @@ class _StepTracker:
         step.components.extend(expected_states)
         self._is_changed = True
         return True
+
+    def _awaits_permit(self, step: Step) -> bool:
+        """Returns whether a soaking member of a redundancy group has not been sent an edit of the step's components."""
+        facts, domain = self._node.facts, self._node.domain
+        node_id = self._node.subject.partition("/")[2]
+        if step.state != StepPhase.SOAKING.value:
+            return False
+        if find_group(facts, find_group_rule(facts, domain), domain, node_id) is None:
+            return False
+        permitted_names = set(read_permit(facts, domain, node_id).components)
+        return permitted_names.isdisjoint(_get_component_names(step))
 
     def _has_effect(self, step: Step) -> bool:
         """Returns whether a step's revision still affects any of the step's components."""

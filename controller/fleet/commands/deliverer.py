@@ -178,6 +178,7 @@ class Deliverer:
         accepts_action: Given a domain, a node and an action kind, returns whether the node accepts such a command.
         is_returning: Returns whether a node is connected, but locked until its backlog is reconciled.
         may_change: Returns whether constraints, freezes and redundancy groups allow a command to change a node.
+        find_blocking_group: Returns the name of the redundancy group that holds a command back, or an empty string.
         has_recovered: False while a rolled-back log may still recover lost events. Until then, only a node's answer can
             finish a delivery. Create a new deliverer when this value changes.
     """
@@ -190,6 +191,7 @@ class Deliverer:
         accepts_action: Callable[[str, str, str], bool] = lambda domain, node, action: True,
         is_returning: Callable[[str], bool] = lambda node: False,
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
+        find_blocking_group: Callable[[CommandForNodes, str], str] = lambda command, node: "",
         *,
         has_recovered: bool = True,
     ) -> None:
@@ -197,6 +199,7 @@ class Deliverer:
         self._accepts_action = accepts_action
         self._is_returning = is_returning
         self._may_change = may_change
+        self._find_blocking_group = find_blocking_group
         self._fencing_token = fencing_token
         self._rewound_ms = rewound_ms
         self._random = random_fraction
@@ -462,7 +465,8 @@ class Deliverer:
             self._schedule_send(
                 open_delivery, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random()))
             )
-            yield from self._set_wait_reason(open_delivery, MUST_NOT_CHANGE)
+            group = self._find_blocking_group(command, target.node)
+            yield from self._set_wait_reason(open_delivery, MUST_NOT_CHANGE, group)
         else:
             trigger = DeliveryTrigger.DISPATCH if is_first_attempt else DeliveryTrigger.RESEND
             yield from self._transition(open_delivery, trigger, now_ms)
@@ -478,9 +482,12 @@ class Deliverer:
 
     # Bookkeeping.
 
-    def _set_wait_reason(self, open_delivery: _OpenDelivery, reason: str) -> Iterator[Effect]:
-        if open_delivery.delivery.reason != reason:
-            open_delivery.delivery = replace(open_delivery.delivery, reason=reason)
+    def _set_wait_reason(
+        self, open_delivery: _OpenDelivery, reason: str, blocking_group: str = ""
+    ) -> Iterator[Effect]:
+        delivery = replace(open_delivery.delivery, reason=reason, blocking_group=blocking_group)
+        if delivery != open_delivery.delivery:
+            open_delivery.delivery = delivery
             open_delivery.is_recorded = True
             yield RecordDelivery(open_delivery.delivery)
 

@@ -168,6 +168,8 @@ class Delivery:
     late: bool = False
     #: The fencing token of the leader that last sent the command, or 0 if it was never sent.
     fencing_token: int = 0
+    #: The redundancy group that holds the command back, or did so until it expired. Empty if there is none.
+    blocking_group: str = ""
 
     @property
     def is_terminal(self) -> bool:
@@ -211,4 +213,5 @@ def advance(
         answer=answer,
         late=delivery.is_terminal,
         fencing_token=fencing_token if is_sent else delivery.fencing_token,
+        blocking_group=delivery.blocking_group if transition.reason == MUST_NOT_CHANGE else "",
     )

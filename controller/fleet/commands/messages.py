@@ -127,6 +127,7 @@ def delivery_to_message(delivery: Delivery) -> command_pb2.Delivery:
         attempts=delivery.attempts,
         late_result=delivery.late,
         fencing_token=delivery.fencing_token,
+        blocking_group=delivery.blocking_group,
     )
     set_time(message.update_time, delivery.update_ms)
     if delivery.dispatch_ms is not None:
@@ -158,6 +159,7 @@ def delivery_from_message(domain: str, message: command_pb2.Delivery) -> Deliver
         answer,
         message.late_result,
         message.fencing_token,
+        message.blocking_group,
     )
 
 

@@ -59,6 +59,8 @@ def format_action(action: command_pb2.Action) -> str:
 
 def format_result(delivery: command_pb2.Delivery) -> str:
     """Formats a delivery's error or output, or the reason why it has no result."""
+    if delivery.blocking_group:
+        return f"blocked by redundancy group {delivery.blocking_group}"
     output_fields = sorted(MessageToDict(delivery.output).items())
     text = ", ".join(
         f"{name.replace('_', ' ')} {value}"

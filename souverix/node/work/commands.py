@@ -84,7 +84,7 @@ class Commands:
         self._pending_cancellations: set[str] = set()
         #: The ID of the command that blocks the queue, and whether its cancellation has been requested.
         self._running_id, self._is_running_cancelled = "", False
-        #: The controller's latest instructions for a job's postponed command.
+        #: The controller's latest instructions for a postponed command.
         self._postponed_command = action_pb2.PostponedCommand()
         self._reporter = self.workers.applier.reporter
         self._components = self._reporter.components
@@ -157,7 +157,7 @@ class Commands:
             self._record_cancels()
 
     def receive_postponed(self, instructions: action_pb2.PostponedCommand) -> None:
-        """Sets the controller's instructions for a job's postponed command. An empty message clears them."""
+        """Sets the controller's instructions for a postponed command. An empty message clears them."""
         self._postponed_command.CopyFrom(instructions)
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -208,17 +208,17 @@ class Commands:
         while True:
             await asyncio.sleep(POLL_S)
             instructions = self._postponed_command
-            is_for_job = instructions.command_id == self._running_id
-            if is_for_job and instructions.is_withdrawn:
+            has_instructions = instructions.command_id == self._running_id
+            if has_instructions and instructions.is_withdrawn:
                 # After a restart of the agent, the hook may not have been called again yet.
-                self._withdraw("the job withdrew the command before the change started")
+                self._withdraw("the controller withdrew the command before the change started")
                 continue
             if not (hook_reason := self._components.find_postponed_command()):
                 continue
             waited_s += POLL_S
             if self._is_running_cancelled:
                 self._withdraw(f"{hook_reason}; cancelled before the change started")
-            elif waited_s > MAX_POSTPONED_S and (not is_for_job or self._has_waiting_work()):
+            elif waited_s > MAX_POSTPONED_S and (not has_instructions or self._has_waiting_work()):
                 self._withdraw(f"{hook_reason}; timed out before the change started")
 
     def _has_waiting_work(self) -> bool:

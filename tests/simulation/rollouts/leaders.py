@@ -265,6 +265,7 @@ class Leader:
             node.subject,
             self._now_ms(),
             lambda: is_heard,
+            self._live.groups.find_known_nodes,
             assignments,
         )
 
@@ -320,7 +321,9 @@ class Leader:
     def _review_permit(self, node: Node, changes: GroupChanges) -> int | None:
         """Requests or returns a grouped node's permit, and returns when to review it again."""
         domain, now_ms = node.domain, self._now_ms()
-        if is_permit_outdated(self._state, domain, node.name, changes, now_ms):
+        if is_permit_outdated(
+            self._state, self._live.groups.find_known_nodes, domain, node.name, changes, now_ms
+        ):
             if not self._live.groups.is_ready:
                 self.snapshot()
             self._submit(node, partial(self._write_permit, domain=domain, node=node))

@@ -14,6 +14,7 @@ from controller.fleet.assignment.redundancy_groups import (
     MAX_NAMED_MEMBERS,
     Group,
     GroupRule,
+    Unavailability,
     find_group_rule,
     read_group_status,
 )
@@ -63,8 +64,7 @@ def _check_groups(context: ProbeContext, rule: GroupRule) -> Iterator[Condition 
         snapshot = Snapshot(nodes.columns, context.now_ms, {})
         rows, codes = nodes.groups.find_members(snapshot, rule.label, domains)
         names = nodes.groups.get_group_names(rule.label).values
-        is_unavailable, _ = nodes.groups.find_unavailable(snapshot, rows)
-        counts = np.bincount(codes[is_unavailable])
+        counts = np.bincount(codes[nodes.groups.find_unavailable(snapshot, rows).is_unavailable])
         for code in np.flatnonzero(counts >= rule.max_unavailable).tolist():
             yield _check_blocked(context, Group(rule, names[code], controller))
         for code in np.unique(codes).tolist() if len(domains_by_controller) > 1 else ():
@@ -87,13 +87,13 @@ def _check_blocked(context: ProbeContext, group: Group) -> Condition | None:
     """Reports a group in which some members cannot be changed until someone repairs the others."""
     replica, rule = context.replica, group.rule
     status = read_group_status(replica.state, group, replica.nodes.groups.find_nodes)
-    lasting_count = sum(
-        not why.is_change or context.now_ms - (why.start_ms or context.now_ms) >= SLOW_CHANGE_MS
-        for why in status.unavailable.values()
-    )
-    members = sorted({*status.available, *status.unavailable})
-    blocked_nodes = [node for node in members if not status.allows_change(node)]
-    if not blocked_nodes or lasting_count < rule.max_unavailable:
+    blocked_nodes = [
+        node
+        for node in sorted(status.domains)
+        if sum(_is_lasting(why, context.now_ms) for why in status.find_blockers(node).values())
+        >= rule.max_unavailable
+    ]
+    if not blocked_nodes:
         return None
     # Raise the item where the members are, so that users of that site can see it.
     tree = replica.state.authority
@@ -109,6 +109,11 @@ def _check_blocked(context: ProbeContext, group: Group) -> Condition | None:
         f"{reason}; repair or delete the unavailable nodes, or accept an outage with "
         f"`souverixctl rollout override POLICY --group {shlex.quote(group.name)} --reason REASON`",
     )
+
+
+def _is_lasting(why: Unavailability, now_ms: int) -> bool:
+    """Returns whether a member is unlikely to return without help. A node's clock can be wrong in either direction."""
+    return not why.is_change or why.start_ms is None or abs(now_ms - why.start_ms) >= SLOW_CHANGE_MS
 
 
 def _build_condition(

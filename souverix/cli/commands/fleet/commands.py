@@ -82,7 +82,9 @@ def _format_counts(counts_by_state: Mapping[str, int]) -> str:
 
 
 def _format_result(delivery: command_pb2.Delivery) -> str:
-    """Formats a node's error message, or its output as "key=value" pairs."""
+    """Formats a node's error message, its output as "key=value" pairs, or the group that blocks the command."""
+    if delivery.blocking_group:
+        return f"blocked by redundancy group {delivery.blocking_group}"
     outputs = sorted(normalize_numbers(as_document(delivery.output)).items())
     text = ", ".join(
         f"{key}={json.dumps(value, sort_keys=True) if isinstance(value, dict | list) else value}"

@@ -227,7 +227,7 @@ class Site:
     def follow(self, after_ms: int = 0, *, is_heard: bool = True) -> StepProgress:
         self.root.now_ms += after_ms
         followed = advance_steps(
-            self.root.state, self.domain, NODE, self.root.now_ms, lambda: is_heard
+            self.root.state, self.domain, NODE, self.root.now_ms, lambda: is_heard, lambda *_: ()
         )
         if followed.is_changed:
             self.submit(lambda p: write_assignment(p, self.domain, NODE, followed.record, USER))
