@@ -19,6 +19,10 @@ PAUSES_S = (0, 0, 3, 12, NODE_DETECTION_DELAY_S + 5)
 #: How often a step of a staged history is preceded by an additional release, job or resumption.
 ROLLOUT_ACTION_PROBABILITY = 0.25
 
+#: How often such a release or job is aborted, and after which delays. After a longer delay, most would be stable.
+ABORT_PROBABILITY = 0.5
+ABORT_DELAYS_S = (1, 3, 6)
+
 
 def run_history(world: World, seed: int) -> None:
     """Runs one history, printing its steps. Raises `FalseClaim`."""
@@ -32,9 +36,7 @@ def run_history(world: World, seed: int) -> None:
     for _ in range(STEP_COUNT):
         is_due = world.is_staged and rollout_rng.random() < ROLLOUT_ACTION_PROBABILITY
         if is_due and world.fleet.root.is_running:
-            (start,) = rollout_rng.choices((world.release, world.run_job, world.resume), (2, 2, 1))
-            print(f"{time.time() - start_s:5.0f} s: {start.__name__}")
-            start()
+            _run_rollout_action(world, rollout_rng, start_s)
         action, arguments = _choose_step(world, rng)
         print(f"{time.time() - start_s:5.0f} s: {action.__name__}", *arguments)
         action(*arguments)
@@ -45,6 +47,22 @@ def run_history(world: World, seed: int) -> None:
     world.come_to_rest()
     if world.is_staged:
         world.finish_rollouts()
+
+
+def _run_rollout_action(world: World, rng: random.Random, start_s: float) -> None:
+    """Starts or resumes a rollout, and sometimes aborts a rollout that it has started."""
+    actions = (
+        (world.release, world.abort_release),
+        (world.run_job, world.abort_job),
+        (world.resume, None),
+    )
+    ((start, abort),) = rng.choices(actions, (2, 2, 1))
+    print(f"{time.time() - start_s:5.0f} s: {start.__name__}")
+    start()
+    if abort and rng.random() < ABORT_PROBABILITY:
+        world.advance(rng.choice(ABORT_DELAYS_S))
+        print(f"{time.time() - start_s:5.0f} s: {abort.__name__}")
+        abort()
 
 
 def _choose_step(world: World, rng: random.Random) -> tuple[Callable[..., None], tuple[Any, ...]]:

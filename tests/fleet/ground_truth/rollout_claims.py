@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import grpc
 
-from souverix.v1 import node_pb2, rollout_pb2
+from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.truth import Truth
 from tools.lab.stubs import Stub
@@ -64,11 +64,14 @@ class RolloutChecker:
             )
 
     def _check_rollout(self, rollout: rollout_pb2.Rollout) -> None:
-        # No history aborts a rollout, so the counts refer to the revision that the summary describes, such as "app 2".
+        # The summary describes the latest revision, such as "app 2".
         version, truth = rollout.summary.removeprefix("app "), self._truth
-        done = {
-            node_id for node_id in truth.homes if self._has_done(node_id, rollout.name, version)
-        }
+        candidates = set(truth.homes)
+        if rollout.name == POLICY and rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED:
+            # The counts then describe the rollback, which a node that still runs the aborted version has not made.
+            candidates -= {node for node in candidates if self._get_version(node) == version}
+            version = self._read_declared_version(rollout.target_revision)
+        done = {node for node in candidates if self._has_done(node, rollout.name, version)}
         # A domain keeps counting a node until it learns that the node has left.
         true_count = sum(len(truth.homes[node_id]) for node_id in done)
         claimed_count = _count(rollout, _UPDATED_COUNTS)
@@ -84,6 +87,15 @@ class RolloutChecker:
                 f"completed: {rollout.name} has not reached {sorted(missed)}",
                 rollout,
             )
+
+    def _get_version(self, node_id: str) -> str:
+        """Returns the version that a node really runs."""
+        return self._truth.get_states(node_id, 0.0, time.time())[-1].version
+
+    def _read_declared_version(self, revision_id: str) -> str:
+        reply = self._api.ListPolicyRevisions(policy_pb2.ListPolicyRevisionsRequest(name=POLICY))
+        (revision,) = (each for each in reply.revisions if each.id == revision_id)
+        return str(revision.spec.components["app"].target_version)
 
     def _has_done(self, node_id: str, source: str, version: str) -> bool:
         """Returns whether a node has restarted since the job `source` was created, or else has ever run `version`."""

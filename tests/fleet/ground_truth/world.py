@@ -174,6 +174,14 @@ class World:
         output = self.fleet.root.ctl(command, "restart app", code=None)
         assert output.code != ExitCode.USAGE, output.err
 
+    def abort_release(self) -> None:
+        self.fleet.root.ctl("rollout abort global/app", code=None)
+
+    def abort_job(self) -> None:
+        """Aborts the latest job."""
+        job_id = next(reversed(self.truth.job_start_s)).rpartition("/")[2]
+        self.fleet.root.ctl(f"rollout abort --job global/{job_id}", code=None)
+
     def resume(self) -> None:
         self.fleet.root.ctl("rollout resume global/app", code=None)
 
