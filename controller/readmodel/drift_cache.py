@@ -17,8 +17,9 @@ from typing import NamedTuple
 
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.desired.change_rules import get_inherited_constraints, schedules_changes
+from controller.fleet.desired.change_rules import can_delay_changes, get_inherited_constraints
 from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.drift_waivers import (
     COMPONENTS_FIELD,
@@ -282,8 +283,8 @@ class DomainInputsCache:
             levels = get_inherited_constraints(self._state, domain)
             if any(level.blocker for level in levels):
                 parts.append(b"observe-only")
-            elif schedules_changes(levels):
-                parts.append(b"scheduled")
+            elif can_delay_changes(levels, has_groups=bool(find_group_rule(self._state, domain))):
+                parts.append(b"delayed")
             policies_digest = _digest(parts) if parts else b""
             self._tags[policies_digest] = frozenset(
                 tag

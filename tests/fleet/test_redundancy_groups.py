@@ -501,3 +501,16 @@ def test_an_air_gapped_zone_enforces_the_limit(sites: Sites) -> None:
     wait_for_version(sites, "2.0", *pair)
     sites.wait_until(lambda: all("new" in each.config_file.read_text() for each in pair), 300, 5)
     assert_never_down_together(*pair)
+
+
+def test_an_edit_that_waits_for_a_group_is_not_drift(sites: Sites) -> None:
+    root, (_, standby) = sites.fleet.root, add_grouped_pair(sites)
+    sites.push("1.0", None)
+    sites.wait(60)
+    stop(sites, standby)
+    sites.push("2.0", None)
+    sites.wait(30)
+
+    assert root.node_ids("id = oslo-a AND drift.state = OUT_OF_DATE")
+    assert not root.attention("NODE_DRIFT")
+    assert "waiting for redundancy group oslo" in sites.ctl("get drift oslo-a").out

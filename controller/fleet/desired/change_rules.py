@@ -101,13 +101,17 @@ def without_windows(levels: Iterable[ConstraintLevel]) -> list[ConstraintLevel]:
     return [level._replace(constraints=_without_window(level.constraints)) for level in levels]
 
 
-def schedules_changes(levels: Sequence[ConstraintLevel]) -> bool:
-    """Returns whether `levels` allow changes only at certain times, because of a maintenance window or a freeze.
+def can_delay_changes(levels: Sequence[ConstraintLevel], *, has_groups: bool) -> bool:
+    """Returns whether a change may have to wait for a window, a freeze, battery charge or a redundancy group.
 
-    The result is false for an observe-only domain, which allows no changes at all.
+    `has_groups` is whether the domain has redundancy groups. The result is false for an observe-only domain, which
+    allows no changes at all.
     """
-    return not any(level.blocker for level in levels) and any(
-        level.constraints.maintenance_window or level.freezes for level in levels
+    if any(level.blocker for level in levels):
+        return False
+    return has_groups or any(
+        level.freezes or level.constraints.maintenance_window or level.constraints.min_battery_pct
+        for level in levels
     )
 
 

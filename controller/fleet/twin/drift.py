@@ -5,8 +5,8 @@ The resulting differences are *unassigned*. They make the node out of date rathe
 score or severity, so waiting for a rollout never raises an alert or quarantines a node. `drift_delays.py` explains why
 a difference is unassigned.
 
-An edit without a rollout is unassigned in the same way, if the node has a maintenance window or a freeze and has not
-received the edit yet. This does not depend on whether the window is open, so no alert is raised when it opens.
+An edit without a rollout is unassigned in the same way, until the node receives it, if the node's changes can be delayed
+(`can_delay_changes`). This does not depend on whether a window is open, so no alert is raised when the window opens.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
+from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.configuration_drift import (
     MISMATCH_SEVERITY,
     ComparisonRules,
@@ -26,8 +27,8 @@ from controller.fleet.configuration_drift import (
 )
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
+    can_delay_changes,
     get_inherited_constraints,
-    schedules_changes,
 )
 from controller.fleet.desired.effective import (
     EffectiveState,
@@ -103,7 +104,7 @@ class NodeDrift:
     node: AssignedNode
     #: The reason for each component that the assignment guard withholds from the node, by component name.
     guarded: Mapping[str, str]
-    #: The fields of the differences that wait for delivery in a maintenance window or after a freeze.
+    #: The fields of the differences that wait for the delivery of an edit without a rollout.
     undelivered_fields: Container[str]
 
     @property
@@ -205,6 +206,7 @@ class DriftAnalyzer:
         self._supply_policy = AdmissionPolicy(state_view, now_ms)
         self._compliance = ComplianceChecker()
         self._get_constraints = cache(partial(get_inherited_constraints, state_view))
+        self._find_group_rule = cache(partial(find_group_rule, state_view))
 
     def assignments(self, domain: str) -> Assignments:
         """Returns the cached reader for the desired and assigned state of a domain's nodes."""
@@ -293,12 +295,13 @@ class DriftAnalyzer:
     def _find_undelivered_fields(
         self, node: AssignedNode, differences: Sequence[DriftObject]
     ) -> set[str]:
-        """Returns the fields that differ only because a node with a window or freeze has not received an edit yet."""
-        if not differences or not schedules_changes(
+        """Returns the fields that differ only because a node whose changes can be delayed has not received an edit."""
+        if not differences or not can_delay_changes(
             [
                 *self._get_constraints(node.domain),
                 ConstraintLevel(node.subject, node.desired.desired.constraints),
-            ]
+            ],
+            has_groups=bool(self._find_group_rule(node.domain)),
         ):
             return set()
         components = set(filter(node.report.is_at_last_spec, node.unapplied_components()))

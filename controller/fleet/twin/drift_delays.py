@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.redundancy_groups import find_group, find_group_rule, read_permit
 from controller.fleet.configuration_drift import FieldDifference
 from controller.fleet.desired.change_rules import check_change_allowed, check_levels
 from controller.fleet.revisions.history import Revision
@@ -60,6 +61,11 @@ def _explain_undelivered(node: AssignedNode, fields: list[str], now_ms: int) -> 
     verdict = check_change_allowed(node.facts, node.domain, node.subject, node.desired, now_ms)
     if verdict.reasons:
         message = f"the change is waiting: {'; '.join(verdict.reasons)}"
+        return DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=fields)
+    state_view, domain, node_id = node.facts, node.domain, node.subject.partition("/")[2]
+    group = find_group(state_view, find_group_rule(state_view, domain), domain, node_id)
+    if group is not None and not read_permit(state_view, domain, node_id).components:
+        message = f"the change is waiting for redundancy group {group.name}"
         return DriftDelay(reason=drift_pb2.DELAY_REASON_BLOCKED, message=message, fields=fields)
     message = "the change has not reached this node yet"
     return DriftDelay(reason=drift_pb2.DELAY_REASON_ROLLOUT, message=message, fields=fields)
