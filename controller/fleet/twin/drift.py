@@ -5,8 +5,8 @@ The resulting differences are *unassigned*. They make the node out of date rathe
 score or severity, so waiting for a rollout never raises an alert or quarantines a node. `drift_delays.py` explains why
 a difference is unassigned.
 
-An edit without a rollout is unassigned in the same way, until the node receives it, if the node's changes can be delayed
-(`can_delay_changes`). This does not depend on whether a window is open, so no alert is raised when the window opens.
+An edit without a rollout is unassigned in the same way, until the node receives it, if the node's changes can be
+delayed (`can_delay_changes`). This does not depend on whether a window is open, so no alert is raised when it opens.
 """
 
 from __future__ import annotations
