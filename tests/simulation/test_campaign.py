@@ -50,6 +50,10 @@ def test_invariants_hold_for_regression_disasters(
     play_disaster(seed)
 
 
+def test_an_unstaged_edit_that_hides_a_soaking_revision_needs_no_slot() -> None:
+    simulate_rollouts(201068)
+
+
 def test_invalidated_transfer_in_a_retired_domain_affects_no_other_domain() -> None:
     play_disaster(900004)
 

@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from controller.fleet.assignment.assigned import AssignedNode
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.state_view import StateView, get_authority_table
 from controller.fleet.twin.drift import NodeDrift
 from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
 from souverix.v1 import policy_pb2
 from tests.simulation.disasters.bundles import exchange
 from tests.simulation.fleet import TICK_MS, Fleet
@@ -18,7 +19,7 @@ from tests.simulation.rollouts.budgets import Budgets
 from tests.simulation.rollouts.checks import Checks
 from tests.simulation.rollouts.groups import Groups
 from tests.simulation.rollouts.leaders import Leader
-from tests.simulation.rollouts.model import ROOT, Declaration, Edit, Policy
+from tests.simulation.rollouts.model import ROOT, Declaration, Edit, Policy, Spec
 from tests.simulation.rollouts.nodes import Node
 from tests.simulation.rollouts.users import Users
 from tests.simulation.rollouts.waves import Waves
@@ -92,6 +93,33 @@ class Rollouts:
     def specs(self, revisions: dict[Policy, str]) -> dict[Policy, policy_pb2.PolicySpec | None]:
         """Returns what users wrote as some revisions."""
         return {policy: self.edits[policy][revision].spec for policy, revision in revisions.items()}
+
+    def find_unbudgeted_values(
+        self, state: FederationState, domain: str, node: Node, step: str
+    ) -> Spec:
+        """Returns the values that a node would receive without the step with the ID `step`, and so without a slot.
+
+        These are its override, and its unstaged revisions that outrank every revision of the step's policy.
+        """
+        declaration = self.declaration(state, domain, node)
+        step_ranks = [
+            declaration.rank(policy, edit.spec)
+            for policy, edits in self.edits.items()
+            if step.startswith(f"{policy.name}/") and policy.owner in declaration.path
+            for edit in edits.values()
+            if edit.spec is not None
+        ]
+        if not step_ranks:
+            return declaration.override
+        specs = self.specs(self.pins(Assignments(state, domain).read_node(node.subject)))
+        return declaration.merge(
+            {
+                policy: spec
+                for policy, spec in specs.items()
+                if spec is not None and not spec.HasField("strategy")
+                if declaration.rank(policy, spec) > max(step_ranks)
+            }
+        )
 
     # Events.
 

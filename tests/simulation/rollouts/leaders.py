@@ -310,7 +310,9 @@ class Leader:
             self._rollouts.groups.delivering(state, node, delivered)
             self._rollouts.checks.delivering(state, node, delivered)
             node.open_steps = open_steps(read_assignment(state, domain, node.subject))
-            node.override = self._rollouts.declaration(state, domain, node).override
+            node.unbudgeted_values = self._rollouts.find_unbudgeted_values(
+                state, domain, node, delivered.terms.attempt
+            )
             node.receive(delivered)
         if link is None or link.mode != mode:
             link = connectivity_pb2.LinkState(mode=mode)

@@ -101,14 +101,18 @@ class Declaration(NamedTuple):
         """Returns whether a policy with this spec applies to the node."""
         return spec is not None and policy.owner in self.path and spec.tags[0] in self.tags
 
+    def rank(self, policy: Policy, spec: policy_pb2.PolicySpec) -> tuple[int, int, int, str]:
+        """Returns the precedence of a policy on the node's path. The higher rank wins."""
+        depth = self.path.index(policy.owner)
+        level = (2, -depth) if spec.enforced else (0, depth)
+        return (*level, spec.priority, policy.id)
+
     def merge(self, policies: Mapping[Policy, policy_pb2.PolicySpec | None]) -> Spec:
         """Merges the policies from the root down, then the override, and then the enforced policies back up."""
         sources = {(1, 0, 0, ""): self.override}
         for policy, spec in policies.items():
             if spec is not None and self.is_selected(policy, spec):
-                depth = self.path.index(policy.owner)
-                level = (2, -depth) if spec.enforced else (0, depth)
-                sources[(*level, spec.priority, policy.id)] = spec_of(spec)
+                sources[self.rank(policy, spec)] = spec_of(spec)
         merged: Spec = {}
         for rank in sorted(sources):
             for component, values in sources[rank].items():

@@ -74,13 +74,13 @@ class Update(NamedTuple):
     #: The ID of the step that the update belongs to, if any.
     step: str
     soak_ms: int
-    #: Whether the override supplies every changed value. It needs no slot, even if it arrives with a step's terms.
-    is_override: bool
+    #: Whether every changed value is unbudgeted. The update then needs no slot, even with a step's terms.
+    is_unbudgeted: bool
 
     @property
     def policy(self) -> str:
         """The resource name of the policy whose budget must cover the update, if any."""
-        return "" if self.is_override else "/".join(self.step.split("/")[:4])
+        return "" if self.is_unbudgeted else "/".join(self.step.split("/")[:4])
 
 
 class Node:
@@ -102,8 +102,8 @@ class Node:
         self.soaked: set[str] = set()
         #: The steps that the last delivery belongs to. Its terms name only the newest.
         self.open_steps: list[Step] = []
-        #: The node's override at the time of the last delivery.
-        self.override: Spec = {}
+        #: The values of the last delivery that need no slot. See `Rollouts.find_unbudgeted_values`.
+        self.unbudgeted_values: Spec = {}
         #: Whether each command succeeded, by ID.
         self.commands: dict[str, bool] = {}
         self.was_offline = self.has_failed = False
@@ -215,12 +215,14 @@ class Node:
                 n: e for n, e in targets.items() if not self.components[n].has_failed(e, step)
             }:
                 soak_ms = terms.soak_time.ToMilliseconds()
-                self._start(Update(dict(parts), targets, step, soak_ms, self._is_override(targets)))
+                self._start(
+                    Update(dict(parts), targets, step, soak_ms, self._is_unbudgeted(targets))
+                )
                 return
 
-    def _is_override(self, targets: Spec) -> bool:
+    def _is_unbudgeted(self, targets: Spec) -> bool:
         return all(
-            values == self.components[name].values | self.override.get(name, {})
+            values == self.components[name].values | self.unbudgeted_values.get(name, {})
             for name, values in targets.items()
         )
 
