@@ -18,6 +18,7 @@ from typing import NamedTuple
 from controller.fleet.assignment import record
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.redundancy_groups import find_group_rule
+from controller.fleet.assignment.report import list_failed_targets
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.change_rules import can_delay_changes, get_inherited_constraints
 from controller.fleet.drift_onset import find_drift_onset
@@ -189,6 +190,7 @@ def _report_inputs(
             else None,
             # The version guard uses the node's update history to order versions such as Git hashes.
             sorted({(update.previous_version, update.version) for update in component.updates}),
+            list_failed_targets(component),
         )
         yield repr(values).encode()
         yield component.configuration.SerializeToString(deterministic=True)

@@ -50,8 +50,15 @@ def test_invariants_hold_for_regression_disasters(
     play_disaster(seed)
 
 
-def test_an_unstaged_edit_that_hides_a_soaking_revision_needs_no_slot() -> None:
-    simulate_rollouts(201068)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(201068, id="an unstaged edit hides a soaking revision"),
+        pytest.param(201689, id="an unstaged edit returns to a version that has failed"),
+    ],
+)
+def test_invariants_hold_for_regression_rollouts(seed: int) -> None:
+    simulate_rollouts(seed)
 
 
 def test_invalidated_transfer_in_a_retired_domain_affects_no_other_domain() -> None:

@@ -17,6 +17,12 @@ from souverix.v1 import node_pb2
 
 _UNREPORTED = node_pb2.ComponentState()
 
+_FAILED_UPDATE_STATES = (
+    node_pb2.UPDATE_STATE_ROLLED_BACK,
+    node_pb2.UPDATE_STATE_FAILED,
+    node_pb2.UPDATE_STATE_STUCK,
+)
+
 
 class LatestReport(NamedTuple):
     """A node's latest report, which is empty if the node has never reported."""
@@ -51,6 +57,11 @@ class LatestReport(NamedTuple):
             _digest_spec_values(*declared) == state.applied_spec_digest
             for declared in product(*(("", value) for value in values))
         )
+
+    def has_failed_to_reach(self, expected: StepComponent) -> bool:
+        """Returns whether an update to an expected state has failed, and no later one has reached that state."""
+        failed_targets = list_failed_targets(self.get_component_state(expected.name))
+        return any(matches(expected, *target) for target in failed_targets)
 
     def is_missing(self, name: str) -> bool:
         """Returns whether a component is known not to be installed. A stored configuration alone is not an
@@ -102,6 +113,14 @@ def compute_spec_digest(spec: node_pb2.ComponentSpec) -> str:
 def _digest_spec_values(version: str, config_hash: str, updater: str) -> str:
     parts = "\0".join((version, config_hash, updater))
     return hashlib.sha256(parts.encode()).hexdigest()[:16]
+
+
+def list_failed_targets(component: node_pb2.ComponentState) -> list[tuple[str, str]]:
+    """Returns, in order, each version and configuration hash whose latest reported update has failed."""
+    states = {
+        (update.version, update.config_hash): update.state for update in reversed(component.updates)
+    }
+    return sorted(target for target, state in states.items() if state in _FAILED_UPDATE_STATES)
 
 
 def matches(expected: StepComponent, version: str, config_hash: str) -> bool:

@@ -305,6 +305,12 @@ class DriftAnalyzer:
         ):
             return set()
         components = set(filter(node.report.is_at_last_spec, node.unapplied_components()))
+        # A node does not repeat a failed update, so no report shows that it has received such an edit.
+        components -= {
+            expected.name
+            for expected in node.expected_components(node.rendered, components)
+            if node.report.has_failed_to_reach(expected)
+        }
         return {
             item.field
             for item in differences

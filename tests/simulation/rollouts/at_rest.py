@@ -141,6 +141,8 @@ class AtRest:
         if delay.reason == drift_pb2.DELAY_REASON_GUARDED:
             specs = map(twin.declaration.merge, (self.export, rollouts.specs(twin.pins)))
             return any(self._is_guarded(twin, *each) for spec in specs for each in spec.items())
+        if not delay.policy:
+            return False  # At rest, every edit without a rollout has reached the online nodes.
         policy, status = (
             next(e for e in self.export if e.name == delay.policy),
             self.statuses[delay.policy],
