@@ -26,6 +26,7 @@ from federation.events.aspects import (
     RELEASE_CLAIM,
     REVOCATION,
     ROLLOUT_MARKS,
+    SITE_CLEARANCE,
 )
 from federation.events.causality import join
 from federation.events.clock import hlc_to_ms
@@ -65,6 +66,7 @@ COPIED_ASPECTS: Final = frozenset(
         POLICY_HISTORY,
         POLICY_REVISION,
         ROLLOUT_MARKS,
+        SITE_CLEARANCE,
     }
 )
 

@@ -13,6 +13,9 @@ baseline, 2 is both stable and the target, 3 is current, and 4 is the latest.
 
 Whether a revision needs approval is recorded at the edit, and is the same in every domain. Pauses and aborts can differ
 between domains, so a history is always read for one domain.
+
+In an air-gapped site (see `sites.py`), the current revision is *withheld* until it is stable or cleared for sites, and
+the stable revision is the target in the meantime. A revision that has passed the site's own waves is stable there.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from weakref import WeakKeyDictionary
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
 from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
+from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.state_view import (
     StateView,
     committed_state,
@@ -41,20 +45,22 @@ from federation.events.aspects import (
     POLICY_HISTORY,
     POLICY_REVISION,
     ROLLOUT_MARKS,
+    SITE_CLEARANCE,
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key
 from federation.events.merge import Siblings
+from federation.rules.authority import AuthorityTable
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.state.table import SubjectTable
-from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
+from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord, RolloutStop
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 #: The aspects that affect a policy history, in addition to the policy's existence.
 REVISION_ASPECTS: Final[frozenset[Aspect]] = frozenset(
-    {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS}
+    {POLICY, POLICY_HISTORY, POLICY_REVISION, ROLLOUT_MARKS, SITE_CLEARANCE}
 )
 
 #: The collections that policy histories are read from.
@@ -84,6 +90,12 @@ class Revision:
     is_loser: bool
     #: The users' pauses and aborts that stop this revision, including those of earlier revisions. See `holds.py`.
     holds: tuple[Hold, ...] = ()
+    #: The air-gapped site that contains the domain, or an empty string.
+    site: str = ""
+    #: When the revision passed the waves of `site`, or None.
+    site_passed_ms: int | None = None
+    #: Whether `site` may start the revision before it is stable.
+    is_cleared_for_site: bool = False
 
     @property
     def generation(self) -> int:
@@ -132,7 +144,18 @@ class Revision:
 
         For a revision without a rollout strategy, this is the creation time.
         """
-        return self.marks.stable_ms if self.is_staged else self.record.create_time.ToMilliseconds()
+        if not self.is_staged:
+            return self.record.create_time.ToMilliseconds()
+        # A site must follow an abort of a revision that no other domain regards as stable.
+        if self.marks.stable_ms is None and not self.marks.has_abort:
+            return self.site_passed_ms
+        return self.marks.stable_ms
+
+    @property
+    def has_passed_waves(self) -> bool:
+        """Whether the domain's nodes may get the revision in any order. A site runs the waves of a stable one again."""
+        is_untested_here = self.site and self.is_staged and self.site_passed_ms is None
+        return self.is_stable and not is_untested_here
 
     @property
     def needs_approval(self) -> bool:
@@ -178,6 +201,8 @@ class PolicyHistory:
     index: RevisionIndex
     #: The retained revisions that have been replicated to this controller, newest first.
     revisions: tuple[Revision, ...]
+    #: The air-gapped site that contains `domain`, or an empty string.
+    site: str = ""
     _specs: dict[str, PolicySpec] = field(default_factory=dict, repr=False)
 
     @property
@@ -222,9 +247,29 @@ class PolicyHistory:
         )
 
     @cached_property
+    def offered(self) -> Revision | None:
+        """The revision that the domain rolls out unless it is aborted. Outside a site, this is the current revision."""
+        if not self.site or (self.current and self.current.is_cleared_for_site):
+            return self.current
+        return next(
+            (
+                revision
+                for revision in self._eligible_revisions()
+                if revision.is_stable or revision.marks.stable_ms is not None
+            ),
+            None,
+        )
+
+    @cached_property
+    def withheld(self) -> Revision | None:
+        """The current revision, if the domain's site must wait until it is stable."""
+        current = self.current
+        return current if current and not (current is self.offered or current.is_aborted) else None
+
+    @cached_property
     def target(self) -> Revision | None:
         """The revision to which nodes are moving."""
-        return self.stable if self.current and self.current.is_aborted else self.current
+        return self.stable if self.offered and self.offered.is_aborted else self.offered
 
     @cached_property
     def is_staged(self) -> bool:
@@ -272,6 +317,12 @@ class PolicyHistory:
             return ids.index(revision.id) > ids.index(other.id)
         return (revision.generation, revision.id in ids) < (other.generation, other.id in ids)
 
+    def is_ahead_of_target(self, revision: Revision) -> bool:
+        """Returns whether a node keeps `revision`, which it received before its domain became part of a site."""
+        if self.withheld is None or revision.is_aborted:
+            return False
+        return self.target is None or self.is_older(self.target, revision)
+
     def get_effective_spec(self, revision: Revision) -> PolicySpec:
         """Returns the content of `revision`, combined with the latest values of the policy fields that bypass
         rollouts.
@@ -308,7 +359,7 @@ def read_policy_history(
     cache_entry = cache.get((owner, policy, domain))
     if cache_entry is not None and cache_entry[1].are_unchanged_in(state_view):
         return cache_entry[0]
-    recorder = _ReadRecorder(state_view, domain)
+    recorder = _ReadRecorder(state_view, owner, domain)
     history = _build_history(recorder, owner, policy, domain)
     if recorder.inputs.are_unchanged_in(committed_state(state_view)):
         cache[owner, policy, domain] = history, recorder.inputs
@@ -359,8 +410,8 @@ def get_history_keys(state: FederationState, domain: str) -> list[Key]:
     keys: list[Key] = []
     for kind, aspects in (
         ("policies", (EXISTENCE, POLICY, POLICY_HISTORY)),
-        ("revisions", (POLICY_REVISION, ROLLOUT_MARKS)),
-        ("stops", (ROLLOUT_MARKS,)),
+        ("revisions", (POLICY_REVISION, ROLLOUT_MARKS, SITE_CLEARANCE)),
+        ("stops", (ROLLOUT_MARKS, SITE_CLEARANCE)),
     ):
         keys += (
             Key(domain, subject, aspect)
@@ -404,7 +455,38 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
     if spec is not None and not is_live and revisions and revisions[0].is_staged:
         # The last spec may come from an edit that lost a conflict with the deletion.
         spec.strategy.CopyFrom(revisions[0].spec.strategy)
-    return PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions)
+    site = find_site(get_authority_table(state_view), owner, domain)
+    return _pause_undone_target(
+        PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions, site)
+    )
+
+
+def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
+    """Pauses a site's target while a withheld revision is taking the policy back to earlier content.
+
+    Contents are compared, so that a revert in Git counts like `rollout undo`.
+    """
+    withheld, target = history.withheld, history.target
+    if withheld is None or target is None or not target.is_staged:
+        return history
+    revisions = list(history.revisions)
+    position, content = revisions.index(target), read_fields(target.spec)
+    earlier_contents = [read_fields(revision.spec) for revision in revisions[position + 1 :]]
+    is_undone = read_fields(withheld.spec) != content and any(
+        (fields := read_fields(revision.spec)) != content and fields in earlier_contents
+        for revision in revisions[:position]
+        if revision.is_approved and not (revision.is_aborted or revision.is_loser)
+    )
+    if not is_undone:
+        return history
+    pause = RolloutStop(
+        reason=f"revision {target.id} is being undone",
+        principal=f"controller:{history.owner}",
+        domain=history.owner,
+    )
+    marks = target.marks._replace(stops=(*target.marks.stops, pause))
+    revisions[position] = replace(target, marks=marks)
+    return replace(history, revisions=tuple(revisions))
 
 
 def _read_revisions(
@@ -415,12 +497,20 @@ def _read_revisions(
     ids: Iterable[str],
     losers: Iterable[str] = (),
 ) -> Iterator[Revision]:
-    loser_ids = set(losers)
+    loser_ids, site = set(losers), find_site(get_authority_table(state_view), owner, domain)
     for revision_id in ids:
         rollout = RolloutId(owner, policy, revision_id)
         if write := state_view.winner(Key(owner, rollout.subject, POLICY_REVISION)):
             record, marks = write.body(), read_marks(state_view, rollout, domain)
-            yield Revision(*rollout, record, marks, revision_id in loser_ids)
+            yield Revision(
+                *rollout,
+                record,
+                marks,
+                revision_id in loser_ids,
+                site=site,
+                site_passed_ms=read_clearance_ms(state_view, rollout, site) if site else None,
+                is_cleared_for_site=bool(site and read_clearance_ms(state_view, rollout, owner)),
+            )
 
 
 def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
@@ -500,11 +590,12 @@ def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> 
 class _HistoryInputs:
     """The records that a history was computed from, used to validate the cache."""
 
-    def __init__(self, domain: str, path: Iterable[str]) -> None:
+    def __init__(self, tree: AuthorityTable, owner: str, domain: str) -> None:
         self.siblings: dict[Key, Siblings] = {}
         #: The winners of conflicts, which can change without a write to their key.
         self.winners: dict[Key, Write | None] = {}
-        self._domain, self._path = domain, tuple(path)
+        self._owner, self._domain = owner, domain
+        self._place = self._find_place(tree)
         self._verified_offset = -1
 
     def are_unchanged_in(self, state_view: StateView) -> bool:
@@ -520,16 +611,20 @@ class _HistoryInputs:
         return (
             list(map(state_view.siblings, self.siblings)) == list(self.siblings.values())
             and all(state_view.winner(key) == write for key, write in self.winners.items())
-            and (get_authority_table(state_view).get_path(self._domain) or ()) == self._path
+            and self._find_place(get_authority_table(state_view)) == self._place
         )
+
+    def _find_place(self, tree: AuthorityTable) -> tuple[tuple[str, ...] | None, str]:
+        """Returns the domain's path and its site."""
+        return tree.get_path(self._domain), find_site(tree, self._owner, self._domain)
 
 
 class _ReadRecorder:
     """A `StateView` wrapper that records every read."""
 
-    def __init__(self, state_view: StateView, domain: str) -> None:
+    def __init__(self, state_view: StateView, owner: str, domain: str) -> None:
         self.state, self.authority = committed_state(state_view), get_authority_table(state_view)
-        self.inputs = _HistoryInputs(domain, self.authority.get_path(domain) or ())
+        self.inputs = _HistoryInputs(self.authority, owner, domain)
         self._state_view = state_view
 
     def siblings(self, key: Key[B]) -> Siblings[B]:

@@ -5,6 +5,8 @@ Each domain checks the conditions against its local state, so the order in which
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
 )
@@ -20,6 +22,42 @@ from controller.fleet.supply.missing_content import (
 )
 from controller.fleet.supply.release_index import ReleaseIndex
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
+
+
+class SiteRevision(NamedTuple):
+    """What an air-gapped site does with a policy once it has the same events as this controller."""
+
+    #: The revision that the site installs, or None if it installs none.
+    revision: Revision | None
+    #: The newest revision that the site does not install yet, or None.
+    withheld: Revision | None = None
+    #: Why that revision is withheld, such as "it is not stable yet".
+    reason: str = ""
+
+
+def find_site_revision(history: PolicyHistory) -> SiteRevision:
+    """Returns which revision a domain gets, and which newer one it does not get and why.
+
+    Read `history` for the receiving domain, with `read_policy_history(state_view, owner, policy, domain)`. The
+    result also holds for a connected domain, from which only unapproved, paused and aborted revisions are withheld.
+    """
+    latest, target = history.latest, history.target
+    is_paused = target is not None and target.is_paused and history.is_staged
+    revision = None if is_paused else target
+    if latest is None or latest is revision:
+        return SiteRevision(revision)
+    if not latest.is_approved:
+        reason = "it awaits approval"
+    elif latest.is_aborted:
+        reason = "it was aborted"
+    elif latest.is_paused:
+        reason = "it is paused"
+    else:
+        reason = "it is not stable yet"
+    if target is not None and is_paused and target is not latest:
+        details = next((stop.reason for stop in target.marks.stops if stop.reason), "")
+        reason += f", and the stable revision is paused{f' ({details})' if details else ''}"
+    return SiteRevision(revision, latest, reason)
 
 
 def get_revision_restrictions(
