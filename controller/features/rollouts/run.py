@@ -18,7 +18,7 @@ from controller.features.rollouts.accounts import (
     rebalance_slots,
     write_off,
 )
-from controller.features.rollouts.counts import ACTIVE, FAILED, count_nodes, sum_by_wave
+from controller.features.rollouts.counts import ACTIVE, FAILED, UNFINISHED, count_nodes, sum_by_wave
 from controller.features.rollouts.nodes import LocalNodeSummary
 from controller.features.rollouts.progress import (
     advance_waves,
@@ -33,6 +33,7 @@ from controller.features.rollouts.rollout import (
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.features.rollouts.waits import merge_waits
+from controller.fleet.revisions.marks import MAX_APPLIED_REVISIONS
 from controller.fleet.rollouts.gates import explain_missing_release, why_release_changed
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
@@ -209,6 +210,8 @@ def next_run(
         # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
         del run.waves[:]
         run.waves.extend(previous_run.waves)
+    if not (rollout.run.is_owner or rollout.job):
+        run.applied_revisions.extend(_list_applied_revisions(previous_run, run, rollout))
     should_promote = rollout.run.is_owner and _update_owner_fields(
         previous_run, run, rollout, tree_view, is_stopping=stop is not None
     )
@@ -219,6 +222,17 @@ def next_run(
     return NextRun(
         run, slots, may_use_slots and not run.uncovered, should_promote, stop, is_finished
     )
+
+
+def _list_applied_revisions(
+    previous_run: RolloutRun, run: RolloutRun, rollout: Rollout
+) -> list[str]:
+    """Returns `RolloutRun.applied_revisions`. A revision that is not stable counts only once all nodes have it."""
+    is_applied = count_nodes(run.waves, "succeeded", "unchanged", "overridden") and (
+        rollout.is_stable or not count_nodes(run.waves, *UNFINISHED, *FAILED)
+    )
+    latest = [run.target] if run.target and is_applied else []
+    return list(dict.fromkeys([*latest, *previous_run.applied_revisions]))[:MAX_APPLIED_REVISIONS]
 
 
 def _is_idle(run: RolloutRun) -> bool:

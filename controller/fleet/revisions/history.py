@@ -22,15 +22,15 @@ from __future__ import annotations
 
 import copy
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.holds import Hold, find_change, is_manual, read_fields
-from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
+from controller.fleet.revisions.marks import Marks, RolloutId, read_local_marks, read_marks
 from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.state_view import (
     StateView,
@@ -174,13 +174,20 @@ class Revision:
 
     @property
     def is_stable(self) -> bool:
-        """Whether the revision is approved and has passed all waves."""
-        return self.is_approved and self.stable_ms is not None
+        """Whether the revision is approved, has passed all waves, and was not aborted locally."""
+        return self.is_approved and self.stable_ms is not None and not self.is_aborted
 
-    @property
+    @cached_property
     def is_aborted(self) -> bool:
-        """Whether the revision was aborted. Aborting a stable revision only pauses it."""
-        return self.stable_ms is None and self.marks.has_abort
+        """Whether the revision was aborted.
+
+        The owner's abort of a stable revision only pauses it, and so does a local abort of an enforced revision.
+        """
+        return any(
+            not self.spec.enforced if stop.is_local else self.stable_ms is None
+            for stop in self.marks.stops
+            if stop.abort
+        )
 
     @property
     def is_paused(self) -> bool:
@@ -452,6 +459,10 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
     revisions = _add_holds(
         list(_read_revisions(state_view, owner, policy, domain, index.revisions, index.losers))
     )
+    if local_stops := read_local_marks(state_view, RolloutId(owner, policy, ""), domain).stops:
+        revisions = _add_local_stops(
+            revisions, local_stops, partial(_read_revisions, state_view, owner, policy, domain)
+        )
     if spec is not None and not is_live and revisions and revisions[0].is_staged:
         # The last spec may come from an edit that lost a conflict with the deletion.
         spec.strategy.CopyFrom(revisions[0].spec.strategy)
@@ -524,7 +535,9 @@ def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
     # The stops of revisions before the stable one are obsolete.
     for position in range(min(stable_positions, default=len(revisions) - 1), -1, -1):
         revision = revisions[position]
-        manual_stops = list(filter(is_manual, revision.marks.stops))
+        manual_stops = [
+            stop for stop in revision.marks.stops if is_manual(stop) and not stop.is_local
+        ]
         if not (holds or manual_stops):
             continue
         fields = read_fields(revision.spec)
@@ -544,6 +557,84 @@ def _add_holds(revisions: list[Revision]) -> tuple[Revision, ...]:
                 revision, marks=revision.marks._replace(stops=stops), holds=(*inherited, *own)
             )
     return tuple(revisions)
+
+
+def _add_local_stops(
+    retained: Sequence[Revision],
+    stops: Sequence[RolloutStop],
+    read_revisions: Callable[[Iterable[str]], Iterable[Revision]],
+) -> tuple[Revision, ...]:
+    """Returns a policy's revisions, newest first, each with all local stops that apply to it.
+
+    The subtree's *previous revision* is the last one that it ran before the stopped revision, and has not stopped. For
+    example, a site runs 1.0 and misses 2.0. If it aborts 3.0, it returns to 1.0. As the rollback target of an abort,
+    the previous revision is returned as stable, and even if it was pruned.
+
+    A local stop applies to its own revision, and to all revisions between the previous revision and that one. A user's
+    stop also holds later revisions. See `holds.py`.
+
+    Args:
+        retained: The retained revisions, newest first.
+        stops: The local stops on the domain's path.
+        read_revisions: Reads revisions by ID, including pruned ones, and skips those that have not been replicated.
+    """
+    retained_ids = {revision.id for revision in retained}
+    named_ids = {name for stop in stops for name in (stop.revision, *stop.applied_revisions)}
+    revisions = list(retained)
+    for pruned in read_revisions(sorted(named_ids - retained_ids)):
+        newer_count = sum(other.generation >= pruned.generation for other in revisions)
+        revisions.insert(newer_count, pruned)
+
+    def count_newer(stop: RolloutStop) -> int:
+        """Counts the revisions that are newer than a stop's revision, which may not have arrived yet."""
+        ids = [revision.id for revision in revisions]
+        if stop.revision in ids:
+            return ids.index(stop.revision)
+        return sum(other.generation > parse_generation(stop.revision) for other in revisions)
+
+    # Older stops come first, because they can disqualify a revision as the previous revision of a newer stop.
+    for stop in sorted(stops, key=count_newer, reverse=True):
+        start = count_newer(stop)
+        end = _find_previous(revisions, start, stop)
+        for position in (*range(start, end), *_iter_held(revisions, start, end, stop)):
+            revision = revisions[position]
+            if revision.is_staged and stop not in revision.marks.stops:
+                revisions[position] = replace(revision, marks=revision.marks.with_stops([stop]))
+        if stop.abort and end < len(revisions):
+            previous = revisions[end]
+            retained_ids.add(previous.id)
+            if previous.stable_ms is None:
+                marks = previous.marks._replace(stable_ms=stop.time.ToMilliseconds())
+                revisions[end] = replace(previous, marks=marks)
+    return tuple(revision for revision in revisions if revision.id in retained_ids)
+
+
+def _find_previous(revisions: Sequence[Revision], start: int, stop: RolloutStop) -> int:
+    """Returns the position of a stop's previous revision, at or after `start`, or `len(revisions)` if there is none."""
+    for position, revision in enumerate(revisions[start:], start):
+        # A revision without a strategy reaches every node, and is not tracked in run records.
+        was_applied = revision.id in stop.applied_revisions or not revision.is_staged
+        is_stopped = revision.id == stop.revision or revision.marks.local_stops
+        if was_applied and revision.is_approved and not (is_stopped or revision.is_aborted):
+            return position
+    return len(revisions)
+
+
+def _iter_held(
+    revisions: Sequence[Revision], start: int, end: int, stop: RolloutStop
+) -> Iterator[int]:
+    """Yields the positions of the later revisions that retain the change between positions `end` and `start`."""
+    if not is_manual(stop) or start == end or revisions[start].id != stop.revision:
+        return
+    base = read_fields(revisions[end].spec) if end < len(revisions) else {}
+    hold = Hold(stop, stop.revision, find_change(base, read_fields(revisions[start].spec)))
+    for position in reversed(range(start)):
+        revision = revisions[position]
+        can_be_held = revision.is_staged and not revision.is_deletion
+        if can_be_held and hold.retained_fields(read_fields(revision.spec)):
+            yield position
+        elif not revision.is_loser:
+            return
 
 
 def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> RevisionIndex:

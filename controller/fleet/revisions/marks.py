@@ -5,13 +5,17 @@ of the stops that it clears, so it cannot clear a pause that its author had not 
 in its own event stream, even while it is disconnected. Its ancestors then *adopt* (copy) these stops, which propagates
 them to the other domains.
 
+A *local stop* applies only to the subtree of the downstream domain that records it. It is never adopted, and only a
+local resume in the same domain lifts it. A domain keeps the local stops of all revisions of a policy in one record,
+because a local stop can outlast its revision.
+
 The functions that change marks return a `MarksDraft` for the caller to write.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from controller.fleet.domain_rules import path_to
@@ -29,6 +33,15 @@ from souverix.v1.rollout_pb2 import RolloutStrategy
 
 #: The maximum length of the reason in a downstream domain's stop.
 MAX_REASON_LENGTH: Final = 2000
+
+#: The number of active local stops, and of lifted ones, that a domain retains for one policy or job.
+MAX_LOCAL_STOPS: Final = 50
+
+#: The maximum length of `RolloutRun.applied_revisions`.
+MAX_APPLIED_REVISIONS: Final = 5
+
+#: Distinguishes the UID of a job from the ID of a policy revision.
+JOB_UID_PREFIX: Final = "job"
 
 #: Drafts one event, given its domain, subject, aspect and body.
 Writer = Callable[[str, str, Aspect[Any], Any], object]
@@ -56,6 +69,16 @@ class RolloutId(NamedTuple):
         """The subject under which downstream domains record their pauses and aborts."""
         return f"stops/{self.owner}.{self.name}.{self.revision}"
 
+    @property
+    def is_job(self) -> bool:
+        """Whether the rollout belongs to a job."""
+        return self.revision.startswith(JOB_UID_PREFIX)
+
+    @property
+    def local_subject(self) -> str:
+        """The subject under which downstream domains record their local decisions. All revisions share it."""
+        return f"stops/{self.owner}.{self.name}.{JOB_UID_PREFIX if self.is_job else 'policy'}"
+
     def key_in(self, domain: str) -> Key[RolloutMarks]:
         """Returns the key under which a domain records its rollout marks (approvals, pauses and aborts)."""
         subject = self.subject if domain == self.owner else self.stops_subject
@@ -71,8 +94,10 @@ class Marks(NamedTuple):
     stops: tuple[RolloutStop, ...]
     #: The IDs of the stops that a resume has cleared.
     resumed_stops: tuple[int, ...]
+    #: Includes local resumes.
     resumes: int
     retries: int
+    local_retries: int = 0
 
     @property
     def is_paused(self) -> bool:
@@ -84,27 +109,76 @@ class Marks(NamedTuple):
         """Whether an abort is active."""
         return any(stop.abort for stop in self.stops)
 
+    @property
+    def local_stops(self) -> list[RolloutStop]:
+        """The active stops that apply only to a subtree."""
+        return [stop for stop in self.stops if stop.is_local]
+
+    def with_stops(self, stops: Iterable[RolloutStop]) -> Marks:
+        """Returns a copy in which `stops` are active too."""
+        return self._replace(stops=_sort_stops((*self.stops, *stops)))
+
 
 def read_marks(state_view: StateView, rollout: RolloutId, domain: str = "") -> Marks:
     """Returns a rollout's marks: its approval, promotion, pauses and aborts.
 
-    The result includes the pauses and aborts of every domain on the path from the owning domain down to `domain`.
+    The result includes the pauses and aborts of every domain on the path from the owning domain down to `domain`,
+    including their local stops.
     """
     marks = _merge_marks(state_view, rollout.key_in(rollout.owner))
-    path = path_to(state_view, domain) if domain else ()
-    downstream_domains = path[path.index(rollout.owner) + 1 :] if rollout.owner in path else ()
-    _add_stops(marks, _stops_in(state_view, rollout, downstream_domains))
-    stops = sorted(
-        marks.stops, key=lambda stop: (not stop.abort, stop.time.ToMilliseconds(), stop.id)
+    _add_stops(
+        marks, _stops_in(state_view, rollout, _path_below(state_view, rollout.owner, domain))
     )
+    local_marks = read_local_marks(state_view, rollout, domain)
+    local_stops = (stop for stop in local_marks.stops if stop.revision == rollout.revision)
     return Marks(
         approval=marks.approval if marks.HasField("approval") else None,
         stable_ms=optional_ms(marks, "stable_time"),
-        stops=tuple(stops),
+        stops=_sort_stops((*marks.stops, *local_stops)),
         resumed_stops=tuple(marks.resumed_stops),
-        resumes=marks.resumes,
+        resumes=marks.resumes + local_marks.resumes,
         retries=marks.retries,
+        local_retries=local_marks.retries,
     )
+
+
+class LocalMarks(NamedTuple):
+    """The local decisions about all rollouts of a policy or job that apply in one domain."""
+
+    stops: list[RolloutStop]
+    resumes: int
+    retries: int
+
+
+def read_local_marks(state_view: StateView, rollout: RolloutId, domain: str) -> LocalMarks:
+    """Returns the local decisions of `domain` and its ancestors about any revision of a rollout's policy or job.
+
+    Each stop's principal is the one that the recording domain claims.
+    """
+    stops: list[RolloutStop] = []
+    resumes = retries = 0
+    for ancestor in _path_below(state_view, rollout.owner, domain):
+        key = Key(ancestor, rollout.local_subject, ROLLOUT_MARKS)
+        if not state_view.siblings(key):
+            continue
+        marks = _merge_marks(state_view, key)
+        resumes, retries = resumes + marks.resumes, retries + marks.retries
+        stops += (
+            RolloutStop(
+                id=stop.id,
+                abort=stop.abort,
+                reason=stop.reason[:MAX_REASON_LENGTH],
+                principal=stop.principal[:MAX_REASON_LENGTH],
+                domain=ancestor,
+                time=timestamp(stop.time.ToMilliseconds()),
+                revision=stop.revision[:MAX_REASON_LENGTH],
+                applied_revisions=stop.applied_revisions[:MAX_APPLIED_REVISIONS],
+                is_local=True,
+            )
+            for stop in marks.stops[-MAX_LOCAL_STOPS:]
+        )
+    # The counters are stored in 32-bit fields, and a faulty domain must not make them overflow.
+    return LocalMarks(stops, resumes % 2**32, retries % 2**32)
 
 
 def draft_stop(
@@ -133,9 +207,8 @@ def draft_stop(
     Returns:
         The draft, or None if the domain has already recorded this stop, even if the rollout was resumed since.
     """
-    digest = hashlib.sha256(f"{domain}\0{cause}\0{abort}".encode()).digest()
     stop = RolloutStop(
-        id=int.from_bytes(digest[:8], "big"),
+        id=_derive_stop_id(domain, cause, abort),
         abort=abort,
         reason=reason,
         principal=principal,
@@ -143,6 +216,73 @@ def draft_stop(
         time=timestamp(now_ms),
     )
     return _with_stops(state_view, rollout, domain, [stop])
+
+
+def draft_local_stop(
+    state_view: StateView,
+    rollout: RolloutId,
+    domain: str,
+    *,
+    cause: str,
+    abort: bool,
+    reason: str,
+    principal: str,
+    now_ms: int,
+    applied_revisions: Sequence[str],
+) -> MarksDraft | None:
+    """Drafts a pause or an abort for the subtree of `domain`, which must be a descendant of the rollout's owner.
+
+    The revision need not have been replicated yet. The stop replaces the principal's earlier stop of the same kind and
+    revision. `applied_revisions` comes from the domain's run record, and determines the rollback target of an abort.
+    See `draft_stop` for the other arguments.
+
+    Returns:
+        The draft, or None if the domain has already recorded this stop since the last local retry.
+    """
+    key = Key(domain, rollout.local_subject, ROLLOUT_MARKS)
+    marks = _merge_marks(state_view, key)
+    retries = read_local_marks(state_view, rollout, domain).retries
+    stop = RolloutStop(
+        id=_derive_stop_id(domain, f"{rollout.revision}\0{retries}\0{cause}", abort),
+        abort=abort,
+        reason=reason,
+        principal=principal,
+        domain=domain,
+        time=timestamp(now_ms),
+        revision=rollout.revision,
+        applied_revisions=applied_revisions,
+        is_local=True,
+    )
+    if stop.id in (*marks.resumed_stops, *(active.id for active in marks.stops)):
+        return None
+    other_stops = [
+        other
+        for other in marks.stops
+        if (other.principal, other.abort, other.revision) != (principal, abort, rollout.revision)
+    ]
+    return key, RolloutMarks(
+        stops=[*other_stops, stop][-MAX_LOCAL_STOPS:],
+        resumed_stops=marks.resumed_stops,
+        resumes=marks.resumes,
+        retries=marks.retries,
+    )
+
+
+def draft_local_resume(
+    state_view: StateView, rollout: RolloutId, domain: str, *, retry: bool = False
+) -> MarksDraft:
+    """Drafts a resume that lifts all local stops of `domain`, but not those of its ancestors or descendants.
+
+    If `retry` is true, the nodes in the subtree on which the rollout has failed try again.
+    """
+    key = Key(domain, rollout.local_subject, ROLLOUT_MARKS)
+    marks = _merge_marks(state_view, key)
+    resumed_ids = [*marks.resumed_stops, *(stop.id for stop in marks.stops)]
+    return key, RolloutMarks(
+        resumed_stops=resumed_ids[-MAX_LOCAL_STOPS:],
+        resumes=marks.resumes + 1,
+        retries=marks.retries + retry,
+    )
 
 
 def draft_adoption(state_view: StateView, rollout: RolloutId, domain: str) -> MarksDraft | None:
@@ -194,6 +334,23 @@ def draft_approval(
     )
     marks.approval.CopyFrom(approval)
     return key, marks
+
+
+def _derive_stop_id(domain: str, cause: str, abort: bool) -> int:
+    digest = hashlib.sha256(f"{domain}\0{cause}\0{abort}".encode()).digest()
+    return int.from_bytes(digest[:8], "big")
+
+
+def _sort_stops(stops: Iterable[RolloutStop]) -> tuple[RolloutStop, ...]:
+    return tuple(
+        sorted(stops, key=lambda stop: (not stop.abort, stop.time.ToMilliseconds(), stop.id))
+    )
+
+
+def _path_below(state_view: StateView, owner: str, domain: str) -> Sequence[str]:
+    """Returns the domains on the path from `owner` down to `domain`, without `owner`."""
+    path = path_to(state_view, domain) if domain else ()
+    return path[path.index(owner) + 1 :] if owner in path else ()
 
 
 def _owner_marks(state_view: StateView, rollout: RolloutId) -> MarksDraft:

@@ -14,6 +14,7 @@ from controller.fleet.revisions.edits import (
 from controller.fleet.revisions.history import PolicyHistory, Revision, with_snapshot
 from controller.fleet.revisions.marks import MarksDraft, RolloutId, Writer
 from controller.fleet.rollouts.gates import describe_changed_release
+from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.errors import NotFound, WrongState
 from souverix.v1 import rollout_pb2
@@ -99,6 +100,49 @@ def draft_user_stop(
             if (stop.principal, stop.abort) == (principal, new_stop.abort):
                 stops.remove(stop)
     return draft
+
+
+def stop_locally(
+    state_view: StateView,
+    write: Writer,
+    rollout: RolloutId,
+    domain: str,
+    *,
+    principal: str,
+    reason: str,
+    now_ms: int,
+    abort: bool = False,
+) -> None:
+    """Drafts a user's pause or abort of an inherited rollout, for one subtree. The caller authorizes the action.
+
+    The revision or job need not have been replicated yet. The stop also covers the earlier revisions that the subtree
+    has not run. It has no effect on a revision without a strategy, which applies to all nodes at once.
+
+    Args:
+        state_view: The state to read.
+        write: Drafts one event.
+        rollout: The revision or job to stop.
+        domain: The root of the subtree. It must be a descendant of the rollout's owner.
+        principal: The requesting user.
+        reason: The explanation shown to users.
+        now_ms: The current time, in milliseconds since the epoch.
+        abort: Whether to abort instead of pausing.
+    """
+    resumes = marks.read_local_marks(state_view, rollout, domain).resumes
+    run = DomainRun(domain, rollout.owner, f"policies/{rollout.name}")
+    record = None if rollout.is_job else run.key_in(domain).read(state_view)
+    if draft := marks.draft_local_stop(
+        state_view,
+        rollout,
+        domain,
+        cause=f"{principal} {now_ms} {resumes}",
+        abort=abort,
+        reason=reason,
+        principal=principal,
+        now_ms=now_ms,
+        applied_revisions=record.applied_revisions if record else (),
+    ):
+        write(*draft[0], draft[1])
 
 
 @dataclass(frozen=True)

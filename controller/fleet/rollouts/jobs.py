@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from controller.fleet.desired.change_rules import (
     ConstraintLevel,
 )
-from controller.fleet.revisions.marks import Marks, RolloutId, read_marks
+from controller.fleet.revisions.marks import JOB_UID_PREFIX, Marks, RolloutId, read_marks
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, exists
 from federation.events.aspects import EXISTENCE, JOB
@@ -18,9 +18,6 @@ from souverix.v1 import job_pb2, node_pb2
 DAY_MS: Final = 86_400_000
 DEFAULT_TTL_MS: Final = 7 * DAY_MS
 MAX_TTL_MS: Final = 365 * DAY_MS
-
-#: Distinguishes the marks of a job from those of a policy revision.
-_UID_PREFIX: Final = "job"
 
 
 class Job(NamedTuple):
@@ -65,7 +62,7 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
         EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds(),
     )
     digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
-    rollout = RolloutId(owner, subject.partition("/")[2], _UID_PREFIX + digest.hexdigest()[:32])
+    rollout = RolloutId(owner, subject.partition("/")[2], JOB_UID_PREFIX + digest.hexdigest()[:32])
     return Job(
         name, spec, write.principal, create_ms, rollout, read_marks(state_view, rollout, domain)
     )
@@ -93,8 +90,8 @@ def job_for_key(key: Key) -> tuple[str, str] | None:
     match collection, name.split("."):
         case "jobs", _:
             return key.domain, name
-        case "revisions", [job_id, uid] if uid.startswith(_UID_PREFIX):
+        case "revisions", [job_id, uid] if uid.startswith(JOB_UID_PREFIX):
             return key.domain, job_id
-        case "stops", [owner, job_id, uid] if uid.startswith(_UID_PREFIX):
+        case "stops", [owner, job_id, uid] if uid.startswith(JOB_UID_PREFIX):
             return owner, job_id
     return None
