@@ -325,7 +325,7 @@ class DomainInputsCache:
         values = (
             history.name,
             write and (write.dot, self._state.effective_stamp(key, write)),
-            *map(id_or_empty, (history.current, history.stable, history.baseline)),
+            *map(id_or_empty, (history.current, history.target, history.stable, history.baseline)),
             [
                 (revision.id, revision.is_aborted, revision.time_ms)
                 for revision in history.revisions

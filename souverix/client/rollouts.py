@@ -28,6 +28,12 @@ def describe_restart(restart: plan_pb2.PlannedRestart) -> str:
     return f"{text} ({restart.reason})" if restart.reason else text
 
 
+def describe_planned_site(site: plan_pb2.PlannedSite) -> str:
+    """Describes a site in a plan, for example "air-gapped island (2 nodes) gets this change with its next bundle"."""
+    nodes = format_count(site.node_count, "node") if site.node_count else "no known nodes"
+    return f"air-gapped {site.domain} ({nodes}) {site.delivery}"
+
+
 def get_active_exceptions(rollout: rollout_pb2.Rollout) -> list[rollout_pb2.RolloutException]:
     """Returns a rollout's exceptions that have neither been ended nor expired by the local clock."""
     return [

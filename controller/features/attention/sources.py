@@ -1,7 +1,7 @@
 """Determines which checks in `checks/` are affected by a commit, and evaluates them.
 
 A source is the unit of evaluation. It combines a check's name with its target, as in "check_drift:nodes/{id}" or
-"BlockedRolloutTracker/domains/{domain}/jobs/{id}". The source "nodes/{id}" runs all checks for that node.
+"BlockedRolloutTracker/{domain} {job name}". The source "nodes/{id}" runs all checks for that node.
 """
 
 from __future__ import annotations

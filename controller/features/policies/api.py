@@ -35,6 +35,7 @@ from controller.features.rollouts.plan import (
     filter_warnings,
     list_observed_domains,
     plan_rollout,
+    site_warnings,
 )
 from controller.features.rollouts.waves import check_strategy
 from controller.features.supply.verifier import ArtifactVerifier
@@ -223,6 +224,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             plan, blockers = plan_rollout(state, snapshot, request.name, spec.strategy, rows)
             reply.plan.CopyFrom(plan)
             reply.blockers.extend(blockers)
+            reply.warnings.extend(site_warnings(plan))
             reply.warnings.extend(filter_warnings(state, domain, spec.strategy))
         else:
             is_observed = nodes.columns.in_domains(list_observed_domains(state, domain), rows)

@@ -2,7 +2,7 @@
 
 The accounts belong to the policy and span revisions, because a disconnected zone may still be using slots for an
 earlier revision. In all functions, `run` is the domain's run record and is modified in place. `parent` and `children`
-are its neighbors' records, and `parent` is None in the domain that owns the rollout.
+are its neighbors' records, and `parent` is None in a lead domain, which has a budget of its own.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ def rebalance_slots(
 
     Args:
         run: The domain's run record, whose accounts are updated in place.
-        parent: The parent domain's record, or None in the owner domain.
+        parent: The parent domain's record, or None in a lead domain.
         children: The child domains' records.
-        budget: The rollout's total number of slots. Used only in the owner domain.
+        budget: The rollout's total number of slots. Used only in a lead domain.
         used: The number of the domain's own nodes that occupy a slot.
         demand: The number of the domain's own nodes that are waiting for a slot.
     """
@@ -94,6 +94,16 @@ def write_off(run: RolloutRun, parent: RolloutRun | None, children: Sequence[Rol
         del run.upstream[holder]
 
 
+def reclaim_from_sites(run: RolloutRun, sites: Container[str]) -> None:
+    """Takes back the slots of the children that have become air-gapped sites, whose steps now use their own budget.
+
+    The counters are kept, so that a site can continue from them if it is connected again.
+    """
+    for holder, account in run.downstream.items():
+        if holder_domain(holder) in sites:
+            account.returned, account.is_written_off = account.granted, False
+
+
 def free_written_off(
     run: RolloutRun,
     parent: RolloutRun | None,
@@ -136,6 +146,7 @@ def _merge_totals(
     if parent is not None and run.holder in parent.downstream:
         account = run.upstream[parent.holder]
         account.granted = max(account.granted, parent.downstream[run.holder].granted)
+        account.returned = max(account.returned, parent.downstream[run.holder].returned)
     for child in children:
         if run.holder in child.upstream:
             account = run.downstream[child.holder]

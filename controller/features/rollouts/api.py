@@ -20,6 +20,7 @@ from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
 )
+from controller.fleet.revisions.sites import list_connected_subtree
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import exists
@@ -157,7 +158,8 @@ def _recount(replica: Replica, run: DomainRun, status: rollout_pb2.Rollout) -> N
         nodes = RolloutNodes(state, rollout)
     except InvalidWrite:  # The filter was written by a newer version of Souverix.
         return
-    rows = np.flatnonzero(columns.in_domains(set(state.authority.list_subtree(run.domain))))
+    domains = list_connected_subtree(state.authority, run.domain)
+    rows = np.flatnonzero(columns.in_domains(set(domains)))
     waves = nodes.classify(Snapshot(columns, wall_clock_ms(), {}), rows).counts(nodes.wave_count)
     # The run record can be replicated before the nodes' final steps. In that case, keep the recorded counts.
     if len(waves) == len(status.waves) and not count_nodes(waves, *UNFINISHED):

@@ -2,7 +2,7 @@
 
 The budget is a number of slots, and a node must acquire a slot before its update starts. The domain that owns the
 rollout starts with all slots. It grants some to its children, which can use them or pass them down even while they are
-disconnected.
+disconnected. An air-gapped site receives none, and distributes a budget of its own in the same way.
 
 Invariant: each slot belongs to at most one domain at a time, so partitions and crashes cannot cause the budget to be
 exceeded. Each parent-child pair keeps two counters that only increase: the parent writes `granted`, and the child
@@ -36,7 +36,7 @@ class Account(NamedTuple):
 
     #: The cumulative number of slots granted. Only the parent increases it.
     granted: int = 0
-    #: The cumulative number of slots returned. Only the child increases it.
+    #: The cumulative number of slots returned. Only the child increases it, unless the child is an air-gapped site.
     returned: int = 0
 
     @property
@@ -49,7 +49,7 @@ class Account(NamedTuple):
 class Ledger:
     """All slot accounts of one holder."""
 
-    #: The total budget if this domain owns the rollout, otherwise 0.
+    #: The total budget if this is a lead domain, otherwise 0.
     budget: int = 0
     #: Accounts with the parent domain, by holder. There can be several if the parent's controller was replaced.
     upstream: Mapping[str, Account] = field(default_factory=dict)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -39,12 +39,20 @@ from controller.features.rollouts.run import (
     read_tree_view,
     slot_holder_id,
 )
+from controller.features.rollouts.sites import draft_resume_with_site, iter_site_failures
 from controller.features.rollouts.states import RolloutConditions, derive_state
 from controller.features.rollouts.step_drafts import start_job_steps, start_policy_steps
 from controller.features.rollouts.waits import describe_waits
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.record import Step, find_step, read_assignment
 from controller.fleet.revisions import marks
+from controller.fleet.revisions.sites import (
+    ClearanceDraft,
+    draft_clearance,
+    has_manual_link,
+    list_connected_subtree,
+    read_clearance_ms,
+)
 from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.measurements import NodeChange
@@ -243,7 +251,7 @@ class Engine:
         if rollout.job and rollout.job.has_expired(now_ms):
             return (
                 _expire_job(rollout, previous_record, slot_holder)
-                if run.is_owner and not is_acting_master
+                if rollout.is_lead and not is_acting_master
                 else None
             )
         nodes = active_run.nodes if active_run else None
@@ -278,13 +286,15 @@ class Engine:
             rollout.id is not None
             and marks.draft_adoption(state, rollout.id, run.domain) is not None
         )
+        site_stop = self._find_new_site_failure(rollout, tree_view, now_ms)
         update = next_run(
             previous_record,
             slot_holder,
-            replace(rollout, is_paused=True) if propagates_child_stop else rollout,
+            replace(rollout, is_paused=True) if propagates_child_stop or site_stop else rollout,
             tree_view,
             local_nodes,
         )
+        update = update._replace(stop=update.stop or site_stop)
         if not update.is_finished:
             self._active_runs.setdefault(run.domain, {})[run] = _ActiveRun(
                 nodes, _wake_triggers(rollout, selection)
@@ -306,7 +316,9 @@ class Engine:
         )
         return RolloutDecision(
             rollout,
-            update if update.record != previous_record or update.should_promote else None,
+            update
+            if update.record != previous_record or self._needs_mark(rollout, update)
+            else None,
             steps_to_start,
             min(filter(None, deadlines_ms), default=None),
             is_acting_master,
@@ -337,6 +349,28 @@ class Engine:
         )
         return decision._replace(update=None, starts=remaining_starts) if remaining_starts else None
 
+    def _find_new_site_failure(
+        self, rollout: Rollout, tree_view: RolloutTreeView, now_ms: int
+    ) -> AutomaticStop | None:
+        """Returns the owner's stop for a site's failure on a revision that is not yet known to work elsewhere."""
+        if rollout.is_stable or rollout.is_aborted:
+            return None
+        stops = (
+            AutomaticStop(f"site/{stop.id}", f"in {stop.domain}: {stop.reason}", stop.abort)
+            for stop in iter_site_failures(self._state, rollout, tree_view.site_records)
+        )
+        return next(
+            (stop for stop in stops if self._draft_stop(self._state, rollout, stop, now_ms)), None
+        )
+
+    def _needs_mark(self, rollout: Rollout, update: NextRun) -> bool:
+        """Returns whether the rollout must be promoted, or cleared for sites."""
+        return update.should_promote or (
+            update.is_for_sites_only
+            and rollout.id is not None
+            and read_clearance_ms(self._state, rollout.id, rollout.run.owner) is None
+        )
+
     def _decide_as_stand_in(
         self,
         rollout: Rollout,
@@ -360,31 +394,40 @@ class Engine:
         """Builds the record for an automatic pause or abort. Returns None if there is nothing new to record."""
         if rollout.id is None:
             return None
-        domain, principal = rollout.run.domain, f"controller:{self._controller}"
-        return marks.draft_stop(
-            state_view, rollout.id, domain, **stop._asdict(), principal=principal, now_ms=now_ms
+        run, draft = rollout.run, marks.draft_stop
+        if rollout.site:
+            record = read_run_record(state_view, run, run.domain)
+            draft = partial(marks.draft_local_stop, applied_revisions=record.applied_revisions)
+        principal = f"controller:{self._controller}"
+        return draft(
+            state_view, rollout.id, run.domain, **stop._asdict(), principal=principal, now_ms=now_ms
         )
 
     def _write_update(
         self, proposal: Proposal, rollout: Rollout, update: NextRun, *, unconfirmed: bool
     ) -> None:
-        """Writes the updated run record, along with any pause, abort or promotion to stable."""
+        """Writes the updated run record, along with any pause, abort, clearance or promotion to stable."""
         run, record, now_ms = rollout.run, update.record, proposal.wall_ms
         principal = f"controller:{self._controller}"
 
-        def write_marks(draft: marks.MarksDraft | None) -> None:
+        def write_marks(draft: marks.MarksDraft | ClearanceDraft | None) -> None:
             if draft is not None:
                 proposal.write(*draft[0], draft[1], principal=principal, unconfirmed=unconfirmed)
 
         if rollout.id is not None:
             if stop := update.stop:
                 write_marks(self._draft_stop(proposal, rollout, stop, now_ms))
+            elif rollout.site and record.epoch != read_run_record(proposal, run, run.domain).epoch:
+                write_marks(draft_resume_with_site(proposal, rollout))
             write_marks(child_stop_draft := marks.draft_adoption(proposal, rollout.id, run.domain))
-            if update.should_promote and child_stop_draft is None:
-                write_marks(marks.draft_promotion(proposal, rollout.id, now_ms))
+            if child_stop_draft is None:
+                if update.should_promote and run.is_owner:
+                    write_marks(marks.draft_promotion(proposal, rollout.id, now_ms))
+                elif update.should_promote or update.is_for_sites_only:
+                    write_marks(draft_clearance(proposal, rollout.id, run.domain, now_ms))
             if (
                 (stop or child_stop_draft)
-                and run.is_owner
+                and rollout.is_lead
                 and (stopped_rollout := read_rollout(proposal, run))
             ):
                 previous_state = record.state
@@ -407,15 +450,9 @@ class Engine:
         )
         if not is_driven_here or (rollout := read_rollout(state, run)) is None:
             return None
-        record, owner_record = (
-            read_run_record(state, run, run.domain),
-            read_run_record(state, run, run.owner),
-        )
         if rollout.job:
-            has_ended = owner_record.state in _JOB_ENDED or (
-                owner_record.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not owner_record.used
-            )
-            return None if has_ended and rollout.matches_record(owner_record) else rollout
+            return None if _has_job_ended(state, rollout) else rollout
+        record = read_run_record(state, run, run.domain)
         if rollout.is_staged or record.state not in (0, rollout_pb2.ROLLOUT_STATE_COMPLETED):
             return rollout
         if run.is_owner and rollout.approval_blocker:
@@ -439,11 +476,11 @@ class Engine:
             run := parse_run_subject(key.domain, key.subject)
         ):
             parent = (tree.get_path(run.domain) or ())[-2:-1]
-            affected_domains = (
-                tree.list_subtree(run.owner)
-                if run.is_owner
-                else (*parent, run.domain, *tree.list_children(run.domain))
-            )
+            affected_domains: Sequence[str] = (*parent, run.domain, *tree.list_children(run.domain))
+            if run.is_owner:
+                affected_domains = tree.list_subtree(run.owner)
+            elif has_manual_link(tree, run.domain):
+                affected_domains = (run.owner, *list_connected_subtree(tree, run.domain))
             return [
                 run._replace(domain=domain)
                 for domain in affected_domains
@@ -475,7 +512,7 @@ class Engine:
         domains = {
             domain
             for child in tree_view.unreported_children
-            for domain in self._state.authority.list_subtree(child)
+            for domain in list_connected_subtree(self._state.authority, child)
         }
         rows = np.flatnonzero(snapshot.columns.in_domains(domains))
         waves = RolloutNodes(self._state, rollout).classify(snapshot, rows).waves
@@ -499,6 +536,17 @@ def _is_release_key(key: Key) -> bool:
 def _describe_failure(state: FederationState, run: DomainRun, node: str) -> str:
     step = find_step(read_assignment(state, run.domain, f"nodes/{node}"), run.name) or Step()
     return ": ".join(filter(None, (f"{node} failed", step.reason)))
+
+
+def _has_job_ended(state: FederationState, rollout: Rollout) -> bool:
+    """Returns whether a job has completed or expired, or has been aborted and holds no slots."""
+    run = rollout.run
+    owner_record = read_run_record(state, run, run.owner)
+    lead_record = read_run_record(state, run, rollout.site) if rollout.site else owner_record
+    if owner_record.state in _JOB_ENDED and rollout.matches_record(owner_record):
+        return True
+    is_aborted = lead_record.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not lead_record.used
+    return (lead_record.state in _JOB_ENDED or is_aborted) and rollout.matches_record(lead_record)
 
 
 def _expire_job(rollout: Rollout, previous_record: RolloutRun, holder: str) -> RolloutDecision:

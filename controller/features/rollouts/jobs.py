@@ -7,7 +7,12 @@ import numpy as np
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.groups import group_warnings
-from controller.features.rollouts.plan import coverage_warnings, filter_warnings, plan_rollout
+from controller.features.rollouts.plan import (
+    coverage_warnings,
+    filter_warnings,
+    plan_rollout,
+    site_warnings,
+)
 from controller.features.rollouts.status import build_rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
 from controller.fleet.commands.issuing import check_action
@@ -74,6 +79,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
         if spec.strategy.needs_approval:
             blockers.append("the job requires another user's approval")
         warnings = [
+            *site_warnings(plan),
             *filter_warnings(state, domain, spec.strategy, spec.node_filter),
             *group_warnings(state, replica.nodes.groups, snapshot, request.name, rows),
             *coverage_warnings(replica, domain),

@@ -332,23 +332,22 @@ class RolloutNodes:
             return RolloutSelection(snapshot, rows, rows, rows, rows, [])
         rollout = self.rollout
         rows = rows[~snapshot.in_stages((LifecycleStage.RETIRED,), rows)]
-        owner_record = read_run_record(self._state_view, rollout.run, rollout.run.owner)
-        if not rollout.matches_record(owner_record):
-            owner_record.Clear()
+        lead_record = read_run_record(self._state_view, rollout.run, rollout.lead_domain)
+        if not rollout.matches_record(lead_record):
+            lead_record.Clear()
         canaries = [
             row
-            for node in owner_record.canaries
+            for node in lead_record.canaries
             if (row := snapshot.columns.ids.find_row(node)) is not None
         ]
         is_canary = is_one_of(rows, canaries)
         waves = np.where(is_canary, 0, self._waves.assign(snapshot, rows))
         if group_limits is not None and self.wave_count > 1:
             waves = group_limits.advance_failed_members(rows, waves)
-        is_wave_open = (
-            (waves < max(1, owner_record.released_waves)) | rollout.skips_waves | rollout.is_stable
-        )
+        open_count = max(rollout.initial_wave_count, lead_record.released_waves)
+        is_wave_open = (waves < open_count) | is_canary | rollout.skips_waves | rollout.is_stable
         classes, indexes = self._group_into_classes(
-            snapshot, rows, is_wave_open, changes_nothing=owner_record.changes_nothing
+            snapshot, rows, is_wave_open, changes_nothing=lead_record.changes_nothing
         )
 
         start_waves = np.array([node_class.wave for node_class in classes], np.int64)[indexes]
@@ -573,8 +572,8 @@ def _classify_at_target(
     is_unapplied = policy_status is not None and bool(policy_status.unapplied)
     if step.state and step.revision == id_or_empty(target) and step.state not in NO_VERDICT:
         node_class = _classify_by_step(step)
-        # Before the revision is stable, the step itself follows the reports, and a difference is a failure.
-        if node_class.state == "succeeded" and is_unapplied and target and target.is_stable:
+        # Until the revision has passed all waves, the step itself follows the reports, and a difference is a failure.
+        if node_class.state == "succeeded" and is_unapplied and target and target.has_passed_waves:
             return node_class._replace(state="unapplied")
         return node_class
     if step.state in step_states.IN_PROGRESS:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -10,6 +11,8 @@ import numpy as np
 from controller.features.rollouts.verdict import explain_unfinished_wave, wave_display_name
 from controller.features.rollouts.waves import Rows, Waves, is_permitted, is_reachable
 from controller.fleet.domain_rules import find_observe_only_domains
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.sites import list_connected_subtree, list_sites
 from controller.fleet.rollouts.exceptions import get_restrictions
 from controller.fleet.rollouts.strategy import disruption_budget, get_step_limits
 from controller.fleet.state_view import StateView
@@ -19,7 +22,7 @@ from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
-from souverix.v1.plan_pb2 import RolloutPlan
+from souverix.v1.plan_pb2 import PlannedSite, RolloutPlan
 from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWaveCounts
 
 #: Maximum number of keys, versions or domains in one warning.
@@ -35,7 +38,13 @@ def plan_rollout(
 ) -> tuple[RolloutPlan, list[str]]:
     """Returns the plan for updating `rows` under the policy or job `name`, and the blockers to that rollout."""
     plan, blockers, owner = RolloutPlan(), list[str](), name.split("/")[1]
-    if not len(rows):
+    is_connected = snapshot.columns.in_domains(
+        set(list_connected_subtree(state.authority, owner)), rows
+    )
+    plan.sites.extend(
+        _plan_sites(state, snapshot, name, rows, is_withheld=bool(is_connected.any()))
+    )
+    if not len(rows := rows[is_connected]):
         return plan, blockers
     is_ready = is_reachable(snapshot, rows) & build_rollout_filter(strategy.condition, owner)(
         snapshot, rows
@@ -88,6 +97,53 @@ def plan_rollout(
                 blockers.append(f"{wave_display_name(wave, index)} would stall with {shortfall}")
     plan.estimated_duration.FromSeconds(round(duration_s))
     return plan, blockers
+
+
+def _plan_sites(
+    state: FederationState, snapshot: Snapshot, name: str, rows: Rows, *, is_withheld: bool
+) -> Iterator[PlannedSite]:
+    """Yields the sites with nodes among `rows`, and the sites whose nodes are unknown.
+
+    `is_withheld` is whether connected nodes must be updated first.
+    """
+    tree, (_, owner, collection, source_id) = state.authority, name.split("/")
+    if not (sites := list_sites(tree, owner)):
+        return
+    known_rows = np.flatnonzero(snapshot.columns.in_domains(set(tree.list_subtree(owner))))
+    updated_counts, known_counts = (_count_by_domain(snapshot, each) for each in (rows, known_rows))
+    for site in sites:
+        members = list_connected_subtree(tree, site)
+        node_count = sum(updated_counts[domain] for domain in members)
+        if not node_count and any(known_counts[domain] for domain in members):
+            continue
+        if collection == "jobs":
+            delivery = "gets the job with its next bundle"
+            if is_withheld:
+                delivery = (
+                    "gets the job with a bundle that is exported after it has passed all waves"
+                )
+        elif is_withheld:
+            stable = read_policy_history(state, owner, source_id, site).stable
+            current = f"revision {stable.id}" if stable and not stable.is_paused else "no revision"
+            delivery = f"gets {current} until this change is stable"
+        else:
+            delivery = "gets this change with its next bundle"
+        yield PlannedSite(domain=site, node_count=node_count, delivery=delivery)
+
+
+def _count_by_domain(snapshot: Snapshot, rows: Rows) -> Counter[str]:
+    codes, counts = np.unique(snapshot.column("domain", rows), return_counts=True)
+    domains = snapshot.columns.values["domain"].values
+    return Counter({domains[code]: int(count) for code, count in zip(codes, counts, strict=True)})
+
+
+def site_warnings(plan: RolloutPlan) -> Iterator[str]:
+    """Yields a warning if a planned rollout is withheld from air-gapped sites at first."""
+    if plan.sites and plan.domains:
+        yield (
+            f"the change is withheld from air-gapped {format_name_list(site.domain for site in plan.sites)} until it "
+            "has passed all waves in the connected domains; export their bundles after that"
+        )
 
 
 def filter_warnings(

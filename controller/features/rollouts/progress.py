@@ -1,4 +1,4 @@
-"""Advances a rollout in its owner domain: opens waves, picks canaries, and decides when a revision is stable.
+"""Advances a rollout in a lead domain: opens waves, picks canaries, and decides when a revision has passed all waves.
 
 Invariant: the second wave opens only after the revision has changed at least one node and that node has stayed healthy
 for the soak time. For example, if all nodes in a first wave of 5 % are offline, a node from a later wave becomes the
@@ -11,6 +11,9 @@ night. The pilot wave holds the later waves and the promotion until one of its n
 
 A revision that changes no nodes cannot be tested this way. It becomes stable only when it is assigned to every node,
 because until then another policy's rollout could expose its untested values.
+
+A strategy is written for the whole fleet, so an air-gapped site may lack the nodes that a wave asks for. A site
+therefore picks a single canary from its earliest wave that has one, and passes a wave that has run out of nodes.
 """
 
 from __future__ import annotations
@@ -21,7 +24,6 @@ from controller.features.rollouts.counts import (
     ACTIVE,
     FAILED,
     IN_PROGRESS,
-    NODE_STATES,
     UNFINISHED,
     count_nodes,
 )
@@ -45,7 +47,7 @@ MAX_CANARIES: Final = 8
 def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
     """Opens as many waves as possible, and returns whether the target revision has become stable.
 
-    `run` is the owner domain's record with up-to-date counts, and is modified in place. If the next wave cannot open,
+    `run` is the lead domain's record with up-to-date counts, and is modified in place. If the next wave cannot open,
     `run.reason` explains why.
     """
     if run.awaited_domains:
@@ -53,7 +55,7 @@ def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
         return False
     if not has_successful_canary(run, rollout):
         return _advance_before_canary(run, rollout)
-    waves = rollout.strategy.waves
+    waves, run.released_waves = rollout.strategy.waves, max(1, run.released_waves)
     # A wave that passed while its nodes were offline holds the rollout again if they return and must wait.
     passed_waves = () if rollout.skips_waves else range(run.released_waves - 1)
     if any(_hold_for_waiting_nodes(run, rollout, index) for index in passed_waves):
@@ -63,9 +65,12 @@ def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
             return False
         shortfall = explain_unfinished_wave(waves[index], run.waves[index])
         # Ignore a wave's unmet minimum if there are no more nodes to update.
-        if shortfall and (
-            run.has_changes or run.silent_domains or count_nodes(run.waves, *IN_PROGRESS)
-        ):
+        has_more_nodes = (
+            count_nodes([run.waves[index]], *ACTIVE)
+            if rollout.site
+            else run.has_changes or run.silent_domains or count_nodes(run.waves, *IN_PROGRESS)
+        )
+        if shortfall and has_more_nodes:
             run.reason = f"{wave_display_name(waves[index], index)}: {shortfall}"
             run.is_stalled = not count_nodes(run.waves[: index + 1], *ACTIVE)
             return False
@@ -86,7 +91,7 @@ def has_successful_canary(run: RolloutRun, rollout: Rollout) -> bool:
 
 def _may_borrow_canary(rollout: Rollout) -> bool:
     waves = rollout.strategy.waves
-    return rollout.skips_waves or not (waves and waves[0].node_filter)
+    return rollout.skips_waves or bool(rollout.site) or not (waves and waves[0].node_filter)
 
 
 def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
@@ -95,7 +100,8 @@ def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
     """
     waves, candidate = rollout.strategy.waves, run.candidate
     needs_borrowing = candidate.wave >= run.released_waves and candidate.node not in run.canaries
-    if candidate.node and not needs_borrowing:
+    is_site_testing = rollout.site and count_nodes(run.waves, *IN_PROGRESS)
+    if candidate.node and (is_site_testing or not needs_borrowing):
         _await_canary(run, rollout)
         return False
     if not (
@@ -137,6 +143,8 @@ def _await_canary(run: RolloutRun, rollout: Rollout) -> None:
         run.reason = (
             f"{wave_display_name(waves[0], 0)}: waiting for the first node to update and soak"
         )
+    elif rollout.site:
+        run.reason = "waiting for the first node to update and soak"
 
 
 def _hold_for_waiting_nodes(run: RolloutRun, rollout: Rollout, index: int) -> bool:
@@ -150,7 +158,7 @@ def _hold_for_waiting_nodes(run: RolloutRun, rollout: Rollout, index: int) -> bo
     run.reason = f"{wave_display_name(wave, index)}: {nodes} waiting, such as {wait.example}"
     if wait.remedy:
         run.reason += f"; {wait.remedy}"
-    elif index < len(waves) and not rollout.skips_waves:
+    elif index < len(waves) and not (rollout.skips_waves or rollout.site):
         run.reason += f"; to proceed without this wave, {_explain_skipping(rollout)}"
     else:
         run.reason += (
@@ -170,8 +178,8 @@ def _explain_skipping(rollout: Rollout) -> str:
 
 
 def is_complete(run: RolloutRun) -> bool:
-    """Returns whether every domain in a subtree reports that the target revision is stable and assigned to
-    all nodes.
+    """Returns whether every domain in a subtree, except for the sites below it, reports that the target revision is
+    stable and assigned to all nodes.
     """
     return run.is_stable and not count_nodes(run.waves, *UNFINISHED)
 
@@ -182,25 +190,24 @@ def set_state(
     """Sets a rollout's state and reason, and flags it as stalled if it needs user action.
 
     Args:
-        run: The owner domain's run record, which is modified in place.
-        rollout: The rollout as the owner domain sees it.
+        run: The lead domain's run record, which is modified in place.
+        rollout: The rollout as the lead domain sees it.
         blocker: Why some nodes are waiting for a missing release, if any are.
         changed_release: Describes a release whose digest has changed since the revision was created, if any has.
     """
+    is_done = is_complete(run) and not (blocker or run.pending_sites)
     run.state, reason = derive_state(
-        RolloutConditions(
-            rollout, is_complete(run) and not blocker, changed_release=changed_release
-        )
+        RolloutConditions(rollout, is_done, changed_release=changed_release)
     )
     if run.state in AWAITING_USER:
         run.reason = reason
         run.is_stalled = bool(reason) and run.state != rollout_pb2.ROLLOUT_STATE_ABORTED
+        if rollout.site:
+            # The owner reports its own stops, and learns of a site's failure from this flag.
+            run.is_stalled = bool(rollout.site_stops)
         if rollout.is_aborted and (starvation_reason := _explain_starvation(run, rollout)):
             run.reason, run.is_stalled = f"the rollback cannot continue: {starvation_reason}", True
-    elif run.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
-        if rollout.job and not count_nodes(run.waves, *NODE_STATES):
-            run.reason = "no node matched"
-    elif reason := blocker or _explain_starvation(run, rollout):
+    elif not is_done and (reason := blocker or _explain_starvation(run, rollout)):
         run.reason, run.is_stalled = reason, True
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -28,6 +29,7 @@ from controller.features.rollouts.rollout import (
     read_run_record,
 )
 from controller.features.rollouts.run import MAX_EXAMPLES
+from controller.features.rollouts.sites import build_site_messages
 from controller.features.rollouts.status import parse_run_name
 from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
@@ -44,6 +46,7 @@ from controller.fleet.assignment.states import StepObservation
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import get_delivery
 from controller.fleet.desired.change_rules import check_levels
+from controller.fleet.revisions.sites import list_connected_subtree
 from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.domain import is_known_domain
@@ -85,14 +88,18 @@ class RolloutReports(ServicePart):
             if is_known_domain(state, domain)
         ]
         if run.is_owner:
-            stale_reasons = freshness.explain_unreachable(subtree)
+            connected_domains = set(list_connected_subtree(state.authority, run.domain))
+            stale_reasons = freshness.explain_unreachable(
+                [domain for domain in subtree if domain in connected_domains]
+            )
             if unreported_domain_count := read_run_record(state, run, run.owner).silent_domains:
                 stale_reasons.append(
                     f"no report on this revision yet from {format_count(unreported_domain_count, 'domain')}"
                 )
             reply.advice, reasons = advise(status, stale_reasons)
             reply.reasons.extend(reasons)
-        unreachable, domain_reports = set(freshness.unexpectedly_unreachable(subtree)), []
+        unreachable = set(freshness.unexpectedly_unreachable(subtree))
+        domain_reports: list[_DomainReport] = []
         groups = self._replica.nodes.groups
         for name in subtree:
             if rollout := read_rollout(state, run._replace(domain=name)):
@@ -102,10 +109,15 @@ class RolloutReports(ServicePart):
                 domain_reports.append(
                     _DomainReport(state, rollout, selection, groups, name in unreachable)
                 )
-                reply.domains.extend(domain_reports[-1].budget_usage())
                 await asyncio.sleep(0)
         if not domain_reports:
             return reply
+        remaining_by_site = Counter[str]()
+        for report in domain_reports:
+            remaining_by_site[report.rollout.site] += report.count_remaining_nodes()
+        for report in domain_reports:
+            reply.domains.extend(report.budget_usage(remaining_by_site[report.rollout.site]))
+        reply.sites.extend(build_site_messages(state, domain_reports[0].rollout))
         if run.is_owner:
             reply.warnings.extend(_iter_missing_components(domain_reports))
         failures = [
@@ -159,8 +171,15 @@ class _DomainReport(NamedTuple):
     groups: GroupIndex
     is_unreachable: bool
 
-    def budget_usage(self) -> Iterator[rollout_pb2.RolloutDomain]:
-        """Yields the domain's budget usage, if the domain takes part in the rollout."""
+    def count_remaining_nodes(self) -> int:
+        """Returns how many of the domain's own nodes are not known to have finished their update."""
+        return int(self.selection.in_state(*ACTIVE, "deferred").sum())
+
+    def budget_usage(self, remaining_in_site: int) -> Iterator[rollout_pb2.RolloutDomain]:
+        """Yields the domain's budget usage, if the domain takes part in the rollout.
+
+        `remaining_in_site` is the number of nodes that the domain's site, if any, has yet to update.
+        """
         state, run = self.state, self.rollout.run
         record, parent = (
             read_run_record(state, run, run.domain),
@@ -173,23 +192,26 @@ class _DomainReport(NamedTuple):
             read_run_record(state, run, parent).downstream[record.holder]
         )
         open_waves = (
-            record.waves[: read_run_record(state, run, run.owner).released_waves]
+            record.waves[: read_run_record(state, run, self.rollout.lead_domain).released_waves]
             if may_continue
             else ()
         )
-        accounts = record.upstream.values()
+        may_update = count_nodes(open_waves, *ACTIVE, "deferred")
+        if self.is_unreachable and run.domain == self.rollout.site:
+            may_update = remaining_in_site
+        accounts = () if self.rollout.is_lead else record.upstream.values()
         yield rollout_pb2.RolloutDomain(
             domain=run.domain,
             parent="" if run.is_owner else parent,
             granted=disruption_budget(self.rollout.strategy)
-            if run.is_owner
+            if self.rollout.is_lead
             else sum(account.granted for account in accounts),
             returned=sum(account.returned for account in accounts),
             used=record.used,
             needed=record.needed,
             silent=count_nodes(record.waves, "silent"),
             unreachable=self.is_unreachable,
-            may_update=count_nodes(open_waves, *ACTIVE, "deferred"),
+            may_update=may_update,
         )
 
     def get_failure_before_abort(self) -> str:
@@ -279,6 +301,8 @@ class _DomainReport(NamedTuple):
             )
         if rollout.is_aborted or rollout.is_paused:
             return f"the rollout is {'aborted' if rollout.is_aborted else 'paused'}"
+        if rollout.is_withheld:
+            return "the job has not passed all waves upstream"
         return "waiting for its wave"
 
     def _explain_deferral(

@@ -22,6 +22,7 @@ from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.events.identifiers import Key
 from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.revisions_pb2 import RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 
@@ -31,14 +32,14 @@ class Rollout:
 
     run: DomainRun
     strategy: RolloutStrategy
-    #: The ID of the current revision, or an empty string if none is approved.
+    #: The ID of the revision that is offered to the domain, or an empty string if there is none.
     revision: str = ""
     #: The ID of the revision that nodes move to, or an empty string for none.
     target: str = ""
-    #: Where the current revision's marks are stored.
+    #: Where the marks of `revision` are stored.
     id: RolloutId | None = None
     is_staged: bool = True
-    #: Whether the target has passed all waves.
+    #: Whether the target has passed all waves of the lead domain.
     is_stable: bool = False
     is_paused: bool = False
     is_aborted: bool = False
@@ -50,8 +51,29 @@ class Rollout:
     skips_waves: bool = False
     #: See `RolloutRun.epoch`.
     epoch: str = ""
+    #: The air-gapped site that contains the domain, or an empty string.
+    site: str = ""
+    #: Whether the site must wait until a job has passed the waves of the connected domains.
+    is_withheld: bool = False
+    #: The active stops with which domains on the path have applied `onFailure` inside a site.
+    site_stops: tuple[RolloutStop, ...] = ()
     history: PolicyHistory | None = field(default=None, compare=False)
     job: jobs.Job | None = field(default=None, compare=False)
+
+    @property
+    def lead_domain(self) -> str:
+        """The domain that opens the waves and distributes the budget: the top of the site, or else the owner."""
+        return self.site or self.run.owner
+
+    @property
+    def is_lead(self) -> bool:
+        """Whether the run's domain is the lead domain."""
+        return self.run.domain == self.lead_domain
+
+    @property
+    def initial_wave_count(self) -> int:
+        """The number of waves that are open before a canary has soaked. A site starts with a single node."""
+        return 0 if self.site else 1
 
     def matches_record(self, record: RolloutRun) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
@@ -104,15 +126,17 @@ def get_step_restrictions(
 
 
 def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
-    current, target = history.current, history.target
-    approval_blocker = gates.why_unapproved(history)
+    current, target = history.offered, history.target
+    # A site's state describes the revision that it runs. Approvals are up to the owner.
+    approval_blocker = "" if history.site else gates.why_unapproved(history)
     if current is None:
         return Rollout(
             run,
             history.strategy,
-            is_staged=False,
+            is_staged=history.is_staged,
             is_stable=True,
             approval_blocker=approval_blocker,
+            site=history.site,
             history=history,
         )
     return Rollout(
@@ -122,7 +146,7 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
         target=id_or_empty(target),
         id=current.rollout,
         is_staged=history.is_staged,
-        is_stable=target is None or target.is_stable,
+        is_stable=target is None or target.has_passed_waves,
         is_paused=current.is_paused,
         is_aborted=current.is_aborted,
         stop_reason=_stop_reason(current.marks),
@@ -130,6 +154,8 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
         approval_blocker=approval_blocker,
         skips_waves=current.skips_waves,
         epoch=f"{current.id}/{(target or current).marks.resumes}",
+        site=history.site,
+        site_stops=_find_site_stops(current.marks),
         history=history,
     )
 
@@ -141,15 +167,22 @@ def _build_job_rollout(run: DomainRun, job: jobs.Job) -> Rollout:
         revision=job.revision,
         target=job.revision,
         id=job.rollout,
-        is_stable=job.marks.stable_ms is not None,
+        is_stable=job.passed_ms is not None,
         is_paused=job.marks.is_paused,
         is_aborted=job.marks.has_abort,
         stop_reason=_stop_reason(job.marks),
         stopped_by=_name_stopping_users(job.marks),
         approval_blocker=jobs.why_unapproved(job),
         epoch=f"{job.revision}/{job.marks.resumes}",
+        site=job.site,
+        is_withheld=job.is_withheld,
+        site_stops=_find_site_stops(job.marks),
         job=job,
     )
+
+
+def _find_site_stops(marks: Marks) -> tuple[RolloutStop, ...]:
+    return tuple(stop for stop in marks.local_stops if not is_manual(stop))
 
 
 def _stop_reason(marks: Marks) -> str:

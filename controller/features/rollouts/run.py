@@ -1,12 +1,14 @@
 """Computes a domain's next record for a rollout from its own nodes and the records of its neighbors.
 
-Counts and requests for slots travel up the tree. Open waves and granted slots travel down.
+Counts and requests for slots travel up the tree, as far as the *lead domain*. Open waves and granted slots travel down
+from there. The lead domain is the owner of the policy or job, or the top of an air-gapped site. Neither crosses a
+manual link.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Container, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
@@ -16,9 +18,17 @@ from controller.features.rollouts.accounts import (
     holder_domain,
     outstanding_slots,
     rebalance_slots,
+    reclaim_from_sites,
     write_off,
 )
-from controller.features.rollouts.counts import ACTIVE, FAILED, UNFINISHED, count_nodes, sum_by_wave
+from controller.features.rollouts.counts import (
+    ACTIVE,
+    FAILED,
+    NODE_STATES,
+    UNFINISHED,
+    count_nodes,
+    sum_by_wave,
+)
 from controller.features.rollouts.nodes import LocalNodeSummary
 from controller.features.rollouts.progress import (
     advance_waves,
@@ -30,10 +40,17 @@ from controller.features.rollouts.rollout import (
     Rollout,
     read_run_record,
 )
+from controller.features.rollouts.sites import (
+    describe_pending_sites,
+    has_passed_in_a_site,
+    list_pending_sites,
+    read_site_records,
+)
 from controller.features.rollouts.states import UPDATING
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.features.rollouts.waits import merge_waits
 from controller.fleet.revisions.marks import MAX_APPLIED_REVISIONS
+from controller.fleet.revisions.sites import has_manual_link, list_connected_subtree
 from controller.fleet.rollouts.gates import explain_missing_release, why_release_changed
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
@@ -42,6 +59,7 @@ from federation.events.identifiers import Origin
 from federation.state.name_collisions import find_domains_with_collision, is_hidden_by_collision
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.v1.rollout_pb2 import ROLLOUT_STATE_COMPLETED
 
 #: The maximum number of nodes or domains listed in a status message.
 MAX_EXAMPLES: Final = 3
@@ -56,10 +74,14 @@ _HOLDER_REPLACED: Final = (
 class RolloutTreeView:
     """A domain's view of a rollout in the rest of the domain tree."""
 
-    #: The run records of the owner domain and the parent domain. Both are None in the owner domain.
-    owner_record: RolloutRun | None = None
+    #: The run records of the lead domain and the parent domain. Both are None in the lead domain.
+    lead_record: RolloutRun | None = None
     parent: RolloutRun | None = None
+    #: The records of the children that are not air-gapped sites, and the IDs of those that are.
     children: Sequence[RolloutRun] = ()
+    child_sites: Container[str] = ()
+    #: Set only in the owner domain: the last record of every site below it.
+    site_records: Mapping[str, RolloutRun] = field(default_factory=dict)
     #: The children that have not reported on the target, and how many of them are expected to report soon.
     unreported_children: Sequence[str] = ()
     awaited_count: int = 0
@@ -68,7 +90,7 @@ class RolloutTreeView:
     #: Whether a domain ID collision hides this domain from a controller that granted its slots. That controller may
     #: free the slots at any time.
     is_hidden_by_collision: bool = False
-    #: Set only in the owner domain: why some nodes are waiting for user action, and which release's digest has changed.
+    #: Set only in the lead domain: why some nodes are waiting for user action, and which release's digest has changed.
     blocker: str = ""
     changed_release: str = ""
 
@@ -92,8 +114,10 @@ class NextRun(NamedTuple):
     is_within_budget: bool = False
     should_promote: bool = False
     stop: AutomaticStop | None = None
-    #: Whether the whole rollout has nothing left to do.
+    #: Whether the lead domain and its connected descendants have nothing left to do.
     is_finished: bool = False
+    #: Whether the target selects no connected node, so that sites may start it before it is stable.
+    is_for_sites_only: bool = False
 
 
 def slot_holder_id(
@@ -120,16 +144,24 @@ def slot_holder_id(
 def read_tree_view(
     state: FederationState, rollout: Rollout, unreachable: Collection[str]
 ) -> RolloutTreeView:
-    """Reads the rollout records of the owner, parent and child domains. `unreachable` lists the disconnected child
+    """Reads the rollout records of the lead, parent and child domains. `unreachable` lists the disconnected child
     domains.
     """
     run, tree = rollout.run, state.authority
+    child_sites = {
+        child for child in tree.list_children(run.domain) if has_manual_link(tree, child)
+    }
     children = {
-        child: read_run_record(state, run, child) for child in tree.list_children(run.domain)
+        child: read_run_record(state, run, child)
+        for child in tree.list_children(run.domain)
+        if child not in child_sites
     }
     for child, record in children.items():
         if holder_domain(record.holder) != child:
             record.Clear()  # Otherwise, a child could return the slots of a sibling.
+        if record.state:
+            # The child wrote this record as a site, so its steps have no slots from this domain.
+            record.uncovered, record.needed = record.used, 0
         if child in unreachable:
             mark_unreachable(record, rollout)
     unreported_children = [
@@ -139,19 +171,23 @@ def read_tree_view(
         and not rollout.matches_record(child_record)
         and not is_hidden_by_collision(state, name)
     ]
-    target = rollout.history.target if rollout.history and run.is_owner else None
+    target = rollout.history.target if rollout.history and rollout.is_lead else None
     return RolloutTreeView(
-        owner_record=None if run.is_owner else read_run_record(state, run, run.owner),
+        lead_record=None if rollout.is_lead else read_run_record(state, run, rollout.lead_domain),
         parent=None
-        if run.is_owner
+        if rollout.is_lead
         else read_run_record(state, run, tree.records[run.domain].parent),
         children=[child_record for child_record in children.values() if child_record.holder],
+        child_sites=child_sites,
+        site_records=read_site_records(state, rollout)
+        if run.is_owner and rollout.is_staged
+        else {},
         unreported_children=unreported_children,
         awaited_count=sum(name not in unreachable for name in unreported_children),
         unreachable=unreachable,
         retired=tree.retired,
         is_hidden_by_collision=_is_hidden_by_collision(state, run),
-        blocker=_find_blocker(state, rollout) if run.is_owner else "",
+        blocker=_find_blocker(state, rollout) if rollout.is_lead else "",
         changed_release=why_release_changed(state, target) if target else "",
     )
 
@@ -182,20 +218,21 @@ def next_run(
         previous_run: The domain's stored run record.
         holder: The domain's slot holder ID, from `slot_holder_id`.
         rollout: The rollout as the domain sees it.
-        tree_view: The records of the owner, parent and child domains.
+        tree_view: The records of the lead, parent and child domains.
         local_nodes: A summary of the domain's own nodes.
     """
     run = RolloutRun(holder=holder, revision=rollout.revision, target=rollout.target)
     _aggregate_counts(run, rollout, tree_view, local_nodes)
     run.sample_failure = _sample_failure(previous_run, run, local_nodes)
     stop = _stop_for_failures(previous_run, run, rollout, local_nodes)
-    if previous_run.holder != holder and previous_run.state in UPDATING and rollout.is_staged:
+    was_updating = rollout.is_lead and previous_run.state in UPDATING
+    if previous_run.holder != holder and was_updating and rollout.is_staged:
         stop = stop or AutomaticStop(holder, _HOLDER_REPLACED)
     # After a budget reduction, descendants return their slots and then receive fewer.
     may_use_slots = not (
         stop
         or tree_view.is_hidden_by_collision
-        or (tree_view.owner_record is not None and tree_view.owner_record.uncovered)
+        or (tree_view.lead_record is not None and tree_view.lead_record.uncovered)
     )
     slots = _update_slot_accounts(
         previous_run,
@@ -204,24 +241,16 @@ def next_run(
         tree_view,
         local_nodes if may_use_slots else local_nodes._replace(demand=0),
     )
-    owner_record = tree_view.owner_record if rollout.is_staged else None
-    is_finished = _is_idle(run) and (owner_record is None or _is_idle(owner_record))
+    lead_record = tree_view.lead_record if rollout.is_staged else None
+    is_finished = _is_idle(run) and (lead_record is None or _is_idle(lead_record))
     if is_finished and rollout.matches_record(previous_run) and _is_idle(previous_run):
         # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
         del run.waves[:]
         run.waves.extend(previous_run.waves)
     if not (rollout.run.is_owner or rollout.job):
         run.applied_revisions.extend(_list_applied_revisions(previous_run, run, rollout))
-    should_promote = rollout.run.is_owner and _update_owner_fields(
-        previous_run, run, rollout, tree_view, is_stopping=stop is not None
-    )
-    if rollout.run.is_owner:
-        run.has_completed = is_complete(run) or (
-            previous_run.has_completed and previous_run.target == run.target
-        )
-    return NextRun(
-        run, slots, may_use_slots and not run.uncovered, should_promote, stop, is_finished
-    )
+    update = NextRun(run, slots, may_use_slots and not run.uncovered, False, stop, is_finished)
+    return _lead(previous_run, update, rollout, tree_view) if rollout.is_lead else update
 
 
 def _list_applied_revisions(
@@ -260,13 +289,14 @@ def _aggregate_counts(
         and not tree_view.unreported_children
         and all(report.is_stable for report in reports)
     )
-    reports_within_limits = (
+    # A child that exceeds a limit stops the whole rollout, except in a site, where stops do not travel upstream.
+    reports_to_act_on = (
         report
         for report in reports
-        if not describe_exceeded_failure_limit(rollout.strategy, report.waves)
+        if rollout.site or not describe_exceeded_failure_limit(rollout.strategy, report.waves)
     )
     run.failures = len(local_nodes.failed) + sum(
-        count_nodes(report.waves, *FAILED) for report in reports_within_limits
+        count_nodes(report.waves, *FAILED) for report in reports_to_act_on
     )
     run.failures_checksum = local_nodes.failures_checksum
     candidates = [
@@ -309,7 +339,8 @@ def _stop_for_failures(
         return None
     if local_nodes.failed:
         reason += f" ({summarize_names(local_nodes.failed, MAX_EXAMPLES)} in {rollout.run.domain})"
-    if not (abort := aborts_on_failure(rollout.strategy)):
+    # Inside a site, only the top domain aborts. It would not see failures that a subdomain has already rolled back.
+    if not (abort := aborts_on_failure(rollout.strategy) and (rollout.is_lead or not rollout.site)):
         reason += "; fix the cause and retry, abort, or resume to accept the failures"
     return AutomaticStop(f"{run.target}/{run.failures}/{run.failures_checksum}", reason, abort)
 
@@ -325,11 +356,13 @@ def _update_slot_accounts(
     parent, children = tree_view.parent, tree_view.children
     if previous_run.holder == run.holder:
         # A new holder starts without slots, because it may not know which ones are in use.
-        run.upstream.MergeFrom(previous_run.upstream)
         run.downstream.MergeFrom(previous_run.downstream)
-    run.epoch = rollout.epoch if tree_view.owner_record is None else tree_view.owner_record.epoch
+        if parent is not None:  # The parent of a new site takes its slots back.
+            run.upstream.MergeFrom(previous_run.upstream)
+    run.epoch = rollout.epoch if tree_view.lead_record is None else tree_view.lead_record.epoch
     if run.epoch != previous_run.epoch:
         write_off(run, parent, children)
+    reclaim_from_sites(run, tree_view.child_sites)
     free_written_off(run, parent, children, tree_view.retired)
     slots = rebalance_slots(
         run,
@@ -355,30 +388,46 @@ def _update_slot_accounts(
     return slots
 
 
-def _update_owner_fields(
-    previous_run: RolloutRun,
-    run: RolloutRun,
-    rollout: Rollout,
-    tree_view: RolloutTreeView,
-    *,
-    is_stopping: bool,
-) -> bool:
-    """Updates the fields that only the owner domain maintains, and returns whether the target has become stable."""
-    run.released_waves = 1
+def _lead(
+    previous_run: RolloutRun, update: NextRun, rollout: Rollout, tree_view: RolloutTreeView
+) -> NextRun:
+    """Sets the fields of `update.record` that only a lead domain maintains, and adds that domain's decisions."""
+    run, sites = update.record, tree_view.site_records
+    run.released_waves = rollout.initial_wave_count
     if rollout.matches_record(previous_run):
-        run.released_waves = min(max(1, previous_run.released_waves), len(run.waves))
+        run.released_waves = min(
+            max(run.released_waves, previous_run.released_waves), len(run.waves)
+        )
         run.changes_nothing = previous_run.changes_nothing
         run.canaries.extend(previous_run.canaries)
     if rollout.is_stable or rollout.skips_waves:
         run.released_waves = len(run.waves)
     # A policy's target is always approved, even while a later edit is waiting.
     is_unapproved = rollout.job and rollout.approval_blocker
-    is_blocked = is_stopping or rollout.is_paused or tree_view.changed_release or is_unapproved
-    should_promote = not (is_blocked or rollout.is_stable) and advance_waves(run, rollout)
+    is_blocked = update.stop or rollout.is_paused or tree_view.changed_release or is_unapproved
+    pending_sites = list_pending_sites(rollout, sites)
+    if rollout.is_withheld:
+        run.reason = "the job is withheld from this site until it has passed all waves upstream"
+    elif not (is_blocked or rollout.is_stable):
+        if sites and not (run.awaited_domains or count_nodes(run.waves, *NODE_STATES)):
+            is_untestable = not (pending_sites or run.silent_domains)
+            should_promote = is_untestable or has_passed_in_a_site(rollout, sites)
+            update = update._replace(should_promote=should_promote, is_for_sites_only=True)
+        else:
+            update = update._replace(should_promote=advance_waves(run, rollout))
+    run.pending_sites = len(pending_sites)
+    if pending_sites and (rollout.is_stable or update.is_for_sites_only):
+        run.reason = describe_pending_sites(pending_sites, sites)
     set_state(run, rollout, tree_view.blocker, tree_view.changed_release)
+    has_nodes = any(count_nodes(record.waves, *NODE_STATES) for record in (run, *sites.values()))
+    if rollout.job and run.state == ROLLOUT_STATE_COMPLETED and not has_nodes:
+        run.reason = "no node matched"
     if (run.state, run.revision) == (previous_run.state, previous_run.revision):
         run.state_time.CopyFrom(previous_run.state_time)
-    return should_promote
+    run.has_completed = is_complete(run) or (
+        previous_run.has_completed and previous_run.target == run.target
+    )
+    return update
 
 
 def _is_hidden_by_collision(state: FederationState, run: DomainRun) -> bool:
@@ -402,14 +451,14 @@ def _find_blocker(state: FederationState, rollout: Rollout) -> str:
     def defers_nodes(domain: str) -> bool:
         return count_nodes(read_run_record(state, run, domain).waves, "deferred") > 0
 
-    if rollout.history and (target := rollout.history.target) and defers_nodes(run.owner):
-        descendants = state.authority.list_subtree(run.owner)[1:]
+    if rollout.history and (target := rollout.history.target) and defers_nodes(run.domain):
+        descendants = list_connected_subtree(state.authority, run.domain)[1:]
         with_artifacts = (
             descendant
             for descendant in descendants
             if any(state.iter_subjects(descendant, "artifacts"))
         )
-        for domain in (run.owner, *filter(defers_nodes, with_artifacts)):
+        for domain in (run.domain, *filter(defers_nodes, with_artifacts)):
             if reason := explain_missing_release(state, target, domain):
                 return reason
     return ""

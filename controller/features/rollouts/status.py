@@ -90,7 +90,9 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     if rollout.is_staged and rollout.matches_record(owner_record):
         status.waves.extend(owner_record.waves)
         status.released_waves = owner_record.released_waves
-        status.complete = is_complete(owner_record) and not (approval_blocker or rollout.is_aborted)
+        status.complete = is_complete(owner_record) and not (
+            approval_blocker or rollout.is_aborted or owner_record.pending_sites
+        )
     if rollout.matches_record(owner_record) and owner_record.state == status.state:
         status.state_time.CopyFrom(owner_record.state_time)
     # An unstaged policy has no run records that would count the nodes that are held back.
@@ -147,13 +149,13 @@ def _build_share_status(
     share.strategy.CopyFrom(
         rollout_pb2.RolloutStrategy(waves=[{"name": wave.name} for wave in rollout.strategy.waves])
     )
-    owner_record = read_run_record(state_view, run, run.owner)
-    share.state, _ = _get_current_state(rollout, owner_record)
-    if rollout.matches_record(owner_record):
-        share.released_waves = owner_record.released_waves
+    lead_record = read_run_record(state_view, run, rollout.lead_domain)
+    share.state, lead_reason = _get_current_state(rollout, lead_record)
+    if rollout.matches_record(lead_record):
+        share.released_waves = lead_record.released_waves
         share.complete = share.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
-        if owner_record.state == share.state:
-            share.state_time.CopyFrom(owner_record.state_time)
+        if lead_record.state == share.state:
+            share.state_time.CopyFrom(lead_record.state_time)
     if not rollout.matches_record(record):
         share.reason = f"{run.domain} has not reported on this revision yet"
         return share
@@ -162,6 +164,14 @@ def _build_share_status(
     share.reason = rollout.approval_blocker or describe_exceeded_failure_limit(
         rollout.strategy, record.waves
     )
+    # The reason for a stop upstream can name the nodes of other domains.
+    if rollout.is_lead and share.state not in AWAITING_USER:
+        share.reason = lead_reason
+    if withheld := rollout.history and rollout.history.withheld:
+        share.reason = share.reason or f"revision {withheld.id} is withheld until it is stable"
+        if not rollout.revision:
+            share.state, share.complete = rollout_pb2.ROLLOUT_STATE_WAITING, False
+            share.ClearField("waves")
     return share
 
 
@@ -170,7 +180,7 @@ def _build_base_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.R
     run, history, job = rollout.run, rollout.history, rollout.job
     status, latest = (
         rollout_pb2.Rollout(name=run.name, id=run.id, domain=run.owner),
-        history and history.latest,
+        history and ((history.site and history.offered) or history.latest),
     )
     status.exceptions.extend(list_exceptions(state_view, run))
     if rollout.is_staged or (latest and latest.is_staged):

@@ -160,7 +160,8 @@ def _pin_hidden_revisions(node: AssignedNode, policy: str, now_ms: int) -> None:
     }
     for name, history in node.assignments.staged.items():
         target = history.target
-        if name not in skipped_policies and target and target.is_stable and not target.is_paused:
+        is_open = target is not None and target.has_passed_waves and not target.is_paused
+        if target and is_open and name not in skipped_policies and not node.holds_target(name):
             start_step(
                 node,
                 name,

@@ -193,6 +193,14 @@ class AssignedNode:
         """Returns whether the node is at `revision` or an equivalent revision (see `_is_equivalent`)."""
         return self._is_equivalent(policy, revision, self.pinned_revision(policy))
 
+    def holds_target(self, policy: str) -> bool:
+        """Returns whether the rollout of a policy has nothing to assign to the node."""
+        history = self.assignments.histories[policy]
+        if self.is_at_revision(policy, id_or_empty(history.target)):
+            return True
+        pinned_revision = self.assignments.revision(policy, self.pinned_revision(policy))
+        return pinned_revision is not None and history.is_ahead_of_target(pinned_revision)
+
     def outdated_policies(self) -> list[str]:
         """Returns the policies whose current revision is not yet assigned to the node."""
         staged_histories = self.assignments.staged
@@ -522,7 +530,7 @@ class AssignedNode:
             id_or_empty(history.target),
         )
         status = NodePolicyStatus(
-            pinned=pinned_id, target=target, holds_target=self.is_at_revision(policy, target)
+            pinned=pinned_id, target=target, holds_target=self.holds_target(policy)
         )
         if not status.holds_target:
             status.changes = bool(self.find_components_to_update(policy, target))

@@ -18,7 +18,7 @@ def choose_revision(
     The first matching rule applies:
 
     1. The node gets the target revision if that revision is not paused, and the node's wave is open.
-       All waves of a stable revision are open.
+       All waves are open once the revision has passed them.
     2. The node gets the stable revision if its pinned revision was aborted.
     3. The node keeps its pinned revision.
 
@@ -33,7 +33,7 @@ def choose_revision(
     target = history.target
     if target is None:
         return ""
-    if not target.is_paused and (is_wave_open or target.is_stable or needs_repair):
+    if not target.is_paused and (is_wave_open or target.has_passed_waves or needs_repair):
         return target.id
     if is_pin_aborted:
         return id_or_empty(history.stable)

@@ -112,16 +112,20 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
         return True
     is_success = step.state == StepPhase.SUCCEEDED.value
     if step.HasField("expire_time"):
-        job = read_job(assignments.state_view, step.source) if is_success else None
-        return job is not None and job.marks.stable_ms is None and not job.marks.has_abort
+        job = (
+            read_job(assignments.state_view, step.source, assignments.domain)
+            if is_success
+            else None
+        )
+        return job is not None and job.passed_ms is None and not job.marks.has_abort
     history = assignments.staged.get(step.source)
     target = history.target if history else None
     if history is None or target is None or target.id != step.revision:
         return False
-    if not (is_success and target.is_stable):
+    if not (is_success and target.has_passed_waves):
         return is_success or step.state in UNSUCCESSFUL_PHASES
-    owner = history.owner
-    run = DomainRun(owner, owner, history.subject).key_in(owner).read(assignments.state_view)
+    lead = history.site or history.owner
+    run = DomainRun(lead, history.owner, history.subject).key_in(lead).read(assignments.state_view)
     return run is None or run.target != target.id or not run.has_completed
 
 

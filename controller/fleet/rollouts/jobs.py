@@ -9,8 +9,9 @@ from controller.fleet.desired.change_rules import (
     ConstraintLevel,
 )
 from controller.fleet.revisions.marks import JOB_UID_PREFIX, Marks, RolloutId, read_marks
+from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
-from controller.fleet.state_view import StateView, exists
+from controller.fleet.state_view import StateView, exists, get_authority_table
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
 from souverix.v1 import job_pb2, node_pb2
@@ -30,6 +31,12 @@ class Job(NamedTuple):
     #: Includes a digest of the spec and the creation time, so that no other job with this name inherits an approval.
     rollout: RolloutId
     marks: Marks
+    #: The air-gapped site that contains the domain, or an empty string.
+    site: str
+    #: When the job passed the waves of that site, or else of the connected domains. None if it has not.
+    passed_ms: int | None
+    #: Whether the site must wait until the job has passed the waves of the connected domains.
+    is_withheld: bool
 
     @property
     def expire_ms(self) -> int:
@@ -48,7 +55,7 @@ class Job(NamedTuple):
         The owning domain marks a job as stable at its deadline. A controller with a slower clock must treat the job as
         expired, not as cleared to run on all remaining nodes.
         """
-        return max(now_ms, self.marks.stable_ms or 0) >= self.expire_ms
+        return max(now_ms, self.marks.stable_ms or 0, self.passed_ms or 0) >= self.expire_ms
 
 
 def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
@@ -63,9 +70,12 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     )
     digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
     rollout = RolloutId(owner, subject.partition("/")[2], JOB_UID_PREFIX + digest.hexdigest()[:32])
-    return Job(
-        name, spec, write.principal, create_ms, rollout, read_marks(state_view, rollout, domain)
-    )
+    marks = read_marks(state_view, rollout, domain)
+    passed_ms, is_withheld = marks.stable_ms, False
+    if site := find_site(get_authority_table(state_view), owner, domain):
+        is_withheld = passed_ms is None and read_clearance_ms(state_view, rollout, owner) is None
+        passed_ms = read_clearance_ms(state_view, rollout, site)
+    return Job(name, spec, write.principal, create_ms, rollout, marks, site, passed_ms, is_withheld)
 
 
 def why_unapproved(job: Job) -> str:

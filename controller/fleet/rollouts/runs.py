@@ -42,7 +42,7 @@ class DomainRun(NamedTuple):
 
     @property
     def is_owner(self) -> bool:
-        """Whether this run is in the owner domain, which opens waves and distributes the budget."""
+        """Whether this run is in the domain of the policy or job."""
         return self.domain == self.owner
 
     def key_in(self, domain: str) -> Key[RolloutRun]:

@@ -105,6 +105,9 @@ def _explain_policy_lag(
         return drift_pb2.DELAY_REASON_ABORTED, "was aborted"
     if revision.is_paused or why_release_changed(state_view, revision):
         return drift_pb2.DELAY_REASON_PAUSED, "is paused"
+    if revision is node.assignments.histories[policy].withheld:
+        text = f"is withheld from air-gapped site {revision.site} until it is stable"
+        return drift_pb2.DELAY_REASON_ROLLOUT, text
     blocker = node.explain_blocked_update(policy, revision.id)
     if not blocker:
         restrictions = get_revision_restrictions(state_view, revision, domain, now_ms)

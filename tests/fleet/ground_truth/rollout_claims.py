@@ -82,8 +82,13 @@ class RolloutChecker:
         )
         if rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
             missed = truth.homes.keys() - done - truth.displaced_nodes
+            request = rollout_pb2.ExplainRolloutRequest(name=rollout.name)
+            sites = self._api.ExplainRollout(request).sites
+            admitted_count = _count(rollout, _ADMITTED_COUNTS) + sum(
+                getattr(site.nodes, field) for site in sites for field in _ADMITTED_COUNTS
+            )
             self._require(
-                len(missed) <= _count(rollout, _ADMITTED_COUNTS),
+                len(missed) <= admitted_count,
                 f"completed: {rollout.name} has not reached {sorted(missed)}",
                 rollout,
             )

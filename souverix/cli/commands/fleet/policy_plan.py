@@ -7,7 +7,12 @@ from collections.abc import Iterable, Iterator
 from souverix.cli import options
 from souverix.cli.output.times import duration_seconds
 from souverix.cli.session import Session
-from souverix.client.rollouts import describe_restart, describe_update, vulnerability_lines
+from souverix.client.rollouts import (
+    describe_planned_site,
+    describe_restart,
+    describe_update,
+    vulnerability_lines,
+)
 from souverix.formatting import format_count, format_whole_duration
 from souverix.v1 import job_pb2, plan_pb2, policy_pb2
 
@@ -106,10 +111,18 @@ def _format_problems(
 
 
 def _format_rollout_plan(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]:
-    if not plan.domains:
-        yield f"plan: {verb} no nodes"
-        return
-    nodes = format_count(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
+    noun = "connected node" if plan.sites else "node"
+    if plan.domains:
+        yield from _format_waves(plan, verb, noun)
+    else:
+        yield f"plan: {verb} no {noun}s"
+    yield from (f"  {describe_planned_site(site)}" for site in plan.sites[:MAX_DOMAINS])
+    if omitted_sites := plan.sites[MAX_DOMAINS:]:
+        yield f"  and {format_count(len(omitted_sites), 'more air-gapped site')}"
+
+
+def _format_waves(plan: plan_pb2.RolloutPlan, verb: str, noun: str) -> Iterator[str]:
+    nodes = format_count(sum(wave.ready + wave.deferred for wave in plan.waves), noun)
     yield f"plan: {verb} {nodes} in about {format_whole_duration(duration_seconds(plan.estimated_duration))}"
     for wave_number, wave in enumerate(plan.waves, 1):
         name = f" ({wave.name})" if wave.name else ""

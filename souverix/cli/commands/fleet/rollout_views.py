@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from souverix.cli.output.times import format_time
+from souverix.cli.output.times import format_age, format_time
 from souverix.cli.results import Columns, enum_cell, format_row, scoped_id, show_table
 from souverix.cli.session import Session
 from souverix.client.rollouts import (
@@ -43,6 +43,15 @@ DOMAIN_COLUMNS: Columns = {
     "SILENT": "silent",
     "NEEDED": "needed",
     "FLAGS": lambda domain: "unreachable" if domain.unreachable else "",
+}
+SITE_COLUMNS: Columns = {
+    "AIR-GAPPED SITE": "domain",
+    "REVISION": "revision",
+    "LAST KNOWN STATE": lambda site: enum_cell(site, "state") if site.state else "UNKNOWN",
+    "SINCE": lambda site: format_age(site.state_time) if site.state else "",
+    "UPDATED": lambda site: _format_progress(site.nodes),
+    "REASON": "reason",
+    "NEXT BUNDLE": "delivery",
 }
 NODE_COLUMNS: Columns = {
     "NODE": "node",
@@ -119,11 +128,15 @@ def show_rollout_details(
     if len(report.domains) > 1:
         output.line()
         _show_domains(session, report.domains, limit)
+    if report.sites:
+        output.line()
+        show_table(session, SITE_COLUMNS, report.sites[:limit])
     if report.nodes:
         output.line()
         show_table(session, NODE_COLUMNS, report.nodes)
     omitted_counts = {
         "domain": len(report.domains) - limit,
+        "site": len(report.sites) - limit,
         "node": report.node_count - len(report.nodes),
     }
     if omitted_parts := [
@@ -138,8 +151,12 @@ def show_rollout_details(
 
 def format_rollout_progress(rollout: rollout_pb2.Rollout) -> str:
     """Formats updated and total node counts, such as "3/5". Returns an empty string if there are no nodes."""
-    nodes = count_wave_nodes(*rollout.waves)
-    return f"{count_updated_nodes(*rollout.waves)}/{nodes}" if nodes else ""
+    return _format_progress(*rollout.waves)
+
+
+def _format_progress(*waves: rollout_pb2.RolloutWaveCounts) -> str:
+    nodes = count_wave_nodes(*waves)
+    return f"{count_updated_nodes(*waves)}/{nodes}" if nodes else ""
 
 
 def _show_domains(

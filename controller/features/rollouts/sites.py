@@ -1,0 +1,127 @@
+"""Reads, describes and acts on the results of a rollout's air-gapped sites, as of their last bundles."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from controller.features.rollouts.counts import count_nodes, sum_by_wave
+from controller.features.rollouts.progress import is_complete
+from controller.features.rollouts.rollout import Rollout, read_rollout, read_run_record
+from controller.fleet.revisions.holds import is_manual
+from controller.fleet.revisions.marks import (
+    MAX_REASON_LENGTH,
+    MarksDraft,
+    draft_local_resume,
+    read_local_marks,
+)
+from controller.fleet.revisions.sites import list_sites
+from controller.fleet.rollouts.gates import find_site_revision
+from controller.fleet.state_view import StateView, summarize_names
+from federation.state.name_collisions import is_hidden_by_collision
+from federation.state.state import FederationState
+from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.revisions_pb2 import RolloutStop
+from souverix.v1 import rollout_pb2
+
+_MAX_NAMED_SITES = 3
+
+
+def read_site_records(state: FederationState, rollout: Rollout) -> dict[str, RolloutRun]:
+    """Returns the last record of each site below the run's domain. It is empty if the site has not led a rollout."""
+    run, records = rollout.run, {}
+    for site in list_sites(state.authority, run.domain):
+        if not is_hidden_by_collision(state, site):
+            record = read_run_record(state, run, site)
+            record.reason = record.reason[:MAX_REASON_LENGTH]
+            # A record without a state is from the time before the domain became a site.
+            records[site] = record if record.state and record.revision else RolloutRun()
+    return records
+
+
+def list_pending_sites(rollout: Rollout, records: Mapping[str, RolloutRun]) -> list[str]:
+    """Returns the sites that have not reported that all their nodes have the target."""
+    return [
+        site
+        for site, record in records.items()
+        if not (record.target == rollout.target and is_complete(record))
+    ]
+
+
+def has_passed_in_a_site(rollout: Rollout, records: Mapping[str, RolloutRun]) -> bool:
+    """Returns whether the target has changed a node of some site, and has passed that site's waves."""
+    return any(
+        record.target == rollout.target
+        and record.is_stable
+        and count_nodes(record.waves, "succeeded")
+        for record in records.values()
+    )
+
+
+def describe_pending_sites(pending: Sequence[str], records: Mapping[str, RolloutRun]) -> str:
+    """Explains which sites a rollout is waiting for. A site that needs a user is named first."""
+    if stalled := [site for site in pending if records[site].is_stalled]:
+        names = summarize_names(stalled, _MAX_NAMED_SITES)
+        return f"last known to be blocked in air-gapped {names}: {records[stalled[0]].reason}"
+    return f"no final result yet from air-gapped {summarize_names(pending, _MAX_NAMED_SITES)}"
+
+
+def iter_site_failures(
+    state_view: StateView, rollout: Rollout, records: Mapping[str, RolloutRun]
+) -> Iterator[RolloutStop]:
+    """Yields the stops with which sites have applied `onFailure` to the owner's revision."""
+    for site, record in records.items():
+        if record.is_stalled and record.revision == rollout.revision:
+            in_site = read_rollout(state_view, rollout.run._replace(domain=site))
+            if in_site is not None and in_site.id == rollout.id:
+                yield from in_site.site_stops
+
+
+def draft_resume_with_site(state_view: StateView, rollout: Rollout) -> MarksDraft | None:
+    """Drafts a resume of a site's subdomain that `onFailure` has paused, once the site as a whole is no longer stopped.
+
+    Returns None if there is nothing to lift, or if a user has stopped the subdomain too.
+    """
+    domain = rollout.run.domain
+    if rollout.id is None or rollout.is_lead:
+        return None
+    stopped_domains = {stop.domain for stop in rollout.site_stops}
+    if domain not in stopped_domains or rollout.site in stopped_domains:
+        return None
+    stops = read_local_marks(state_view, rollout.id, domain).stops
+    if any(stop.domain == domain and is_manual(stop) for stop in stops):
+        return None
+    return draft_local_resume(state_view, rollout.id, domain)
+
+
+def build_site_messages(
+    state: FederationState, rollout: Rollout
+) -> Iterator[rollout_pb2.RolloutSite]:
+    """Yields the last known result of each site below the run's domain."""
+    for site, record in read_site_records(state, rollout).items():
+        message = rollout_pb2.RolloutSite(domain=site, state=record.state, reason=record.reason)
+        if record.state:
+            message.revision = "" if rollout.job else record.revision
+            message.state_time.CopyFrom(record.state_time)
+        if record.waves:
+            message.nodes.CopyFrom(
+                sum_by_wave([[rollout_pb2.RolloutWaveCounts()], record.waves])[0]
+            )
+        if in_site := read_rollout(state, rollout.run._replace(domain=site)):
+            message.delivery = _describe_delivery(in_site, record)
+        yield message
+
+
+def _describe_delivery(in_site: Rollout, record: RolloutRun) -> str:
+    """Describes what a site gets beyond what it has reported on, and what is withheld from it."""
+    is_reported = in_site.matches_record(record)
+    if in_site.history is None:
+        if in_site.is_withheld:
+            return "the job is withheld until it has passed all waves"
+        return "" if is_reported or in_site.is_paused else "gets the job"
+    revision, withheld, reason = find_site_revision(in_site.history)
+    parts = []
+    if revision and not is_reported:
+        parts.append(f"gets revision {revision.id}")
+    if withheld and not (is_reported and withheld.id == record.revision):
+        parts.append(f"revision {withheld.id} is withheld, because {reason}")
+    return "; ".join(parts)

@@ -1,0 +1,269 @@
+"""An air-gapped site needs one bundle for a release, runs the rollout on its own, and holds up no connected node."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+
+from souverix.v1 import rollout_pb2
+from tests.fleet.fleet import Controller
+from tests.fleet.sites import RESTART_S, Daemon, Sites
+
+SOAK_S = 10
+STRATEGY = {"maxUnavailable": 10, "soakTime": f"{SOAK_S}s"}
+
+#: Long enough for a few nodes to update one after another.
+ROLLOUT_S = 120
+
+
+@pytest.fixture
+def island(sites: Sites) -> Controller:
+    """An air-gapped zone below the root that has imported its first bundle."""
+    island = sites.fleet.add_air_gapped_controller("island")
+    sites.fleet.root.send_bundle(island)
+    return island
+
+
+def carry(sites: Sites, sender: Controller, receiver: Controller, wait_s: int = 4) -> None:
+    sender.send_bundle(receiver)
+    sites.wait(wait_s)
+
+
+def release(sites: Sites, version: str, strategy: dict[str, Any] = STRATEGY) -> None:
+    """Pushes a version, and waits until it is stable."""
+    sites.push(version, strategy)
+    sites.wait_until(lambda: sites.get_state() == "TAIL", step_s=5)
+
+
+def get_site(sites: Sites) -> Any:
+    """Returns the root's view of the only site."""
+    request = rollout_pb2.ExplainRolloutRequest(name="domains/global/policies/sip")
+    (site,) = sites.fleet.root.api.ExplainRollout(request).sites
+    return site
+
+
+def start_times_s(*daemons: Daemon) -> list[float]:
+    return sorted(daemon.restarts[-1][0] for daemon in daemons)
+
+
+def test_one_bundle_installs_the_stable_revision(sites: Sites, island: Controller) -> None:
+    root = sites.fleet.root
+    sites.add_node("n1")
+    remote = sites.add_node("i1", island)
+    carry(sites, island, root)
+    release(sites, "2.0")
+    assert "no final result yet from air-gapped island" in sites.ctl("get rollouts").out
+    assert not get_site(sites).state
+    assert get_site(sites).delivery.startswith("gets revision 1-")
+
+    carry(sites, root, island, ROLLOUT_S)
+    assert remote.version == "2.0"
+    assert sites.get_state() == "TAIL"
+
+    carry(sites, island, root)
+    assert sites.get_state() == "COMPLETED"
+    status = sites.ctl("rollout status global/sip").out
+    assert re.search(r"LAST KNOWN STATE.*\nisland +1-\w+ +COMPLETED +\w+ +1/1", status), status
+
+
+def test_a_site_does_not_take_the_budget_of_connected_nodes(
+    sites: Sites, island: Controller
+) -> None:
+    root, strategy = sites.fleet.root, STRATEGY | {"maxUnavailable": 2}
+    connected, *_ = sites.add_node("n1"), sites.add_node("i1", island), sites.add_node("i2", island)
+    sites.push("2.0", strategy)
+    sites.wait_until(lambda: connected.version == "2.0")
+    sites.wait(40)
+    carry(sites, root, island)
+    carry(sites, island, root)
+
+    sites.push("2.1", strategy)
+    sites.wait(40)
+    assert connected.version == "2.1"
+
+
+def test_a_site_soaks_one_node_skips_empty_waves_and_keeps_its_own_budget(
+    sites: Sites, island: Controller
+) -> None:
+    sites.add_node("n1", ring="lab")
+    sites.add_node("n2", ring="pilot")
+    sites.add_node("n3", ring="pilot")
+    remote = [sites.add_node(f"i{number}", island) for number in range(3)]
+    remote.append(pilot := sites.add_node("i3", island, ring="pilot"))
+    waves = [
+        {"nodeFilter": "labels.ring = lab"},
+        {"nodeFilter": "labels.ring = pilot", "minSucceeded": 2},
+    ]
+    release(sites, "2.0", STRATEGY | {"maxUnavailable": 2, "waves": waves})
+
+    carry(sites, sites.fleet.root, island, ROLLOUT_S)
+    assert [daemon.version for daemon in remote] == ["2.0"] * 4
+    first_s, second_s, third_s, last_s = start_times_s(*remote)
+    assert second_s - first_s >= RESTART_S + SOAK_S
+    assert pilot.restarts[0][0] == first_s
+    assert third_s - second_s < RESTART_S <= last_s - second_s
+
+
+def test_a_revision_is_withheld_while_an_offline_connected_node_has_not_tested_it(
+    sites: Sites, island: Controller
+) -> None:
+    root, connected, remote = sites.fleet.root, sites.add_node("n1"), sites.add_node("i1", island)
+    carry(sites, island, root)
+    release(sites, "2.0")
+    connected.host.stop()
+    sites.wait(60)
+
+    plan = sites.ctl("set policy global/sip --version sip=3.0 --dry-run").out
+    assert "plan: updates 1 connected node in about" in plan
+    assert re.search(r"island \(1 node\) gets revision 1-\w+ until this change is stable", plan)
+    assert "warning: the change is withheld from air-gapped island" in plan
+
+    sites.push("3.0", STRATEGY)
+    sites.wait(10)
+    assert re.search(
+        r"revision 2-\w+ is withheld, because it is not stable", get_site(sites).delivery
+    )
+    carry(sites, root, island, ROLLOUT_S)
+    assert remote.versions == ["2.0"]
+
+
+@pytest.mark.parametrize("action", ["pause", "undo"])
+def test_a_site_does_not_start_a_stable_revision_that_is_paused_or_being_undone(
+    sites: Sites, island: Controller, action: str
+) -> None:
+    connected = sites.add_node("n1")
+    release(sites, "1.0")
+    carry(sites, sites.fleet.root, island)
+    remote = sites.add_node("i1", island)
+    release(sites, "2.0")
+    connected.has_calls = True
+    sites.ctl("rollout pause global/sip" if action == "pause" else "rollout undo global/sip --yes")
+    sites.wait(5)
+
+    carry(sites, sites.fleet.root, island, 60)
+    assert not remote.restarts
+    assert "PAUSED" in island.ctl("get rollout island/global.sip").out
+
+
+def test_a_policy_for_sites_only_needs_no_return_bundle_and_is_promoted_by_one(
+    sites: Sites, island: Controller
+) -> None:
+    root, remote = sites.fleet.root, sites.add_node("i1", island)
+    strategy = STRATEGY | {"onFailure": "abort"}
+    sites.push("2.0", strategy)
+    plan = sites.ctl("set policy global/sip --version sip=2.1 --dry-run").out
+    assert "island (no known nodes) gets this change with its next bundle" in plan
+    assert "in about" not in plan
+    for version in ("2.0", "3.0", "4.0-bad"):
+        sites.push(version, strategy)
+        sites.wait(5)
+        carry(sites, root, island, 90)
+    assert remote.versions[:3] == ["2.0", "3.0", "4.0-bad"]
+    assert (remote.version, sites.get_state()) == ("3.0", "RUNNING")
+
+    # Nothing else has tested this revision, so the site's failure stops it everywhere.
+    carry(sites, island, root)
+    assert sites.get_state() == "ABORTED"
+
+    sites.push("4.1", strategy)
+    sites.wait(5)
+    carry(sites, root, island, 90)
+    assert (remote.version, sites.get_state()) == ("4.1", "RUNNING")
+    carry(sites, island, root)
+    assert sites.get_state() == "COMPLETED"
+
+
+def test_a_failure_on_a_stable_revision_stops_only_the_site_and_is_reported(
+    sites: Sites, island: Controller
+) -> None:
+    root = sites.fleet.root
+    sites.add_node("n1")
+    remote = [sites.add_node(name, island) for name in ("i1", "i2")]
+    for daemon in remote:
+        daemon.crashes_on = "2.0"
+    release(sites, "2.0")
+
+    carry(sites, root, island, ROLLOUT_S)
+    assert sorted(bool(daemon.restarts) for daemon in remote) == [False, True]
+    carry(sites, island, root, 10)
+
+    assert sites.get_state() == "TAIL"
+    site = get_site(sites)
+    assert (site.state, site.nodes.failed) == (rollout_pb2.ROLLOUT_STATE_PAUSED, 1)
+    assert "last known to be blocked in air-gapped island" in sites.ctl("get rollouts").out
+    (item,) = root.attention("ROLLOUT_BLOCKED")
+    assert (item.domain, "1 node failed" in item.message) == ("island", True)
+
+
+def test_a_job_runs_in_a_site_after_the_connected_nodes(sites: Sites, island: Controller) -> None:
+    root, connected = sites.fleet.root, sites.add_node("n1")
+    remote = [sites.add_node(name, island) for name in ("i1", "i2")]
+    connected.has_calls = True
+    sites.ctl(f"create job global/restart --soak-time {SOAK_S}s --yes --action", "restart sip")
+    sites.wait(5)
+    carry(sites, root, island, 30)
+    assert not any(daemon.restarts for daemon in remote)
+
+    connected.has_calls = False
+    sites.wait(90)
+    carry(sites, root, island, ROLLOUT_S)
+    assert [len(daemon.restarts) for daemon in (connected, *remote)] == [1, 1, 1]
+    first_s, second_s = start_times_s(*remote)
+    assert second_s - first_s >= SOAK_S
+    carry(sites, island, root)
+    assert "COMPLETED" in sites.ctl("get rollouts").out
+
+
+def test_a_site_below_a_region_leads_its_connected_zones(sites: Sites) -> None:
+    fleet = sites.fleet
+    region = fleet.add_controller("region")
+    island = fleet.add_air_gapped_controller("island", region)
+    sites.wait(5)
+    carry(sites, region, island)
+    island.ctl("create domain hall --parent island")
+    sites.add_node("n1", region)
+    remote = [sites.add_node("i1", island), sites.add_node("i2", island)]
+    for node in ("i1", "i2"):
+        island.ctl(f"set placement {node} --domain hall")
+    remote[0].crashes_on = "2.0"
+    release(sites, "2.0")
+
+    carry(sites, region, island, ROLLOUT_S)
+    assert (remote[0].version, remote[1].restarts) == ("1.0", [])
+    carry(sites, island, region, 10)
+    assert (sites.get_state(), get_site(sites).state) == ("TAIL", rollout_pb2.ROLLOUT_STATE_PAUSED)
+
+    # One resume in the site also lifts the pause of the subdomain in which the node failed.
+    island.ctl("rollout resume global/sip --in island")
+    sites.wait_until(lambda: remote[1].version == "2.0", ROLLOUT_S)
+
+
+def test_after_a_change_of_mode_running_steps_finish_and_use_the_new_budget(sites: Sites) -> None:
+    zone, strategy = sites.fleet.add_controller("zone"), {"maxUnavailable": 1, "soakTime": "60s"}
+    connected, remote = sites.add_node("n1"), [sites.add_node(name, zone) for name in ("z1", "z2")]
+    sites.start(strategy)
+    connected.host.stop()
+    sites.wait(60)
+    sites.push("2.0", strategy)
+    sites.wait_until(lambda: any(daemon.restarts for daemon in remote))
+    ahead, behind = sorted(remote, key=lambda daemon: not daemon.restarts)
+
+    # The zone's slot returns to the connected nodes, and its soaking node is not downgraded.
+    sites.ctl("set authority zone --sync manual --yes")
+    connected.host.start()
+    sites.wait_until(lambda: connected.version == "2.0", 40)
+    sites.wait_until(lambda: sites.get_state() == "TAIL", step_s=5)
+    assert (ahead.versions, behind.versions) == (["2.0"], [])
+
+    # The step that the site starts on its own then occupies the shared budget.
+    carry(sites, sites.fleet.root, zone)
+    sites.wait_until(lambda: behind.version == "2.0", 40)
+    sites.ctl("set authority zone --sync continuous --yes")
+    carry(sites, sites.fleet.root, zone, 10)
+    sites.push("3.0", strategy)
+    sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
+    assert connected.restarts[-1][0] >= behind.restarts[0][0] + 60
+    first_s, second_s, third_s = start_times_s(connected, *remote)
+    assert min(second_s - first_s, third_s - second_s) >= 60
