@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import patch
 
 import controller.fleet.recovery as recovery_module
+import controller.fleet.revisions.history as revision_history
 import controller.pki.membership_cipher as cipher_module
 import federation.state.moves as move_facts_module
 import federation.state.run_applier as progress_module
@@ -369,6 +370,7 @@ PLANTED: dict[str, PlantedBug] = {
     "filtered-wave-borrows": PlantedBug(
         "I37", rollout_progress, "_advance_before_canary", rollout_bugs.borrow_despite_filter
     ),
+    "sites-borrow-slots": PlantedBug("I39", revision_history, "find_site", _always("")),
     "full-groups-admit": PlantedBug("I38", GroupStatus, "allows_change", _always(True)),
     "permits-unchecked": PlantedBug("I38", desired_state_module, "restrict_to_permit", _always({})),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),

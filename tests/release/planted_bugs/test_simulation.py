@@ -79,7 +79,7 @@ FIRST_SEEDS = {
 }
 
 #: The invariants that the rollout scenario checks.
-OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34, 39))}
+OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34, 40))}
 
 #: The invariants that the disaster scenario checks.
 OF_DISASTERS = {f"I{number}" for number in range(30, 34)}
@@ -104,6 +104,8 @@ def test_planted_bug_is_detected_by_its_invariant(
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_WAITING_WAVES", 1.0)
     if PLANTED[name].invariant == "I38":
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_GROUPS", 1.0)
+    if PLANTED[name].invariant == "I39":
+        monkeypatch.setattr("tests.simulation.rollouts.play.WITH_AIR_GAPS", 1.0)
     if name.startswith("retired-"):
         monkeypatch.setattr("tests.simulation.run.RETIRING", 1.0)
     if PLANTED[name].invariant == "I23":

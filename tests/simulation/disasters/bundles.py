@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from functools import partial
 from typing import Any
 
@@ -32,6 +32,26 @@ def exchange(parent: Replica, child: Replica) -> None:
     if not _repair(parent, child):
         _carry(parent, child)
         _carry(child, parent)
+
+
+def export_bundle(exporter: Replica, importer: Replica) -> list[event_pb2.Run]:
+    """Returns the events of a bundle for `importer`."""
+    return _export(exporter, importer, is_full=exporter.world.happens(FULL))
+
+
+def import_bundle(exporter: Replica, importer: Replica, runs: Iterable[event_pb2.Run]) -> None:
+    """Starts the import of a bundle, which a crash may interrupt. Raises `InvariantViolated`."""
+    scope = _scope(importer, exporter)
+    checker = BundleChecker(scope)
+    for run in runs:
+        status = checker.classify(run)
+        if status is RunStatus.NEW:
+            importer.submit(partial(receive_on_link, scope=scope, run=run), lambda *_: None)
+        elif status is not RunStatus.APPLIED:
+            raise InvariantViolated(
+                "I15", f"{importer.name} rejects a bundle of {exporter.name}: {status.value}"
+            )
+    exporter.controller.fleet.history.figures.bundles += bool(checker.new_events)
 
 
 def _repair(parent: Replica, child: Replica) -> bool:
@@ -79,20 +99,11 @@ def _search(at: Replica, search: Generator[Any, Any, Any], reply: int | None = N
 def _carry(exporter: Replica, importer: Replica) -> None:
     """Exports a bundle and starts its import, which a crash may interrupt. Raises `InvariantViolated`."""
     sender, state = exporter.controller, importer.state
-    scope, key_id = _scope(importer, exporter), sender.signer_for(exporter.state).key_id
+    key_id = sender.signer_for(exporter.state).key_id
     is_known = state.keys.has_key(sender.name, key_id)
     if is_known and state.keys.is_revoked(sender.name, sender.domain, key_id, state.authority):
         return
-    checker = BundleChecker(scope)
-    for run in _export(exporter, importer, is_full=exporter.world.happens(FULL)):
-        status = checker.classify(run)
-        if status is RunStatus.NEW:
-            importer.submit(partial(receive_on_link, scope=scope, run=run), lambda *_: None)
-        elif status is not RunStatus.APPLIED:
-            raise InvariantViolated(
-                "I15", f"{importer.name} rejects a bundle of {exporter.name}: {status.value}"
-            )
-    sender.fleet.history.figures.bundles += bool(checker.new_events)
+    import_bundle(exporter, importer, export_bundle(exporter, importer))
 
 
 def _export(exporter: Replica, importer: Replica, *, is_full: bool) -> list[event_pb2.Run]:

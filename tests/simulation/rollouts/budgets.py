@@ -1,17 +1,19 @@
 """I18: the nodes that a policy is updating or has taken down fit into its budget, across revisions.
 
 Restores, transfers, moves, late failures and budget reductions can all exceed a budget for a while. These exceptions
-end when the fleet is at rest, because every controller then knows which slots are in use.
+end when the fleet is at rest, because every controller then knows which slots are in use. Each air-gapped site has a
+budget of its own, which it may also keep until then.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from souverix.v1 import rollout_pb2
 from tests.simulation.rollouts.checks import require
+from tests.simulation.rollouts.model import find_lead
 from tests.simulation.rollouts.nodes import Node
 
 if TYPE_CHECKING:
@@ -27,6 +29,8 @@ class Budgets:
         self.exempt: set[Node] = set()
         #: The largest budget of each policy that a controller may still be spending.
         self._limits = Counter[str]()
+        #: The domains that a controller may regard as air-gapped sites.
+        self.sites: set[str] = set()
 
     def written(self, policy: str, budget: int) -> None:
         """Records a budget that a user has written."""
@@ -39,17 +43,22 @@ class Budgets:
         if is_unknown and rollouts.has_recent_faults:
             return
         unavailable = [
-            node.name
+            node
             for node in rollouts.nodes.values()
             if (node.update and node.update.policy == policy)
             or any(each.broken_by == policy for each in node.components.values())
             if not (node in self.exempt or rollouts.fleet.is_retired(node.domain))
         ]
-        require(
-            len(unavailable) <= self._limits[policy],
-            "I18",
-            f"{policy} disrupts {unavailable} with a budget of {self._limits[policy]}",
-        )
+        names_by_lead = defaultdict[str, list[str]](list)
+        for node in unavailable:
+            path = rollouts.replica().state.authority.get_path(node.domain) if self.sites else ()
+            names_by_lead[find_lead(policy.split("/")[1], path or (), self.sites)].append(node.name)
+        for names in names_by_lead.values():
+            require(
+                len(names) <= self._limits[policy],
+                "I18",
+                f"{policy} disrupts {names} with a budget of {self._limits[policy]}",
+            )
 
     def check_at_rest(self, statuses: Iterable[rollout_pb2.Rollout]) -> None:
         """Checks that only nodes in trouble still hold slots, and ends the exceptions."""
@@ -58,6 +67,7 @@ class Budgets:
             self.exempt.update(nodes)
         troubled = {node for node in nodes if node.is_down or not node.is_online}
         self.exempt &= troubled
+        self.sites.clear()
         for status in statuses:
             require(
                 status.used <= len(troubled),

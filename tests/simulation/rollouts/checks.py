@@ -17,7 +17,7 @@ from controller.fleet.assignment.states import BROKEN_PHASES
 from controller.fleet.assignment.states import StepPhase as StepState
 from controller.fleet.revisions.history import Revision, read_policy_history
 from controller.fleet.rollouts.runs import DomainRun
-from controller.fleet.state_view import committed_state, exists
+from controller.fleet.state_view import committed_state, exists, get_authority_table
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
@@ -29,8 +29,11 @@ from tests.simulation.rollouts.model import (
     CANARY,
     ROOT,
     VERSION,
+    Edit,
     Policy,
     crosses_irreversible_reason,
+    find_lead,
+    list_known_sites,
     values_of,
 )
 from tests.simulation.rollouts.nodes import Node
@@ -131,7 +134,7 @@ class Checks:
             }
             progress = (
                 f"{enum_field_name(record, 'state')} wave {record.released_waves} {record.reason}"
-                if run.is_owner
+                if record.state
                 else ""
             )
             self._world.trace(
@@ -185,7 +188,8 @@ class Checks:
         empty_ms = self._found_empty_ms.get(run.name)
         if empty_ms is not None and self._rollouts.nodes[start.node].reassigned_ms >= empty_ms:
             return
-        lead, nodes = read_run_record(new.facts, run, run.owner), self._rollouts.nodes.values()
+        lead_domain = _find_lead(run.owner, new)
+        lead, nodes = read_run_record(new.facts, run, lead_domain), self._rollouts.nodes.values()
         if not (start.node_class.is_broken or self._is_canary(run.name, lead, start, new)):
             require(
                 any(self.has_run(each, run.name) for each in nodes) or lead.changes_nothing,
@@ -200,6 +204,8 @@ class Checks:
             node.facts, node.domain, rollouts.nodes[start.node]
         ):
             return True
+        if _find_lead(owner := name.split("/")[1], node) != owner:
+            return start.node in lead.canaries
         waves = rollouts.users.strategies[name].waves
         if waves and waves[0].node_filter:
             return CANARY in node.declaration.tags
@@ -221,12 +227,19 @@ class Checks:
             return
         described = f"{node.name} gets {name} {revision.id}"
         require(not revision.is_paused, "I29", f"{described}, which is paused")
+        lead_domain = _find_lead(policy.owner, new)
+        is_in_site = lead_domain != policy.owner
+        require(
+            not is_in_site or revision.is_stable or not self._selects_connected_nodes(policy, edit),
+            "I39",
+            f"{described} in a site, although connected nodes have yet to test it",
+        )
         if last.state in BROKEN_PHASES or revision.skips_waves:
             return
-        # The same commit can replace the owner's record that admitted this step with one for a newer revision.
+        # The same commit can replace the lead's record that admitted this step with one for a newer revision.
         run = DomainRun(policy.owner, policy.owner, policy.subject)
         leads = (
-            read_run_record(view, run, policy.owner)
+            read_run_record(view, run, lead_domain)
             for view in (new.facts, committed_state(new.facts))
         )
         lead = next((lead for lead in leads if lead.target == revision.id), RolloutRun())
@@ -234,6 +247,19 @@ class Checks:
             return
         is_update = step.id != last.id
         is_open = revision.is_stable or max(1, start.wave) < lead.released_waves
+        if is_in_site:
+            is_open = revision.has_passed_waves or start.wave < lead.released_waves
+            tree = get_authority_table(new.facts)
+            has_soaked_in_site = any(
+                each in nodes[canary].soaked and tree.is_within(nodes[canary].domain, lead_domain)
+                for canary, each in edit.steps
+            )
+            is_return = previous is not None and previous.generation > revision.generation
+            require(
+                has_soaked_in_site or is_return or not is_update,
+                "I20",
+                f"{described}, but no canary has soaked in {lead_domain}",
+            )
         require(
             is_open or (lead.changes_nothing and not is_update),
             "I29",
@@ -246,6 +272,17 @@ class Checks:
         ):
             has_soaked = any(each in nodes[canary].soaked for canary, each in edit.steps)
             require(has_soaked, "I20", f"{described}, but no canary has soaked")
+
+    def _selects_connected_nodes(self, policy: Policy, edit: Edit) -> bool:
+        """Returns whether a revision selects a node, online or not, that has never been part of a site."""
+        rollouts = self._rollouts
+        state, sites = rollouts.replica().state, rollouts.budgets.sites
+        declarations = (rollouts.declaration(state, e.domain, e) for e in rollouts.nodes.values())
+        return any(
+            each.is_selected(policy, edit.spec)
+            and find_lead(policy.owner, each.path, sites) == policy.owner
+            for each in declarations
+        )
 
     def followed(self, proposal: Proposal, domain: str, node: Node, record: Assignment) -> None:
         """Credits a node with a step whose spec it really runs. An earlier step's delivery may have brought it."""
@@ -330,6 +367,12 @@ class Checks:
             require(
                 self.jobs[other] != job or not was_known, "I28", f"{node.name} runs {job} again"
             )
+
+
+def _find_lead(owner: str, node: AssignedNode) -> str:
+    """Returns the domain that opens a node's waves, as the deciding controller knows it."""
+    path = get_authority_table(node.facts).get_path(node.domain) or ()
+    return find_lead(owner, path, list_known_sites(node.facts))
 
 
 def _list_node_commands(state: FederationState, node: Node) -> set[str]:

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
-from controller.fleet.state_view import StateView, exists
+from controller.fleet.state_view import StateView, exists, get_authority_table
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, NODE_SPEC, POLICY
-from souverix.v1 import domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 
 ROOT = "d0"
 COMPONENTS = ("db", "sip")
@@ -131,6 +131,17 @@ def find_wave(
         if wave.node_filter in ("", *(f"tags:{tag}" for tag in tags))
         and percentile < (wave.percent or 100)
     )
+
+
+def find_lead(owner: str, path: Sequence[str], sites: Collection[str]) -> str:
+    """Returns the domain whose waves and budget apply in the last domain of `path`, in a rollout of `owner`."""
+    return next((each for each in reversed(path) if each == owner or each in sites), owner)
+
+
+def list_known_sites(facts: StateView) -> list[str]:
+    """Returns the domains whose link a controller knows to be manual."""
+    records = get_authority_table(facts).records
+    return [name for name in records if records[name].sync.mode == authority_pb2.SYNC_MODE_MANUAL]
 
 
 def format_window(start_ms: int) -> str:

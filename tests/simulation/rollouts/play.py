@@ -2,7 +2,7 @@
 
 Users first work during the fleet's faults, and then during long partitions. In some fleets, a rollout then meets closed
 windows, freezes and returning nodes. Finally users fix all bad releases, and make changes that must not restart
-anything. Some fleets have redundancy groups during the faults, and again at the end.
+anything. Some fleets have redundancy groups during the faults, and again at the end. Some end with air-gapped sites.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from controller.features.rollouts.counts import count_nodes
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
 from souverix.v1 import policy_pb2, rollout_pb2
 from tests.simulation.fleet import Fleet
+from tests.simulation.rollouts.air_gaps import AirGaps
 from tests.simulation.rollouts.at_rest import AtRest
 from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.harness import Rollouts
@@ -53,6 +54,9 @@ WITH_WAITING_WAVES = 0.4
 
 #: The share of fleets with redundancy groups.
 WITH_GROUPS = 0.25
+
+#: The share of fleets in which some zones become air-gapped sites.
+WITH_AIR_GAPS = 0.4
 
 #: After how many minutes a new window opens or a new freeze ends. The fleet comes to rest long before.
 RESTRICTION_MINUTES = (10, 10, 20)
@@ -137,6 +141,9 @@ class RandomHistory:
         self._check_no_restarts(at_rest)
         if self._has_groups:
             self._overlap_changes_of_a_pair()
+        if Random(f"air gaps {self._world.seed}").random() < WITH_AIR_GAPS:
+            AirGaps(self._rollouts).play(FIXED)
+            self._repair().check_finished()
 
     def start_last_rollout(self) -> None:
         """Starts a rollout that must reach every node one by one, without further help from users."""

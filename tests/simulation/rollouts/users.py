@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +13,12 @@ from controller.fleet.assignment.membership import move_assigned_node, reassign_
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.revisions.marks import draft_resume
+from controller.fleet.revisions.marks import (
+    RolloutId,
+    draft_local_resume,
+    draft_resume,
+    read_local_marks,
+)
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.state_view import exists, timestamp
@@ -22,6 +28,7 @@ from controller.replica.writes import WriteContext
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import (
     ARTIFACT,
+    AUTHORITY,
     DESIRED_STATE,
     DOMAIN_SPEC,
     EXISTENCE,
@@ -32,7 +39,15 @@ from federation.rules.authority import WriteRoute
 from federation.writes.proposal import Proposal
 from souverix.client.rollouts import prune_blockers
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import artifact_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
+from souverix.v1 import (
+    artifact_pb2,
+    authority_pb2,
+    domain_pb2,
+    job_pb2,
+    node_pb2,
+    policy_pb2,
+    rollout_pb2,
+)
 from tests.simulation.rollouts.model import (
     CANARY,
     COMPONENTS,
@@ -141,6 +156,39 @@ class Users:
         self._world.trace(f"{domain} requires approvals")
         self._submit(domain, write)
         self._rollouts.settle()
+
+    def set_sync_mode(self, domain: str, mode: authority_pb2.SyncMode) -> None:
+        """Records the sync mode of a domain's link at its parent. The link itself is not affected."""
+
+        def write(context: WriteContext) -> None:
+            record = deepcopy(context.proposal.state.authority.records[domain])
+            record.sync.mode = mode
+            context.write(domain, f"domains/{domain}", AUTHORITY, record)
+
+        self._world.trace(f"{domain} gets {authority_pb2.SyncMode.Name(mode)}")
+        tree = self._rollouts.replica().state.authority
+        if mode == authority_pb2.SYNC_MODE_MANUAL:
+            self._rollouts.budgets.sites.add(domain)
+        # The nodes leave the counts of one lead domain, and join those of another.
+        for node in self._rollouts.nodes.values():
+            if tree.is_within(node.domain, domain):
+                node.reassigned_ms = self._world.now_ms
+        self._submit(tree.records[domain].parent, write)
+
+    def resume_locally(self, domain: str) -> None:
+        """Lifts all local stops of a domain."""
+
+        def write(context: WriteContext) -> None:
+            proposal = context.proposal
+            jobs = (job.rollout for name in self.jobs if (job := read_job(proposal, name)))
+            for rollout in (*(RolloutId(*policy, "") for policy in self._rollouts.edits), *jobs):
+                stops = read_local_marks(proposal, rollout, domain).stops
+                if any(stop.domain == domain for stop in stops):
+                    self._world.trace(f"{domain} resumes {rollout.name}")
+                    key, marks = draft_local_resume(proposal, rollout, domain)
+                    context.write(*key, marks)
+
+        self._submit(domain, write)
 
     def publish_irreversible_releases(self) -> None:
         """Creates the artifacts that mark version `IRREVERSIBLE_REASON` of each component."""

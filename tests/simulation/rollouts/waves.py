@@ -3,9 +3,9 @@
 The checks take each decision of the engine, and derive the nodes' waves, restrictions and pending changes from the
 deciding controller's events and from the model. They use none of the engine's counts or node classes.
 
-A domain's controller knows its own nodes, so wave order within a domain is checked at every step. The owner relies on
-reports that can be in transit, so it must respect only the *steady* nodes: those to which nothing has happened since
-the fleet was last at rest.
+A domain's controller knows its own nodes, so wave order within a domain is checked at every step. A lead domain, which
+is the owner or an air-gapped site, relies on reports that can be in transit. It must respect only its *steady* nodes:
+those to which nothing has happened since the fleet was last at rest.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ from tests.simulation.rollouts.model import (
     VERSION,
     Policy,
     crosses_irreversible_reason,
+    find_lead,
     find_wave,
     is_restricted,
+    list_known_sites,
     values_of,
 )
 from tests.simulation.rollouts.nodes import Node
@@ -77,9 +79,12 @@ class Waves:
         rollout, update = decision.rollout, decision.update
         run, waves = rollout.run, rollout.strategy.waves
         borrowed = self._borrowed[run.name, rollout.target]
+        lead = find_lead(
+            run.owner, state.authority.get_path(run.domain) or (), list_known_sites(state)
+        )
         if update is not None and not borrowed.issuperset(update.record.canaries):
             require(
-                rollout.skips_waves or not (waves and waves[0].node_filter),
+                rollout.skips_waves or lead != run.owner or not (waves and waves[0].node_filter),
                 "I37",
                 f"{run.name} borrows {update.record.canaries} although its first wave has a filter",
             )
@@ -90,25 +95,28 @@ class Waves:
         for start in decision.starts:
             if start.node_class.revision == rollout.target:
                 view.check_start(self._rollouts.nodes[start.node], now_ms)
-        if update is None or not run.is_owner or rollout.is_stable or rollout.skips_waves:
+        if update is None or run.domain != lead or rollout.is_stable or rollout.skips_waves:
             return
-        before = read_run_record(state, run, run.owner)
+        before = read_run_record(state, run, lead)
         open_count = max(1, before.released_waves if before.target == rollout.target else 0)
         if update.should_promote:
-            view.check_passed(len(waves) + 1, self._list_steady_nodes(view), now_ms)
+            view.check_passed(len(waves) + 1, self._list_steady_nodes(view, lead), now_ms)
         elif update.record.released_waves > open_count:
             passed_count = update.record.released_waves - 1
-            view.check_passed(passed_count, self._list_steady_nodes(view), now_ms)
+            view.check_passed(passed_count, self._list_steady_nodes(view, lead), now_ms)
 
-    def _list_steady_nodes(self, view: _RevisionView) -> list[Node]:
-        """Returns the nodes that every report on the revision describes as they are now."""
+    def _list_steady_nodes(self, view: _RevisionView, lead: str) -> list[Node]:
+        """Returns the nodes of a lead domain that every report on the revision describes as they are now."""
         if self._rollouts.has_recent_faults or self._changed_policies - {view.policy}:
             return []
+        owner, sites = view.policy.owner, list_known_sites(view.state)
+        partitioned = self._partitioned if lead == owner else self._partitioned - {lead}
         return [
             node
             for node in self._rollouts.nodes.values()
             if node.name in self._unchanged_nodes
-            and self._partitioned.isdisjoint(path := view.find_path(node))
+            and partitioned.isdisjoint(path := view.find_path(node))
+            and find_lead(owner, path, sites) == lead
             and not any(is_hidden_by_collision(view.state, domain) for domain in path)
         ]
 
@@ -209,6 +217,8 @@ class _RevisionView:
             return False
         pinned = assigned.assignments.revision(name, assigned.pinned_revision(name))
         if pinned is not None and pinned.is_aborted and self._rollout.is_stable:
+            return False
+        if pinned is not None and assigned.assignments.histories[name].is_ahead_of_target(pinned):
             return False
         declaration = rollouts.declaration(self.state, assigned.domain, node)
         specs = rollouts.specs(rollouts.pins(assigned))
