@@ -118,8 +118,34 @@ class Authorizer:
             self._limit_to_visible(method, request, principal, rule.role)
             return
         requested_domains = explicit_domains(rule.scope, request, self._own_domain)
+        if rule.admits_descendants and any(
+            self.find_subtrees(rule.role, caller, domain) for domain in domains & requested_domains
+        ):
+            return
         if denial := self.find_denial(method, rule.role, principal, domains, requested_domains):
             raise denial
+
+    def find_subtrees(self, role: Role, caller: Caller, domain: str) -> list[str]:
+        """Returns the sorted roots of the subtrees within `domain` in which the caller has `role`."""
+        if self.allows(role, caller, domain):
+            return [domain]
+        roots = self.grants().subtrees_with_role(self.resolve_principal(caller), role)
+        return [root for root in roots if self._state.authority.is_within(root, domain)]
+
+    def select_subtree(self, role: Role, method: str, caller: Caller, domain: str) -> str:
+        """Returns the only result of `find_subtrees`. Raises `AccessDenied` if there is none, or more than one."""
+        roots = self.find_subtrees(role, caller, domain)
+        if not roots:
+            self.require(role, method, caller, domain)
+        if len(roots) > 1:
+            message = (
+                f"{caller.principal} has the {role.label} role only in parts of {domain}; specify one "
+                f"of these domains: {_join_truncated(roots)}"
+            )
+            denial = _access_denied(method, caller.principal, message, role)
+            denial.metadata["next_step"] = f"add --in {roots[0]}, or another of these domains"
+            raise denial
+        return roots[0]
 
     def build_visibility_predicate(self, caller: Caller) -> DomainVisibility:
         """Returns a predicate for whether the caller may read a domain's data.
@@ -237,6 +263,16 @@ class Authorizer:
             f"{self._format_roles(principal)}"
         )
         own_path = self._state.authority.get_path(self._own_domain) or (self._own_domain,)
+        for limit in principal.confining_domains:
+            confinement = f"these credentials are valid only in {limit} and its subdomains"
+            if domain in own_path and not self._state.authority.is_within(domain, limit):
+                return (
+                    f"{requirement}; {confinement}, so no role binding can help: ask a user who was "
+                    f"enrolled in {domain}"
+                )
+            # Saying whether any other domain is within the limit would reveal whether it exists.
+            if limit not in ("", own_path[0]) and domain not in own_path and not is_anywhere:
+                requirement += f"; {confinement}"
         is_known_to_exist = domain in own_path or (
             domain and self._has_role(principal, Role.VIEWER, domain)
         )

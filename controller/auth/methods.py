@@ -45,6 +45,8 @@ class AccessRule(NamedTuple):
     scope: ScopeRule
     #: Kinds of machines, such as "node", that need no role. The service checks their identity.
     machines: frozenset[str] = frozenset()
+    #: Whether the role in a descendant domain is sufficient. The service then limits the request to that subtree.
+    admits_descendants: bool = False
 
 
 #: Maps each request type to its method. Every method has its own request type.
@@ -70,8 +72,12 @@ def _read_access_rule(method: MethodDescriptor) -> AccessRule | None:
         return AccessRule(Role.ANYBODY, ScopeRule.ANYWHERE)
     role = Role(options[options_pb2.role])
     if role:
+        scope = options[options_pb2.scope]
         return AccessRule(
-            role, infer_scope_rule(method, options[options_pb2.scope]), frozenset(callers)
+            role,
+            infer_scope_rule(method, scope),
+            frozenset(callers),
+            admits_descendants=scope == options_pb2.SCOPE_INHERITED,
         )
     return AccessRule(Role.ANYBODY, ScopeRule.ANYWHERE, frozenset(callers)) if callers else None
 

@@ -65,7 +65,7 @@ _LIST_METHOD_PREFIXES: Final = ("List", "Watch", "Find", "Verify", "Count", "Rep
 
 def infer_scope_rule(method: MethodDescriptor, scope: int) -> ScopeRule:
     """Returns a method's scope rule, from its `scope` option if set and otherwise from its request fields."""
-    if scope:
+    if scope in _RULES_BY_OPTION:
         return _RULES_BY_OPTION[scope]
     if method.client_streaming:  # Authorized before the first message arrives.
         return ScopeRule.OWN

@@ -7,7 +7,7 @@ for how to add a resource kind.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
 from google.protobuf.message import Message
@@ -77,6 +77,10 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     def fill_computed_fields(self, resource: M, state_view: StateView, subject: str) -> None:
         """Populates a resource's computed fields."""
+
+    def restrict(self, resource: M, caller: Caller) -> M | None:
+        """Returns the part of a resource that the caller may read, or None to hide it. May modify `resource`."""
+        return resource
 
     def matches(self, request: Any, resource: M) -> bool:
         """Returns whether the resource matches a list or watch request."""
@@ -153,12 +157,12 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     async def list(self, request: Any, caller: Caller) -> Any:
         """Returns a page of resources, ordered by name."""
-        view = _ResourceView(self, self._replica, request)
+        view = _ResourceView(self, self._replica, request, caller)
         return paginate(request, view.items(), view.show)
 
-    async def watch(self, request: Any, caller: Caller) -> AsyncIterator[Any]:
+    async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any, None]:
         """Yields all resources, then every change."""
-        view, replica = _ResourceView(self, self._replica, request), self._replica
+        view, replica = _ResourceView(self, self._replica, request, caller), self._replica
         response_type = type(create_response(request))
         inputs = SharedInputs({"domains", *self.input_collections}, view.find_dependents)
         watch = Watch(replica, view, request, shared_inputs=inputs)
@@ -265,8 +269,10 @@ class ResourceMethods(ServicePart, Generic[M]):
 class _ResourceView(Generic[M]):
     """The resources selected by a list or watch request. The constructor raises `InvalidWrite` or `NotFound`."""
 
-    def __init__(self, methods: ResourceMethods[M], replica: Replica, request: Any) -> None:
-        self._methods = methods
+    def __init__(
+        self, methods: ResourceMethods[M], replica: Replica, request: Any, caller: Caller
+    ) -> None:
+        self._methods, self._caller = methods, caller
         self._state = replica.state
         is_resumed = bool(getattr(request, "resume_token", ""))
         self._scope = DomainScope(replica, request, include_deleted=is_resumed)
@@ -307,9 +313,9 @@ class _ResourceView(Generic[M]):
         if self._scope.hides(domain):
             return None
         resource = self._methods.read(self._state, domain, subject)
-        return (
-            resource if resource is None or self._methods.matches(self._request, resource) else None
-        )
+        if resource is None or not self._methods.matches(self._request, resource):
+            return None
+        return self._methods.restrict(resource, self._caller)
 
 
 def _split_name(name: str) -> tuple[str, str]:

@@ -85,6 +85,8 @@ class Resource:
     spec_options: Sequence[Decorator] = ()
     #: Extra field values for Get requests.
     reading: Mapping[str, Any] = field(default_factory=dict)
+    #: Extra field values for the List and Watch requests of `get`.
+    listing_fields: Mapping[str, Any] = field(default_factory=dict)
     node_impact: NodeImpact | None = None
     #: Returns a warning, or an empty string, given the written resource and the option values.
     warning: Callable[[Any, Mapping[str, Any]], str] = lambda resource, given: ""
@@ -290,8 +292,11 @@ class Resource:
                 present_rows(session, reply, self.columns, [resource])
                 return
             empty_note = f"no {self.plural}"
+            request = self.request("List", **self.listing_fields)
+            if name and self.listing_fields:
+                name = self.fetch(session, name)[1].name  # It can resolve to an inherited resource.
             reply = listing.send_list(
-                session, self.request("List"), option_values, self.columns, empty_note, name
+                session, request, option_values, self.columns, empty_note, name
             )
             inherited_from = getattr(reply, "inherited_from", ())
             if inherited_from and session.output.is_table:

@@ -52,6 +52,18 @@ def describe_exception_scope(exception: rollout_pb2.RolloutException) -> str:
     return " and from ".join(rules)
 
 
+def describe_local_stop(stop: rollout_pb2.LocalRolloutStop) -> str:
+    """Describes a local stop, such as "paused in island by user:ida: stocktaking"."""
+    text = f"{'aborted' if stop.abort else 'paused'} in {stop.domain} by {stop.principal}"
+    return f"{text}: {stop.reason}" if stop.reason else text
+
+
+def list_other_stops(rollout: rollout_pb2.Rollout) -> list[rollout_pb2.LocalRolloutStop]:
+    """Returns the local stops that a rollout's state and reason do not show, such as those of subdomains."""
+    shown_domain = rollout.share_domain if is_rollout_stopped(rollout) else ""
+    return [stop for stop in rollout.local_stops if stop.domain != shown_domain]
+
+
 def is_job(rollout: rollout_pb2.Rollout) -> bool:
     """Returns whether a rollout belongs to a job instead of a policy."""
     return rollout.name.split("/")[2] == "jobs"

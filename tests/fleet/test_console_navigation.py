@@ -79,19 +79,19 @@ def test_the_menu_counts_the_selected_subtree(tree: Fleet) -> None:
     assert re.findall(r'id="count-nodes"><[^>]+>(\d+)', page.text) == ["2"]
 
 
-def test_inherited_policies_are_listed_only_with_permission(tree: Fleet) -> None:
+def test_a_zone_user_sees_only_the_policies_that_the_zone_inherits(tree: Fleet) -> None:
     tree.root.ctl("create policy global/baseline --config app:port=1 --yes")
     tree.root.ctl("create policy west/sibling --config app:port=2 --yes")
+    tree.root.ctl("create policy global/core --node-tag core --config app:port=3 --yes")
     user = tree.add_user("eva", "viewer", "east")
 
     admin_page = console_page(tree, "/domains/east/policies").text
     user_page = console_page(tree, "/domains/east/policies", user=user).text
 
-    assert re.findall(r'href="/domains/(\w+)/policies/(\w+)"', admin_page) == [
-        ("global", "baseline")
-    ]
-    assert "policies/baseline" not in user_page
-    assert "permission to list the policies inherited from global" in user_page
+    link = re.compile(r'href="/domains/(\w+)/policies/(\w+)"')
+    assert link.findall(admin_page) == [("global", "baseline"), ("global", "core")]
+    assert link.findall(user_page) == [("global", "baseline")]
+    assert console_page(tree, "/domains/global/policies/baseline", user=user).is_success
 
 
 def test_granting_access_leads_to_a_working_user_token(fleet: Fleet) -> None:

@@ -48,6 +48,7 @@ SCOPES = {
     options_pb2.SCOPE_ANY: " in any domain",
     options_pb2.SCOPE_PARENT: " in the parent domain",
     options_pb2.SCOPE_BOTH: " in both domains",
+    options_pb2.SCOPE_INHERITED: " in the domain or a descendant",
 }
 
 BEHAVIORS = {

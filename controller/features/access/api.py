@@ -11,7 +11,7 @@ from controller.auth.bindings import ROLE_BINDING, Principal
 from controller.auth.caller import Caller
 from controller.auth.client_identity import get_current_identity
 from controller.auth.identities import ClientIdentity, TokenIdentity
-from controller.auth.methods import METHODS
+from controller.auth.methods import METHODS, READ_METHODS
 from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.errors.exceptions import AccessDenied
 from controller.features.access.link_check import check_link
@@ -88,6 +88,11 @@ class AccessChecks(ServicePart):
             self._require_domain_admin(caller, domain)
             principal = Principal(request.principal)
         denial = self._authorizer.find_denial(method, rule.role, principal, {domain}, {domain})
+        # A write from a descendant would apply to that subtree, not to the domain in question.
+        if rule.admits_descendants and method in READ_METHODS:
+            roots = self._authorizer.grants().subtrees_with_role(principal, rule.role)
+            if any(self._state.authority.is_within(root, domain) for root in roots):
+                denial = None
         return access_pb2.CheckAccessResponse(
             allowed=denial is None or not self._authorizer.enforced,
             role=_role_to_proto(rule.role),

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Any
 
@@ -48,6 +49,8 @@ from controller.fleet.desired.effective import (
 from controller.fleet.resource import POLICY
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
+    PolicyHistory,
+    Revision,
     get_policy_for_key,
     read_policy_history,
 )
@@ -59,10 +62,11 @@ from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS
 from controller.replica.node_rules import get_current_freshness, require_node
 from controller.replica.replica import Replica
+from controller.rpc.inheritance import is_inherited, remove_filters
 from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
-from federation.errors import InvalidField
+from federation.errors import InvalidField, NotFound
 from federation.events.identifiers import Key
 from souverix.v1 import advice_pb2, policy_pb2
 
@@ -107,27 +111,58 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         ]
         return (policy for policy in policies if self.kind.exists(self._state, *policy))
 
+    def restrict(self, resource: policy_pb2.Policy, caller: Caller) -> policy_pb2.Policy | None:
+        """Hides an ancestor's policy that the caller does not inherit, and what an inherited one says about others."""
+        if self._is_viewer(caller, resource.domain):
+            return resource
+        if not self._inherits(caller, resource.domain, resource.spec):
+            return None
+        remove_filters(resource.spec.strategy)
+        resource.ClearField("apply_status")
+        if resource.degraded_reason:
+            resource.degraded_reason = f"revision {resource.current_revision} was aborted"
+        return resource
+
+    async def get(self, request: Any, caller: Caller) -> Any:
+        """Returns a policy that the caller may read or inherits. Raises `InvalidWrite` or `NotFound`."""
+        return policy_pb2.GetPolicyResponse(policy=await self._get_visible(request.name, caller))
+
+    async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any, None]:
+        """Yields the policies that the caller may read or inherits, then every change."""
+        await self._prepare_inheritance(caller, request.domain)
+        async with aclosing(super().watch(request, caller)) as replies:
+            async for reply in replies:
+                # A change to a hidden policy appears as a deletion, which would reveal the policy's name.
+                if not reply.deleted or self._may_know_name(caller, reply.deleted):
+                    yield reply
+
     async def list_policy_revisions(
         self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller
     ) -> Any:
         """Returns a page of a policy's revisions, newest first. Raises `InvalidWrite`, `NotFound`."""
         domain, subject = self.kind.parse_name(request.name)
         history = read_policy_history(self._state, domain, subject.partition("/")[2])
-        if not history.revisions or is_retired(self._state, domain):
+        await self._prepare_inheritance(caller, domain)
+        is_viewer = self._is_viewer(caller, domain)
+        revisions = history.revisions if is_viewer else self._list_inherited(caller, history)
+        if not revisions or is_retired(self._state, domain):
             raise self.kind.not_found_error(domain, subject)
         revisions_by_position = {
-            f"{position:06}": revision for position, revision in enumerate(history.revisions)
+            f"{position:06}": revision for position, revision in enumerate(revisions)
         }
-        return paginate(
-            request,
-            revisions_by_position,
-            lambda position: build_revision_message(
-                self._state, history, revisions_by_position[position]
-            ),
-        )
+
+        def show(position: str) -> policy_pb2.PolicyRevision:
+            message = build_revision_message(self._state, history, revisions_by_position[position])
+            if not is_viewer:
+                remove_filters(message.spec.strategy)
+                message.cause, message.reason = message.cause.partition(":")[0], ""
+            return message
+
+        return paginate(request, revisions_by_position, show)
 
     async def list(self, request: Any, caller: Caller) -> Any:
         """Returns a page of policies, and the ancestor domains from which more policies are inherited."""
+        await self._prepare_inheritance(caller, request.domain)
         reply = await super().list(request, caller)
         if request.domain and not request.page_token:
             ancestors = (self._state.authority.get_path(request.domain) or ())[:-1]
@@ -139,9 +174,13 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     async def explain_policy(
         self, request: policy_pb2.ExplainPolicyRequest, caller: Caller
     ) -> policy_pb2.ExplainPolicyResponse:
-        """Returns advice on whether it is safe to apply a policy to more nodes."""
-        policy = self.get_or_raise(request.name)
-        subtree = self._state.authority.list_subtree(policy.domain)
+        """Returns advice on whether it is safe to apply a policy to more nodes, based on those that the caller sees."""
+        policy = await self._get_visible(request.name, caller)
+        subtree = [
+            domain
+            for root in self._replica.authorizer.find_subtrees(Role.VIEWER, caller, policy.domain)
+            for domain in self._state.authority.list_subtree(root)
+        ]
         await self._replica.nodes.catch_up()
         freshness = get_current_freshness(self._replica)
         snapshot = take_node_snapshot(self._replica, freshness, subtree)
@@ -250,6 +289,49 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
 
         reply.warnings.extend(coverage_warnings(self._replica, domain))
         return reply
+
+    async def _get_visible(self, name: str, caller: Caller) -> policy_pb2.Policy:
+        """Returns a policy as the caller may read it. A hidden policy raises `NotFound`, like a missing one."""
+        domain, subject = self.kind.parse_name(name)
+        if self._is_viewer(caller, domain):
+            return self.get_or_raise(name)
+        await self._prepare_inheritance(caller, domain)
+        stored = self.read(self._state, domain, subject)
+        if stored is None or (policy := self.restrict(stored, caller)) is None:
+            raise NotFound(
+                f"{name} not found, or it applies to none of the domains that you may read",
+                subject=name,
+                domain=domain,
+            )
+        return policy
+
+    async def _prepare_inheritance(self, caller: Caller, domain: str) -> None:
+        """Updates the node index if its tags decide which policies of `domain` the caller may read."""
+        if domain and not self._is_viewer(caller, domain):
+            await self._replica.nodes.catch_up()
+
+    def _is_viewer(self, caller: Caller, domain: str) -> bool:
+        return self._replica.authorizer.allows(Role.VIEWER, caller, domain)
+
+    def _inherits(self, caller: Caller, owner: str, spec: policy_pb2.PolicySpec) -> bool:
+        roots = self._replica.authorizer.find_subtrees(Role.VIEWER, caller, owner)
+        return is_inherited(self._replica, spec, roots)
+
+    def _list_inherited(self, caller: Caller, history: PolicyHistory) -> Sequence[Revision]:
+        """Returns the revisions that the caller inherits. A deletion has no tags, so it needs another such revision."""
+        revisions = [
+            revision
+            for revision in history.revisions
+            if self._inherits(caller, history.owner, revision.spec)
+        ]
+        return () if all(revision.is_deletion for revision in revisions) else revisions
+
+    def _may_know_name(self, caller: Caller, name: str) -> bool:
+        domain, subject = self.kind.parse_name(name)
+        if self._is_viewer(caller, domain):
+            return True
+        history = read_policy_history(self._state, domain, subject.partition("/")[2])
+        return bool(self._list_inherited(caller, history))
 
     def _preceding_edits(self, request: policy_pb2.PreviewPolicyRequest, domain: str) -> Edits:
         """Returns the preceding edits that can affect nodes in the subtree of `domain`. Raises `InvalidWrite`."""

@@ -9,6 +9,10 @@ from typing import Final
 import numpy as np
 
 from controller.auth.caller import Caller
+from controller.auth.methods import method_for_request
+from controller.auth.roles import Role
+from controller.auth.scope import find_root_domain
+from controller.features.rollouts.access import find_own_site, has_nodes, resolve_run
 from controller.features.rollouts.counts import UNFINISHED, count_nodes
 from controller.features.rollouts.nodes import RolloutNodes
 from controller.features.rollouts.rollout import owner_run_for_key, read_rollout
@@ -61,7 +65,8 @@ class RolloutMethods(ServicePart):
         self, request: rollout_pb2.GetRolloutRequest, caller: Caller
     ) -> rollout_pb2.GetRolloutResponse:
         """Returns a rollout, or one domain's share of it. Raises `InvalidField` or `NotFound`."""
-        status = await require_rollout_status(self._replica, request.name)
+        run = await resolve_readable_run(self._replica, request, caller)
+        status = await require_rollout_status(self._replica, run)
         return rollout_pb2.GetRolloutResponse(rollout=status)
 
     async def list_rollouts(
@@ -69,9 +74,10 @@ class RolloutMethods(ServicePart):
     ) -> rollout_pb2.ListRolloutsResponse:
         """Returns a page of rollouts. Raises `InvalidWrite` or `NotFound`."""
         state, freshness = self._state, get_current_freshness(self._replica)
+        _default_to_own_site(self._replica, request)
         runs = _owned_runs(state, DomainScope(self._replica, request).domains())
         if request.include_shares:
-            runs += (run for run in runs_in(state, request.domain) if not run.is_owner)
+            runs += _inherited_runs(state, request.domain)
         statuses_by_sort_key = {}
         for run in runs:
             status = _get_status_with_freshness(state, run, freshness)
@@ -93,17 +99,41 @@ class RolloutMethods(ServicePart):
     ) -> AsyncIterator[rollout_pb2.WatchRolloutsResponse]:
         """Yields all rollouts, and then every change."""
         replica = self._replica
+        _default_to_own_site(replica, request)
         scope = DomainScope(replica, request, include_deleted=bool(request.resume_token))
-        view = _RolloutWatchView(self._state, scope)
+        view = _RolloutWatchView(
+            self._state, scope, request.domain if request.include_shares else ""
+        )
         inputs = SharedInputs((*HISTORY_COLLECTIONS, "jobs", EXCEPTIONS), view.find_dependents)
         watch = Watch(replica, view, request, shared_inputs=inputs)
         async for watch_event in watch.events(request.resume_token):
             yield to_watch_response(watch_event, rollout_pb2.WatchRolloutsResponse)
 
 
-async def require_rollout_status(replica: Replica, name: str) -> rollout_pb2.Rollout:
-    """Returns the rollout status of a policy or job, overall or for one domain. Raises `InvalidField` or `NotFound`."""
-    run = parse_run_name(name)
+async def resolve_readable_run(
+    replica: Replica,
+    request: rollout_pb2.GetRolloutRequest | rollout_pb2.ExplainRolloutRequest,
+    caller: Caller,
+) -> DomainRun:
+    """Returns the run that a read request applies to. See `resolve_run` for the errors."""
+    return await resolve_run(
+        replica, request.name, Role.VIEWER, method_for_request(request), caller
+    )
+
+
+def _default_to_own_site(
+    replica: Replica, request: rollout_pb2.ListRolloutsRequest | rollout_pb2.WatchRolloutsRequest
+) -> None:
+    """Limits a request for all rollouts and shares to the air-gapped site that contains this controller, if any."""
+    if request.include_shares and not request.domain:
+        root = find_root_domain(replica.state, replica.config.controller.domain)
+        if site := find_own_site(replica, root):
+            request.domain, request.include_subtree = site, True
+
+
+async def require_rollout_status(replica: Replica, run: DomainRun) -> rollout_pb2.Rollout:
+    """Returns the rollout status of a policy or job, overall or for one domain. Raises `NotFound`."""
+    name = run.share_name
     if (
         status := _get_status_with_freshness(replica.state, run, get_current_freshness(replica))
     ) is None:
@@ -182,7 +212,9 @@ def _get_status_with_freshness(
 
 
 def _is_listed(state: FederationState, run: DomainRun, status: rollout_pb2.Rollout) -> bool:
-    """Returns False for a completed rollout whose policy was deleted or has no rollout strategy."""
+    """Returns False for a share without nodes, and for a completed rollout of a deleted or unstaged policy."""
+    if not (run.is_owner or has_nodes(state, run)):
+        return False
     return not status.complete or (
         status.HasField("strategy") and exists(state, run.owner, run.subject)
     )
@@ -198,6 +230,11 @@ def _owned_runs(state: FederationState, domains: Iterable[str]) -> list[DomainRu
     ]
 
 
+def _inherited_runs(state: FederationState, domain: str) -> list[DomainRun]:
+    """Returns a domain's run for every policy and job of its ancestors."""
+    return [run for run in runs_in(state, domain) if not run.is_owner]
+
+
 def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
     """Returns the sort key for `active_first`. A rollout without a state time sorts as the newest."""
     age = 10**15 - status.state_time.ToMilliseconds() if status.HasField("state_time") else 0
@@ -207,17 +244,24 @@ def _get_active_first_key(status: rollout_pb2.Rollout) -> str:
 class _RolloutWatchView:
     """The rollouts that a watch observes, by name. See `controller.rpc.watches.WatchView`."""
 
-    def __init__(self, state: FederationState, scope: DomainScope) -> None:
+    def __init__(self, state: FederationState, scope: DomainScope, share_domain: str) -> None:
         self._state, self._scope = state, scope
+        #: The domain whose shares are observed too, or an empty string.
+        self._share_domain = share_domain
+        self._known_shares: set[DomainRun] = set()
 
     def items(self) -> list[str]:
-        return sorted(run.name for run in _owned_runs(self._state, self._scope.domains()))
+        runs = _owned_runs(self._state, self._scope.domains())
+        runs += _inherited_runs(self._state, self._share_domain)
+        return sorted(run.share_name for run in runs if run.is_owner or self._is_known(run))
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         for key in applied.non_node_keys():
             run = parse_run_subject(key.domain, key.subject)
             if run is not None and run.is_owner and self._scope.covers(run.owner):
                 yield run.name
+            elif run is not None and self._is_on_share_path(run.domain):
+                yield from self._name_share(run)
         yield from self.find_dependents(applied.non_node_keys())
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
@@ -233,14 +277,35 @@ class _RolloutWatchView:
                 run.subject, ()
             ):
                 yield run.name
+            else:
+                yield from self._name_share(run)
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
         run = parse_run_name(item)
-        return missed.includes(run.key_in(run.owner))
+        path = self._state.authority.get_path(run.domain) or ()
+        domains = [run.owner] if run.is_owner else path
+        return any(missed.includes(run.key_in(domain)) for domain in domains)
 
     def show(self, item: str) -> rollout_pb2.Rollout | None:
         run = parse_run_name(item)
-        if self._scope.hides(run.owner):
+        if self._scope.hides(run.domain):
             return None
         status = build_rollout_status(self._state, run)
         return status if status is not None and _is_listed(self._state, run, status) else None
+
+    def _name_share(self, run: DomainRun) -> Iterator[str]:
+        """Yields the name of the observed share of a run's rollout, if there is one."""
+        share = run._replace(domain=self._share_domain)
+        if not share.is_owner and self._is_on_share_path(run.owner) and self._is_known(share):
+            yield share.share_name
+
+    def _is_on_share_path(self, domain: str) -> bool:
+        return bool(self._share_domain) and self._state.authority.is_within(
+            self._share_domain, domain
+        )
+
+    def _is_known(self, share: DomainRun) -> bool:
+        """Returns whether the share has nodes, or had some during this watch. Other names must stay hidden."""
+        if has_nodes(self._state, share):
+            self._known_shares.add(share)
+        return share in self._known_shares

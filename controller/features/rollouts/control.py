@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from controller.auth.caller import Caller
+from controller.auth.methods import method_for_request
+from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
-from controller.features.rollouts.rollout import read_rollout
+from controller.features.rollouts.access import resolve_run, takes_part
+from controller.features.rollouts.rollout import read_rollout, read_run_record
 from controller.features.rollouts.status import build_rollout_message, parse_run_name
 from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.resource import POLICY, ResourceKind
@@ -20,6 +23,7 @@ from controller.fleet.rollouts.exceptions import (
     exception_key,
 )
 from controller.fleet.rollouts.jobs import DAY_MS, Job, read_job
+from controller.fleet.rollouts.local_control import LOCAL_ACTIONS, draft_local_action
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import (
     StateView,
@@ -45,6 +49,7 @@ from souverix.v1.rollout_pb2 import (
     ROLLOUT_ACTION_PAUSE,
     ROLLOUT_ACTION_RETRY,
     ROLLOUT_ACTION_UNDO,
+    ROLLOUT_STATE_COMPLETED,
     ControlRolloutRequest,
     ControlRolloutResponse,
     RolloutException,
@@ -64,19 +69,26 @@ class RolloutControl(ServicePart):
     ) -> ControlRolloutResponse:
         """Approves, pauses, resumes, aborts, retries or undoes a rollout, or grants it an exception.
 
+        An action on a share applies only to the share's subtree. See `resolve_run`.
+
         Raises `InvalidField`, `NotFound`, `EtagMismatch`, `AccessDenied` if an author tries to approve or the caller
         may not override a freeze, and `WrongState` if the action does not apply.
         """
         is_job = request.name.split("/")[2:3] == [_JOB.collection]
         kind = _JOB if is_job else POLICY
         _validate(request, is_job=is_job)
-        if request.action == ROLLOUT_ACTION_OVERRIDE:
-            run = parse_run_name(request.name)
+        run, method = parse_run_name(request.name), method_for_request(request)
+        if request.action in LOCAL_ACTIONS:
+            run = await resolve_run(self._replica, request.name, Role.DOMAIN_ADMIN, method, caller)
+            request.name = (
+                run.share_name
+            )  # The master-of-record must not resolve the name differently.
         else:
-            owner, subject = kind.parse_name(request.name)
-            run = DomainRun(owner, owner, subject)
+            self._replica.authorizer.require(Role.DOMAIN_ADMIN, method, caller, run.domain)
+            if not (run.is_owner or request.action == ROLLOUT_ACTION_OVERRIDE):
+                raise InvalidField("action", f"applies only to the whole rollout, {run.name}")
         domain, subject = run.domain, run.subject
-        revision = ""
+        revision, is_visible = "", await takes_part(self._replica, run)
 
         def decide(context: WriteContext) -> None:
             nonlocal revision
@@ -85,6 +97,8 @@ class RolloutControl(ServicePart):
             check_etag(request.etag, kind.etag(state_view, run.owner, subject), request.name)
             if request.action == ROLLOUT_ACTION_OVERRIDE:
                 self._grant_exception(context, run, request, caller)
+            elif not run.is_owner:
+                revision = _control_share(context, run, request)
             elif not is_job:
                 history = read_policy_history(state_view, domain, subject.partition("/")[2])
                 revision = _control_policy(context, history, request)
@@ -95,7 +109,7 @@ class RolloutControl(ServicePart):
                 raise kind.not_found_error(domain, subject)
 
         def show(state_view: StateView, reply: ControlRolloutResponse) -> None:
-            if rollout := build_rollout_message(state_view, request.name):
+            if is_visible and (rollout := build_rollout_message(state_view, request.name)):
                 reply.rollout.CopyFrom(rollout)
             reply.revision = revision
 
@@ -187,6 +201,32 @@ def _control_policy(
     )
 
 
+def _control_share(context: WriteContext, run: DomainRun, request: ControlRolloutRequest) -> str:
+    """Records a local action on an inherited rollout. Returns the ID of the affected revision, unless it is a job.
+
+    No autonomy is required: a stop only protects the subtree, and a resume or retry only continues what the owner has
+    already decided.
+    """
+    state_view = context.proposal
+    rollout = read_rollout(state_view, run)
+    if rollout is None or (source := rollout.job or rollout.history) is None:
+        raise NotFound(f"{run.name} not found on this controller", subject=request.name)
+    if job := rollout.job:
+        _require_controllable(job, request, state_view.wall_ms)
+        record = read_run_record(state_view, run, rollout.lead_domain)
+        if record.state == ROLLOUT_STATE_COMPLETED and rollout.matches_record(record):
+            raise WrongState(
+                f"{job.name} has completed; create a job in {run.domain} to repeat it",
+                subject=job.name,
+            )
+    revision = draft_local_action(
+        state_view, context.write, run, source, request, context.principal, state_view.wall_ms
+    )
+    if revision:
+        context.add_audit_details({"revision": revision})
+    return revision
+
+
 def _validate(request: ControlRolloutRequest, *, is_job: bool) -> None:
     check_text(request.reason, "reason")
     if not request.action:
@@ -220,9 +260,7 @@ def _validate(request: ControlRolloutRequest, *, is_job: bool) -> None:
 def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest) -> None:
     """Validates and records a pause, abort, approval, resume or retry of a job."""
     state_view, principal = context.proposal, context.principal
-    if request.revision not in ("", job.revision):
-        raise WrongState(f"{job.name} is now at revision {job.revision}", subject=job.name)
-    _require_running(job, state_view.wall_ms, may_be_aborted=request.action == ROLLOUT_ACTION_ABORT)
+    _require_controllable(job, request, state_view.wall_ms)
     if request.action in _STOP_ACTIONS:
         draft = draft_user_stop(state_view, job.rollout, request, principal, state_view.wall_ms)
     else:
@@ -238,6 +276,12 @@ def _control_job(context: WriteContext, job: Job, request: ControlRolloutRequest
             )
     if draft is not None:
         context.write(*draft[0], draft[1])
+
+
+def _require_controllable(job: Job, request: ControlRolloutRequest, now_ms: int) -> None:
+    if request.revision not in ("", job.revision):
+        raise WrongState(f"{job.name} is now at revision {job.revision}", subject=job.name)
+    _require_running(job, now_ms, may_be_aborted=request.action == ROLLOUT_ACTION_ABORT)
 
 
 def _require_running(job: Job, now_ms: int, *, may_be_aborted: bool = False) -> None:

@@ -26,14 +26,19 @@ from controller.features.rollouts.waves import (
     is_reachable,
 )
 from controller.fleet.assignment import states as step_states
-from controller.fleet.assignment.record import Assignment, Step, find_step, find_step_in_progress
+from controller.fleet.assignment.record import (
+    Assignment,
+    Step,
+    find_step,
+    find_step_in_progress,
+    is_job_step_retried,
+)
 from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
 from controller.fleet.assignment.states import (
     BROKEN_PHASES,
     NO_VERDICT,
     UNAVAILABLE,
-    UNSUCCESSFUL_PHASES,
     StepPhase,
 )
 from controller.fleet.desired.change_rules import (
@@ -299,6 +304,11 @@ class RolloutNodes:
         selection = self.classify(snapshot, rows, group_limits)
         if not any(node_class.is_behind for node_class in selection.classes):
             return selection
+        # A subtree that has stopped the rollout for itself must not hold up the waves of the other domains.
+        steps_aside = any(stop.domain != self.rollout.site for stop in self.rollout.local_stops)
+        if steps_aside:
+            is_stopped = selection.in_state("ready") & ~selection.flag_mask("may_step")
+            selection.states[is_stopped] = NODE_STATES.index("deferred")
         is_ready, is_rollback = selection.in_state("ready"), selection.flag_mask("is_rollback")
         # A node that holds a slot rolls back immediately, despite any freeze or window.
         is_ready &= ~(is_rollback & selection.flag_mask("has_slot"))
@@ -311,9 +321,10 @@ class RolloutNodes:
         if group_limits is not None:
             is_held = selection.in_state("ready") & selection.awaits_group()
             selection.states[is_held] = NODE_STATES.index("deferred")
-        selection = selection._replace(
-            waiting_indexes=self._find_waiting(selection, obeys_windows=obeys_windows)
-        )
+        if not steps_aside:
+            selection = selection._replace(
+                waiting_indexes=self._find_waiting(selection, obeys_windows=obeys_windows)
+            )
         if self.wave_count == 1 or self.rollout.skips_waves:
             return selection
         waiting_counts = np.bincount(
@@ -545,6 +556,8 @@ def _classify_for_policy(
         needs_repair=is_broken,
     )
     is_rollback = is_aborted and revision == id_or_empty(history.stable)
+    # Only a local retry leaves a node behind the revision that it has pinned.
+    may_retry = policy_status.pinned == target and not (history.target and history.target.is_paused)
     is_busy = find_step_in_progress(assignment) not in (None, step)
     is_blocked = is_busy or (policy_status.blocker and (revision == target or not is_rollback))
     return NodeClass(
@@ -552,7 +565,7 @@ def _classify_for_policy(
         has_slot=has_slot,
         is_behind=True,
         changes=policy_status.changes,
-        may_step=revision != policy_status.pinned,
+        may_step=revision != policy_status.pinned or may_retry,
         revision=revision,
         needs_update=has_slot
         or (policy_status.stable_changes if is_rollback else policy_status.changes),
@@ -598,7 +611,9 @@ def _classify_for_job(
     has_started = (
         rollout.job is not None and step.expire_time.ToMilliseconds() == rollout.job.expire_ms
     )
-    if has_started and not (step.revision != rollout.target and step.state in UNSUCCESSFUL_PHASES):
+    if has_started and not (
+        rollout.job and is_job_step_retried(step, rollout.target, rollout.job.marks.local_retries)
+    ):
         return _classify_by_step(step)
     if not (is_selected or has_started):
         return NodeClass()

@@ -13,7 +13,7 @@ import numpy as np
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.accounts import outstanding_slots
-from controller.features.rollouts.api import require_rollout_status
+from controller.features.rollouts.api import require_rollout_status, resolve_readable_run
 from controller.features.rollouts.counts import ACTIVE, NODE_STATES, count_nodes
 from controller.features.rollouts.groups import find_group_blocking_run
 from controller.features.rollouts.nodes import (
@@ -24,13 +24,13 @@ from controller.features.rollouts.nodes import (
 )
 from controller.features.rollouts.rollout import (
     Rollout,
+    describe_local_stops,
     get_step_restrictions,
     read_rollout,
     read_run_record,
 )
 from controller.features.rollouts.run import MAX_EXAMPLES
 from controller.features.rollouts.sites import build_site_messages
-from controller.features.rollouts.status import parse_run_name
 from controller.features.rollouts.verdict import advise
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.desired_state import DesiredStates
@@ -73,13 +73,14 @@ class RolloutReports(ServicePart):
 
         Raises `InvalidWrite` or `NotFound`.
         """
-        state, run, page = self._state, parse_run_name(request.name), parse_page(request)
+        state, page = self._state, parse_page(request)
+        run = await resolve_readable_run(self._replica, request, caller)
         await self._replica.nodes.catch_up()
         freshness, reply = (
             get_current_freshness(self._replica),
             rollout_pb2.ExplainRolloutResponse(),
         )
-        status = await require_rollout_status(self._replica, request.name)
+        status = await require_rollout_status(self._replica, run)
         if not status.HasField("strategy"):
             return reply
         subtree = [
@@ -273,6 +274,8 @@ class _DomainReport(NamedTuple):
                 node.reason = f"domain {run.domain} is disconnected, so the node's state is unknown"
             case "deferred" if not node_class.is_behind:
                 node.reason = "the node has not recovered from an earlier update"
+            case "deferred" if self.rollout.local_stops and not node_class.may_step:
+                node.reason = describe_local_stops(self.rollout)
             case "deferred":
                 node.reason = policy_status.blocker or self._explain_deferral(
                     index, node_class, desired_states

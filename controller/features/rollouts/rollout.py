@@ -75,6 +75,12 @@ class Rollout:
         """The number of waves that are open before a canary has soaked. A site starts with a single node."""
         return 0 if self.site else 1
 
+    @property
+    def local_stops(self) -> list[RolloutStop]:
+        """The local stops of the domain and its ancestors that apply to `revision`. Aborts come first."""
+        source = self.job or (self.history and self.history.find(self.revision))
+        return source.marks.local_stops if source else []
+
     def matches_record(self, record: RolloutRun) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
         return bool(record.holder) and (record.revision, record.target) == (
@@ -183,6 +189,18 @@ def _build_job_rollout(run: DomainRun, job: jobs.Job) -> Rollout:
 
 def _find_site_stops(marks: Marks) -> tuple[RolloutStop, ...]:
     return tuple(stop for stop in marks.local_stops if not is_manual(stop))
+
+
+def describe_local_stops(rollout: Rollout) -> str:
+    """Describes a rollout's local stops. An ancestor's reason is omitted, because it can be about other domains."""
+    descriptions = []
+    for stop in rollout.local_stops:
+        text = f"{'aborted' if stop.abort else 'paused'} in {stop.domain}"
+        if stop.domain == rollout.run.domain:
+            text += f" by {stop.principal}" if is_manual(stop) else ""
+            text += f": {stop.reason}" if stop.reason else ""
+        descriptions.append(text)
+    return "; ".join(dict.fromkeys(descriptions))
 
 
 def _stop_reason(marks: Marks) -> str:

@@ -38,6 +38,7 @@ from controller.features.rollouts.progress import (
 )
 from controller.features.rollouts.rollout import (
     Rollout,
+    read_rollout,
     read_run_record,
 )
 from controller.features.rollouts.sites import (
@@ -183,13 +184,27 @@ def read_tree_view(
         if run.is_owner and rollout.is_staged
         else {},
         unreported_children=unreported_children,
-        awaited_count=sum(name not in unreachable for name in unreported_children),
+        awaited_count=sum(
+            name not in unreachable
+            and not _has_aborted_locally(state, rollout, name, children[name])
+            for name in unreported_children
+        ),
         unreachable=unreachable,
         retired=tree.retired,
         is_hidden_by_collision=_is_hidden_by_collision(state, run),
         blocker=_find_blocker(state, rollout) if rollout.is_lead else "",
         changed_release=why_release_changed(state, target) if target else "",
     )
+
+
+def _has_aborted_locally(
+    state: FederationState, rollout: Rollout, child: str, record: RolloutRun
+) -> bool:
+    """Returns whether a child's record has another target because of a local abort, so that no report will follow."""
+    if record.revision != rollout.revision:
+        return False
+    in_child = read_rollout(state, rollout.run._replace(domain=child))
+    return in_child is not None and any(stop.abort for stop in in_child.local_stops)
 
 
 def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:

@@ -7,13 +7,14 @@ filters, counts or status messages of other domains.
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final
 
-from controller.features.rollouts.counts import NODE_STATES, count_nodes
 from controller.features.rollouts.plan import describe_observe_only
 from controller.features.rollouts.progress import is_complete
 from controller.features.rollouts.rollout import (
     Rollout,
+    describe_local_stops,
     read_rollout,
     read_run_record,
 )
@@ -22,10 +23,12 @@ from controller.features.rollouts.states import AWAITING_USER, RolloutConditions
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.history import Revision
-from controller.fleet.rollouts.exceptions import list_exceptions
+from controller.fleet.rollouts.exceptions import MAX_LISTED, list_exceptions
+from controller.fleet.rollouts.local_control import iter_local_stops
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
 from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.state_view import StateView, get_authority_table
+from controller.rpc.inheritance import remove_filters
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
 from souverix.internal.v1.facts_pb2 import RolloutRun
@@ -54,8 +57,8 @@ def build_rollout_message(state_view: StateView, name: str) -> rollout_pb2.Rollo
 def build_rollout_status(
     state_view: StateView, run: DomainRun, *, is_unreachable: bool = False
 ) -> rollout_pb2.Rollout | None:
-    """Returns a rollout's status as seen from `run.domain`, or None if the rollout does not exist or does not involve
-    that domain.
+    """Returns a rollout's status as seen from `run.domain`, or None if the rollout does not exist or is not
+    declared on that domain's path.
 
     Set `is_unreachable` if the domain is disconnected.
     """
@@ -66,11 +69,19 @@ def build_rollout_status(
     if run.is_owner:
         return _build_owner_status(state_view, rollout)
     record = read_run_record(state_view, run, run.domain)
-    if not (rollout.is_staged and count_nodes(record.waves, *NODE_STATES)):
-        return None
     if is_unreachable:
         mark_unreachable(record, rollout)
-    return _build_share_status(state_view, rollout, record)
+    share = _build_share_status(state_view, rollout, record)
+    if stops := rollout.local_stops:
+        # A local stop takes effect at once, whatever the records say, and also while an edit awaits approval.
+        share.state = (
+            rollout_pb2.ROLLOUT_STATE_ABORTED
+            if rollout.is_aborted
+            else rollout_pb2.ROLLOUT_STATE_PAUSED
+        )
+        share.reason, share.complete = describe_local_stops(rollout), False
+        share.state_time.CopyFrom(stops[0].time)
+    return share
 
 
 def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.Rollout:
@@ -140,15 +151,19 @@ def _build_share_status(
 ) -> rollout_pb2.Rollout:
     """Builds the status of one descendant domain's part of a rollout, without revealing other domains' data."""
     run, share = rollout.run, _build_base_status(state_view, rollout)
-    share.name = f"domains/{run.domain}/{run.subject.partition('/')[0]}/{run.owner}.{run.id}"
+    share.name = run.share_name
     share.share_domain, share.awaits_approval, share.approver = (
         run.domain,
         bool(rollout.approval_blocker),
         "",
     )
-    share.strategy.CopyFrom(
-        rollout_pb2.RolloutStrategy(waves=[{"name": wave.name} for wave in rollout.strategy.waves])
-    )
+    if share.HasField("strategy"):
+        remove_filters(share.strategy)
+        share.budget = disruption_budget(rollout.strategy)
+    if not rollout.is_staged:
+        share.state, share.reason = derive_state(RolloutConditions(rollout, is_complete=True))
+        share.complete = not share.awaits_approval
+        return share
     lead_record = read_run_record(state_view, run, rollout.lead_domain)
     share.state, lead_reason = _get_current_state(rollout, lead_record)
     if rollout.matches_record(lead_record):
@@ -183,6 +198,14 @@ def _build_base_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.R
         history and ((history.site and history.offered) or history.latest),
     )
     status.exceptions.extend(list_exceptions(state_view, run))
+    for stop, _ in islice(iter_local_stops(state_view, run), MAX_LISTED):
+        status.local_stops.add(
+            domain=stop.domain,
+            abort=stop.abort,
+            principal=stop.principal,
+            reason=stop.reason,
+            time=stop.time,
+        )
     if rollout.is_staged or (latest and latest.is_staged):
         status.strategy.CopyFrom(rollout.strategy)
     if job:

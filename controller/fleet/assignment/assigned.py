@@ -196,10 +196,19 @@ class AssignedNode:
     def holds_target(self, policy: str) -> bool:
         """Returns whether the rollout of a policy has nothing to assign to the node."""
         history = self.assignments.histories[policy]
-        if self.is_at_revision(policy, id_or_empty(history.target)):
-            return True
+        if self.is_at_revision(policy, target := id_or_empty(history.target)):
+            return not (self.awaits_local_retry(policy) and self.pinned_revision(policy) == target)
         pinned_revision = self.assignments.revision(policy, self.pinned_revision(policy))
         return pinned_revision is not None and history.is_ahead_of_target(pinned_revision)
+
+    def awaits_local_retry(self, policy: str) -> bool:
+        """Returns whether the node's last step of a policy has failed, and was followed by a local retry."""
+        step = find_step(self.record, policy)
+        return (
+            step is not None
+            and (step.state in UNSUCCESSFUL_PHASES or step.state in BROKEN_PHASES)
+            and step.local_retries < self.assignments.histories[policy].local_retries
+        )
 
     def outdated_policies(self) -> list[str]:
         """Returns the policies whose current revision is not yet assigned to the node."""
@@ -433,7 +442,7 @@ class AssignedNode:
             and not history.is_older(new_revision, candidate)
             for candidate in history.revisions
         )
-        if not is_retried:
+        if not (is_retried or self.awaits_local_retry(policy)):
             return set()
         failed_names = {
             name for name, source in self.failed_components().items() if source == policy

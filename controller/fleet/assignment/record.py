@@ -6,7 +6,13 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Final
 
-from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNAVAILABLE, StepPhase
+from controller.fleet.assignment.states import (
+    AWAITING_RESULT,
+    IN_PROGRESS,
+    UNAVAILABLE,
+    UNSUCCESSFUL_PHASES,
+    StepPhase,
+)
 from controller.fleet.domain_rules import path_to
 from controller.fleet.state_view import StateView
 from federation.events.aspects import NODE_ASSIGNMENT
@@ -128,6 +134,12 @@ def is_withdrawable(step: Step) -> bool:
     return step.was_postponed and step.state in AWAITING_RESULT
 
 
+def is_job_step_retried(step: Step, revision: str, local_retries: int) -> bool:
+    """Returns whether a job's step has failed, and was followed by a retry: a new `revision`, or a local one."""
+    is_outdated = step.revision != revision or step.local_retries < local_retries
+    return is_outdated and step.state in UNSUCCESSFUL_PHASES
+
+
 def get_replaced_revision(step: Step) -> str:
     """Returns the ID of the revision that the node held before a policy step, or an empty string for none."""
     return step.replaced_revision if step.HasField("replaced_revision") else step.previous_revision
@@ -165,7 +177,12 @@ def get_assignment_cache_key(record: Assignment) -> bytes:
     inputs = Assignment(pins=record.pins, required_revisions=record.required_revisions)
     for step in record.steps:
         if step.state not in ON_TRACK and step.components:
-            inputs.steps.add(source=step.source, state=step.state, components=step.components)
+            inputs.steps.add(
+                source=step.source,
+                state=step.state,
+                components=step.components,
+                local_retries=step.local_retries,
+            )
     return inputs.SerializeToString(deterministic=True)
 
 
@@ -183,6 +200,7 @@ def serialize_outline(record: Assignment) -> bytes:
             wave=0 if step.is_wave_by_id else step.wave,
             is_wave_by_id=step.is_wave_by_id,
             has_succeeded=step.has_succeeded,
+            local_retries=step.local_retries,
             expire_time=step.expire_time if step.command_id else None,
         )
     return outline.SerializeToString(deterministic=True)

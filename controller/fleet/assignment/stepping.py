@@ -16,11 +16,12 @@ from controller.fleet.assignment.record import (
     find_step,
     find_step_in_progress,
     get_replaced_revision,
+    is_job_step_retried,
     is_withdrawable,
     read_assignment,
 )
 from controller.fleet.assignment.rules import id_or_empty
-from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL_PHASES
+from controller.fleet.assignment.states import IN_PROGRESS, UNAVAILABLE
 from controller.fleet.state_view import committed_state, set_time
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import (
@@ -68,7 +69,7 @@ def start_step(
     """
     if (
         _is_busy(node, policy)
-        or node.is_at_revision(policy, revision)
+        or (node.is_at_revision(policy, revision) and not node.awaits_local_retry(policy))
         or node.explain_blocked_update(policy, revision)
     ):
         return StartResult.NOTHING
@@ -77,8 +78,10 @@ def start_step(
         component.name for component in last_step.components if last_step.state in IN_PROGRESS
     ]
     components = node.find_components_to_update(policy, revision, in_flight)
+    history = node.assignments.histories[policy]
     if not components:
         node.pin(policy, revision)
+        last_step.local_retries = history.local_retries
         if in_flight and node.expected_components(node.rendered, in_flight):
             # The update in progress has the same spec, so its result applies to the new revision.
             last_step.revision, last_step.wave, last_step.is_wave_by_id = (
@@ -90,7 +93,7 @@ def start_step(
     has_slot = last_step.state in UNAVAILABLE
     if not (has_slot or has_free_slot):
         return StartResult.NOTHING
-    history, pinned_id = node.assignments.histories[policy], node.pinned_revision(policy)
+    pinned_id = node.pinned_revision(policy)
     pinned_revision = node.assignments.revision(policy, pinned_id)
     is_rollback = (
         pinned_revision is not None
@@ -110,6 +113,7 @@ def start_step(
             components, history.strategy.component_order, reverse=is_rollback
         ),
         is_urgent=is_rollback and has_slot,
+        local_retries=history.local_retries,
     )
     is_pin_unapplied = is_withdrawable(last_step) and last_step.revision == pinned_id
     replaced_id = get_replaced_revision(last_step) if is_pin_unapplied else pinned_id
@@ -129,15 +133,18 @@ def start_job_step(
     is_wave_by_id: bool,
     expire_ms: int,
     now_ms: int,
+    local_retries: int = 0,
 ) -> StartResult:
     """Starts the step in which a node runs a job's command, unless the node has already run it.
 
-    `job` is a resource name, and `expire_ms` is the job's deadline. A retry has a different `revision`, and repeats
-    only unsuccessful steps. Returns PINNED if the node's former domain has already sent the command.
+    `job` is a resource name, and `expire_ms` is the job's deadline. A retry has a different `revision` or more
+    `local_retries`, and repeats only unsuccessful steps.
+
+    Returns PINNED if the node's former domain has already sent the command.
     """
 
     def is_done(step: Step) -> bool:
-        is_retried = step.revision != revision and step.state in UNSUCCESSFUL_PHASES
+        is_retried = is_job_step_retried(step, revision, local_retries)
         # Compare deadlines to distinguish this job from a deleted job with the same name.
         return step.expire_time.ToMilliseconds() == expire_ms and not is_retried
 
@@ -156,7 +163,12 @@ def start_job_step(
         node.record.steps.append(former_step)
         return StartResult.PINNED
     step = Step(
-        source=job, revision=revision, wave=wave, is_wave_by_id=is_wave_by_id, command_id=command_id
+        source=job,
+        revision=revision,
+        wave=wave,
+        is_wave_by_id=is_wave_by_id,
+        command_id=command_id,
+        local_retries=local_retries,
     )
     set_time(step.expire_time, expire_ms)
     return _add_step(node, step, now_ms)

@@ -46,7 +46,7 @@ _AUDITED_FIELDS: Final = {
     "DomainMove": "parent successor phase open_writers",
     "RolloutMarks": "approval stops resumes retries",
     "RolloutApproval": "approver strategy",
-    "RolloutStop": "abort reason domain",
+    "RolloutStop": "abort reason domain revision",
     "RolloutRun": "state released_waves",
     "JoinTokenRecord": "spec revoked use_count",
 }

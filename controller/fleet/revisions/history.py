@@ -300,6 +300,11 @@ class PolicyHistory:
         )
 
     @property
+    def local_retries(self) -> int:
+        """How often the domain and its ancestors have retried the policy's rollouts locally."""
+        return self.latest.marks.local_retries if self.latest else 0
+
+    @property
     def revisions_with_releases(self) -> tuple[Revision, ...]:
         """The revisions whose releases must be retained. Empty once the policy's deletion has finished rolling out."""
         return () if not self.exists and self.stable is self.latest else self.revisions

@@ -31,6 +31,13 @@ class DomainRun(NamedTuple):
         return f"domains/{self.owner}/{self.subject}"
 
     @property
+    def share_name(self) -> str:
+        """The resource name of the run's part of the rollout. In the owner domain, this equals `name`."""
+        collection = self.subject.partition("/")[0]
+        source = self.id if self.is_owner else f"{self.owner}.{self.id}"
+        return f"domains/{self.domain}/{collection}/{source}"
+
+    @property
     def id(self) -> str:
         """The ID of the policy or job."""
         return self.subject.partition("/")[2]

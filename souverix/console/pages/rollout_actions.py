@@ -54,7 +54,7 @@ def _define_control(verb: str, description: str, *states: str) -> dict[str, Form
         f"{verb.capitalize()} rollout",
         description,
         f"rollout {verb} {{name}}",
-        (Field("job"), Field("revision")),
+        (Field("job"), Field("revision"), *([] if verb == "approve" else [Field("in")])),
         preview=Panel("rollout-control", partial(_load_preview, verb)),
         notice=partial(_build_notice, states),
     )
@@ -104,6 +104,7 @@ ACTIONS = {
         "rollout override {name}",
         (
             Field("job"),
+            Field("in"),
             Field("ttl", "Duration", hint="Defaults to 24h. Use 0s to end the exception."),
         ),
         needs_reason=True,
@@ -120,13 +121,13 @@ ACTIONS = {
     ),
     **_define_control(
         "retry",
-        "Restarts the rollout from the first wave and retries failed nodes.",
+        "Retries failed nodes. Unless limited to a subdomain, this restarts from the first wave.",
         *_PROCEEDING_STATES,
     ),
     **_define_control(
         "abort",
-        "For a policy, rolls nodes back to the stable revision, if there is one. For a job, skips "
-        "the remaining nodes.",
+        "For a policy, rolls nodes back to the stable revision, or in a subdomain to the revision "
+        "that it ran before. For a job, skips the remaining nodes.",
         "aborted",
     ),
 }

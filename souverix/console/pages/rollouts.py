@@ -18,6 +18,7 @@ from souverix.client.rollouts import (
     describe_not_updated,
     get_active_exceptions,
     is_job,
+    list_other_stops,
 )
 from souverix.console.display import enum_label, humanize_message
 from souverix.console.forms.action import get_denial_reason
@@ -95,17 +96,18 @@ async def show_rollout(
     subject = f"jobs/{path['job']}" if "job" in path else f"policies/{path['policy']}"
     name = f"domains/{path['domain']}/{subject}"
     rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
-    method = "GetRollout" if rollout.share_domain else "ControlRollout"
     nodes, denial, source, revisions = await asyncio.gather(
         fetch_page(
             client,
-            rollout_pb2.ExplainRolloutRequest(name=name),
+            rollout_pb2.ExplainRolloutRequest(name=rollout.name),
             query,
             _NODE_COLUMNS,
             rows=lambda reply: reply.nodes,
             total=lambda reply: reply.node_count,
         ),
-        get_denial_reason(client, f"RolloutService/{method}", rollout.domain),
+        get_denial_reason(
+            client, "RolloutService/ControlRollout", rollout.share_domain or rollout.domain
+        ),
         _get_policy_or_job(client, rollout),
         _list_revisions(client, rollout),
     )
@@ -119,13 +121,18 @@ async def show_rollout(
             (exception, describe_exception_scope(exception))
             for exception in get_active_exceptions(rollout)
         ],
+        "other_stops": list_other_stops(rollout),
+        "can_view_whole": bool(rollout.share_domain)
+        and not await get_denial_reason(client, "RolloutService/ListRollouts", rollout.domain),
         "report": nodes.reply,
         "nodes": nodes,
         "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),
         "denial": denial,
         "controls": [control for control in CONTROLS if not no_effect_reason(control, rollout)],
     }
-    return PageView("rollout", f"Rollout {rollout.id}", values, path["domain"])
+    return PageView(
+        "rollout", f"Rollout {rollout.id}", values, rollout.share_domain or rollout.domain
+    )
 
 
 async def _get_policy_or_job(client: AsyncClient, rollout: rollout_pb2.Rollout) -> Any:
@@ -156,6 +163,8 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
     applies.
     """
     state = enum_label(rollout, "state")
+    if rollout.share_domain and action != "override":
+        return _no_local_effect_reason(action, rollout)
     if action == "approve":
         return "" if rollout.awaits_approval else "it is not awaiting approval"
     if action == "undo" and is_job(rollout):
@@ -177,6 +186,25 @@ def no_effect_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
         or (is_job(rollout) and state in ("waiting", "tail")),
     }[action]
     return "" if is_effective else f"it is {format_rollout_state(rollout)}"
+
+
+def _no_local_effect_reason(action: str, share: rollout_pb2.Rollout) -> str:
+    """Implements `no_effect_reason` for a domain's share of an inherited rollout."""
+    state = enum_label(share, "state")
+    if action in ("approve", "undo"):
+        return f"only {share.domain} can {action} it"
+    if not share.HasField("strategy"):
+        return "the policy has no strategy"
+    has_own_stop = any(stop.domain == share.share_domain for stop in share.local_stops)
+    has_failures = any(wave.failed or wave.stuck or wave.silent for wave in share.waves)
+    has_job_ended = is_job(share) and state in ("aborted", "expired", "completed")
+    is_effective = {
+        "pause": not has_own_stop and state not in ("aborted", "completed"),
+        "resume": has_own_stop,
+        "retry": has_own_stop or (has_failures and state not in ("paused", "aborted")),
+        "abort": state != "aborted",
+    }[action]
+    return "" if is_effective and not has_job_ended else f"it is {format_rollout_state(share)}"
 
 
 def format_rollout_state(rollout: rollout_pb2.Rollout) -> str:

@@ -98,7 +98,7 @@ def test_zone_sees_its_part_of_a_rollout_and_who_can_control_it(
     assert ("state as of" in share) == (zone == MINE)
     assert f"{zone}-n" in share
     assert f"{REGION}-n1" not in share
-    assert f"Only an administrator of {REGION} can pause" in share
+    assert f"Return {zone} to the revision that it ran before" in share
     assert f"of {REGION} can transfer authority over {zone}" in person.read(
         f"/domains/{zone}/authority"
     )

@@ -1,4 +1,4 @@
-"""Policies that need attention: aborted revisions, restored secrets and obsolete zone patches."""
+"""Policies that need attention: aborted revisions, local pauses, restored secrets and obsolete zone patches."""
 
 from __future__ import annotations
 
@@ -20,10 +20,14 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
+    Revision,
     histories_in,
     histories_on_path,
     read_policy_history,
 )
+from controller.fleet.revisions.holds import is_manual
+from controller.fleet.rollouts.local_control import iter_local_stops
+from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import (
     StateView,
     committed_state,
@@ -39,11 +43,21 @@ from souverix.versions import is_downgrade
 #: Maximum number of secrets listed in a message.
 MAX_LISTED_SECRETS: Final = 3
 
+#: Maximum number of local pauses listed in a message.
+MAX_LISTED_PAUSES: Final = 3
+
 POLICY_DEGRADED = AttentionKind(
     attention_pb2.ATTENTION_KIND_POLICY_DEGRADED,
     weight=12,
     title="The rollout of policy {id} was aborted",
     group_title="{count} policies in {domain} have an aborted rollout",
+    group_next_step="get rollouts --domain {domain}",
+)
+ENFORCED_POLICY_PAUSED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_ENFORCED_POLICY_PAUSED,
+    weight=12,
+    title="The enforced policy {id} is paused in a subdomain",
+    group_title="{count} enforced policies in {domain} are paused in subdomains",
     group_next_step="get rollouts --domain {domain}",
 )
 SECRET_RESTORED = AttentionKind(
@@ -89,7 +103,7 @@ class PolicyTracker(Tracker):
         ]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """Checks a policy for an aborted rollout, reverted secrets and obsolete version overrides."""
+        """Checks a policy for an aborted or locally paused rollout, reverted secrets and obsolete version overrides."""
         state_view, (owner, _, policy) = self.state_view, source.partition("/")
         if is_retired(state_view, owner):
             return CheckResult()
@@ -100,6 +114,7 @@ class PolicyTracker(Tracker):
         )
         conditions = (
             *_check_degraded(history),
+            *_check_local_pauses(state_view, history, context.own_domain),
             *_check_restored_secrets(history),
             *_check_zone_patch(state_view, history),
         )
@@ -107,15 +122,45 @@ class PolicyTracker(Tracker):
 
 
 def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
-    """Reports a policy whose current revision was aborted."""
+    """Reports a policy whose current revision was aborted. A local abort says nothing about the policy as a whole."""
     current, stable = history.current, history.stable
-    if current is not None and current.is_aborted:
+    if current is not None and current.is_aborted and not current.marks.local_stops:
         outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
         message = f"revision {current.id} was aborted, and {outcome}; fix the policy, undo the edit, or retry"
         since_ms = min(stop.time.ToMilliseconds() for stop in current.marks.stops if stop.abort)
         yield _build_policy_condition(
             POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status"
         )
+
+
+def _check_local_pauses(
+    state_view: StateView, history: PolicyHistory, own_domain: str
+) -> Iterator[Condition]:
+    """Reports an enforced policy that users have paused in other subtrees than the one that contains `own_domain`.
+
+    The item belongs to the policy's domain, so that those users cannot snooze it.
+    """
+    run, own_path = (
+        DomainRun(history.owner, history.owner, history.subject),
+        path_to(state_view, own_domain),
+    )
+    stops = [
+        stop
+        for stop, revision in iter_local_stops(state_view, run)
+        if isinstance(revision, Revision) and revision.spec.enforced
+        if is_manual(stop) and stop.domain not in own_path
+    ]
+    if not stops:
+        return
+    places = sorted({f"{stop.domain} (by {stop.principal})" for stop in stops})
+    message = (
+        f"the rollout is paused in {summarize_names(places, MAX_LISTED_PAUSES)}, so nodes there do "
+        "not get the enforced revision; ask that administrator to resume it"
+    )
+    since_ms = min(stop.time.ToMilliseconds() for stop in stops)
+    yield _build_policy_condition(
+        ENFORCED_POLICY_PAUSED, history, Severity.HIGH, since_ms, message, "rollout status"
+    )
 
 
 def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:

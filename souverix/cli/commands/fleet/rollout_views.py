@@ -11,10 +11,12 @@ from souverix.client.rollouts import (
     count_updated_nodes,
     count_wave_nodes,
     describe_exception_scope,
+    describe_local_stop,
     describe_not_updated,
     disconnected_domain_warnings,
     get_active_exceptions,
     is_job,
+    list_other_stops,
 )
 from souverix.formatting import format_count
 from souverix.v1 import rollout_pb2
@@ -68,9 +70,8 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     subject = rollout.summary
     if not is_job(rollout):
         subject = f"revision {rollout.revision}" + (f" ({subject})" if subject else "")
-    output.line(
-        scoped_id(rollout), subject, enum_cell(rollout, "state"), *filter(None, [rollout.reason])
-    )
+    title = scoped_id(rollout) + (rollout.share_domain and f" in {rollout.share_domain}")
+    output.line(title, subject, enum_cell(rollout, "state"), *filter(None, [rollout.reason]))
     if rollout.awaits_approval:
         approve_flag = "--job" if is_job(rollout) else f"--revision {rollout.revision}"
         output.note(
@@ -79,6 +80,8 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
         )
     elif rollout.approver:
         output.note(f"approved by {rollout.approver}")
+    for stop in list_other_stops(rollout):
+        output.note(describe_local_stop(stop))
     for exception in get_active_exceptions(rollout):
         output.note(
             f"{exception.principal} granted an exception from {describe_exception_scope(exception)} in "

@@ -30,14 +30,16 @@ from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
 from souverix.client.rollouts import (
+    describe_local_stop,
     describe_not_updated,
     disconnected_domain_warnings,
     is_job,
     is_rollout_idle,
     is_rollout_stopped,
+    list_other_stops,
 )
 from souverix.formatting import enum_field_name
-from souverix.settings.options import option
+from souverix.settings.options import Decorator, combined, option
 from souverix.v1 import policy_pb2, rollout_pb2
 
 ROLLOUTS = Resource(
@@ -57,9 +59,13 @@ ROLLOUTS = Resource(
         Minor("SINCE"): "state_time",
         "REASON": "reason",
         Wide("STABLE"): "stable_revision",
+        Wide("IN"): "share_domain",
     },
+    listing_fields={"include_shares": True},
 )
-ROLLOUTS.add_get("Each rollout has the same name as its policy.")
+ROLLOUTS.add_get(
+    "Each rollout has the same name as its policy. An inherited rollout is shown with the listed domain's nodes only."
+)
 ROLLOUTS.add_describe()
 
 
@@ -69,7 +75,7 @@ def require_not_stopped(rollout: rollout_pb2.Rollout, next_step: str = "") -> No
     By default, the error's next step is to run `rollout status`.
     """
     if is_rollout_stopped(rollout):
-        name, noun = options.short_name(rollout.name), "job" if is_job(rollout) else "rollout"
+        name, noun = scoped_id(rollout), "job" if is_job(rollout) else "rollout"
         raise RolloutStopped(
             f"{noun} {name} is {enum_field_name(rollout, 'state')}"
             + (rollout.reason and f": {rollout.reason}"),
@@ -119,14 +125,25 @@ group = Verbs(
 _job_option = option("--job", "Treat the name as a job rather than a policy.", "targets_job")
 
 
-def _get_rollout_name(name: str, targets_job: bool) -> str:
-    _, domain, _, resource_id = name.split("/")
-    return f"domains/{domain}/jobs/{resource_id}" if targets_job else name
+def _subdomain_option(help_text: str) -> Decorator:
+    return option("--in DOMAIN", help_text, "subdomain")
+
+
+def _get_rollout_name(name: str, targets_job: bool, subdomain: str | None = None) -> str:
+    """Returns the resource name of a rollout, or of a subdomain's share of it."""
+    _, owner, _, resource_id = name.split("/")
+    collection = "jobs" if targets_job else "policies"
+    if subdomain in (None, "", owner):
+        return f"domains/{owner}/{collection}/{resource_id}"
+    return f"domains/{subdomain}/{collection}/{owner}.{resource_id}"
 
 
 @group.command("status")
 @POLICIES.argument
 @_job_option
+@_subdomain_option(
+    "Show only this subdomain. Default: the part that you may read, or the controller's air-gapped site."
+)
 @option("-w --watch", "Show every change until the rollout completes, pauses or has rolled back.")
 @option(
     "--limit N",
@@ -134,7 +151,9 @@ def _get_rollout_name(name: str, targets_job: bool) -> str:
     type=click.IntRange(1, 1000),
     default=20,
 )
-def status(session: Session, name: str, targets_job: bool, watch: bool, limit: int) -> None:
+def status(
+    session: Session, name: str, targets_job: bool, subdomain: str | None, watch: bool, limit: int
+) -> None:
     """Show a rollout's progress, whether it is safe to continue, and why nodes are not updated yet.
 
     With --watch, the exit code is 11 if the rollout is paused, aborted or expired.
@@ -142,20 +161,24 @@ def status(session: Session, name: str, targets_job: bool, watch: bool, limit: i
     \b
     souverixctl rollout status global/sip --watch
     """
-    name, output = _get_rollout_name(name, targets_job), session.output
+    output = session.output
     try:
-        _, rollout = ROLLOUTS.fetch(session, name)
+        _, rollout = ROLLOUTS.fetch(session, _get_rollout_name(name, targets_job, subdomain))
     except ApiError as error:
         if error.code is StatusCode.NOT_FOUND and not targets_job:
             with suppress(ApiError):
-                ROLLOUTS.fetch(session, _get_rollout_name(name, targets_job=True))
+                ROLLOUTS.fetch(
+                    session, _get_rollout_name(name, targets_job=True, subdomain=subdomain)
+                )
                 error.next_step = f"{options.short_name(name)} is a job: add --job"
         raise
     if output.is_table:
         show_rollout(session, rollout)
     if watch and not is_rollout_idle(rollout):
         rollout = _watch_rollout(session, rollout)
-    report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=limit))
+    report = session.connection.call(
+        rollout_pb2.ExplainRolloutRequest(name=rollout.name, page_size=limit)
+    )
     if output.is_table:
         show_rollout_details(session, report, limit)
     else:
@@ -167,11 +190,13 @@ def status(session: Session, name: str, targets_job: bool, watch: bool, limit: i
 def _watch_rollout(session: Session, rollout: rollout_pb2.Rollout) -> rollout_pb2.Rollout:
     """Prints every change until the rollout completes, pauses or has rolled back, and returns its final status."""
     name = rollout.name
-    request = rollout_pb2.WatchRolloutsRequest(domain=rollout.share_domain or rollout.domain)
+    request = rollout_pb2.WatchRolloutsRequest(
+        domain=rollout.share_domain or rollout.domain, include_shares=bool(rollout.share_domain)
+    )
     for reply in session.connection.watch(request):
         latest_rollout = reply.changed
-        # Fetch the rollout again, because the watch does not report rollouts inherited from an upstream domain. The
-        # watch also drops a completed rollout if its policy was deleted or has no rollout strategy.
+        # Fetch the rollout again, because the watch omits a share without nodes, and drops a completed rollout if its
+        # policy was deleted or has no rollout strategy.
         if reply.bookmark or reply.deleted == name:
             _, latest_rollout = ROLLOUTS.fetch(session, name)
         if latest_rollout.name == name and latest_rollout != rollout:
@@ -201,27 +226,46 @@ def history(session: Session, name: str, revision: str | None) -> None:
     present_details(session, matching_revision, matching_revision)
 
 
-def _add_control_command(verb: str, outcome: str, help_text: str) -> None:
-    """Registers a `rollout` subcommand, such as `pause`. `outcome` is the past-tense verb for its success message."""
+def _add_control_command(verb: str, outcome: str, help_text: str, local_help: str = "") -> None:
+    """Registers a `rollout` subcommand, such as `pause`. `outcome` is the past-tense verb for its success message.
+
+    `local_help` describes the command's --in option, if it has one.
+    """
     action = f"ROLLOUT_ACTION_{verb.upper()}"
     example = f"souverixctl rollout {verb} global/sip --reason 'ticket 4711'"
+    subdomain_options = []
+    if local_help:
+        subdomain_options.append(
+            _subdomain_option(
+                f"{local_help} Default: the part that you administer, or the controller's air-gapped site."
+            )
+        )
 
     @group.command(verb, help=f"{help_text}\n\n\b\n{example}")
     @POLICIES.argument
     @_job_option
+    @combined(*subdomain_options)
     @option(
         "--revision REVISION",
         "Expected revision. The command fails if it would apply to a different revision.",
     )
     @options.reason_option
     @options.change_options
-    def run(session: Session, name: str, targets_job: bool, **option_values: Any) -> None:
-        name = _get_rollout_name(name, targets_job)
+    def run(
+        session: Session,
+        name: str,
+        targets_job: bool,
+        subdomain: str | None = None,
+        **option_values: Any,
+    ) -> None:
+        short_name, name = options.short_name(name), _get_rollout_name(name, targets_job, subdomain)
         reply = send(
             session, rollout_pb2.ControlRolloutRequest(name=name, action=action), option_values
         )
-        short_name = options.short_name(name)
-        if targets_job:
+        if reply.rollout.share_domain:
+            _present_local_action(session, reply, outcome)
+            name = reply.rollout.name
+        elif targets_job:
             present_write(session, reply, f"job {short_name} {outcome}")
         elif verb == "abort" and reply.revision == reply.rollout.stable_revision:
             present_write(
@@ -240,6 +284,30 @@ def _add_control_command(verb: str, outcome: str, help_text: str) -> None:
             )
         if verb in ("pause", "abort"):
             _warn_about_partitions(session, name)
+        elif verb != "approve":
+            for stop in list_other_stops(reply.rollout):
+                session.output.warn(
+                    f"still {describe_local_stop(stop)}; to lift that, run the command with --in {stop.domain}"
+                )
+
+
+def _present_local_action(
+    session: Session, reply: rollout_pb2.ControlRolloutResponse, outcome: str
+) -> None:
+    """Prints the result of an action on a share."""
+    share = reply.rollout
+    summary = f"{'job' if is_job(share) else 'rollout'} {scoped_id(share)} {outcome} in {share.share_domain}"
+    present_write(session, reply, summary + (reply.revision and f" (revision {reply.revision})"))
+    if outcome == "aborted" and not is_job(share):
+        session.output.note(
+            f"nodes return to revision {share.target_revision}"
+            if share.target_revision
+            else f"{share.share_domain} has run no earlier revision, so its nodes no longer get the policy"
+        )
+    elif outcome == "resumed" and is_rollout_stopped(share):
+        session.output.warn(
+            f"the rollout is still {enum_field_name(share, 'state').lower()} upstream"
+        )
 
 
 def _warn_about_partitions(session: Session, name: str) -> None:
@@ -262,18 +330,27 @@ _add_control_command(
     "paused",
     "Pause a rollout. Updates in progress continue, postponed updates are withdrawn, and no new "
     "updates start. Later revisions stay paused while they retain the paused change.",
+    "Pause an inherited rollout only in this subdomain.",
 )
-_add_control_command("resume", "resumed", "Resume a paused rollout, accepting the failures so far.")
+_add_control_command(
+    "resume",
+    "resumed",
+    "Resume a paused rollout, accepting the failures so far.",
+    "Lift only this subdomain's own pause or abort of an inherited rollout.",
+)
 _add_control_command(
     "retry",
     "retried",
     "Restart from the canary wave and retry the failed nodes. For a policy, this creates a new revision.",
+    "Lift this subdomain's own pause or abort, and retry its failed nodes, without a new revision.",
 )
 _add_control_command(
     "abort",
     "aborted",
     "Stop a rollout, and roll its nodes back to the stable revision. The policy is unchanged, and is shown as degraded"
     " until you edit, undo or retry it. Aborting a stable revision only pauses it.",
+    "Return only this subdomain to the revision that it ran before, even from a stable revision. An "
+    "enforced policy cannot be aborted this way.",
 )
 
 
@@ -285,11 +362,9 @@ _add_control_command(
     "How long the exception lasts, at most 30d. Use 0s to end an exception. Default: 24h.",
     type=parse_duration,
 )
-@option(
-    "--in DOMAIN",
+@_subdomain_option(
     "Grant the exception only in this subdomain. This needs no role in the domain of the policy or "
-    "job, and works in a disconnected site.",
-    "subdomain",
+    "job, and works in a disconnected site."
 )
 @option(
     "--group GROUP",
@@ -315,11 +390,8 @@ def override(
     souverixctl rollout override global/sip --in zone-1 --reason 'ticket 4711'
     souverixctl rollout override global/sip --group oslo --reason 'the standby is being replaced'
     """
-    name, short_name = _get_rollout_name(name, targets_job), options.short_name(name)
-    _, owner, collection, resource_id = name.split("/")
-    domain = subdomain or owner
-    if domain != owner:
-        name = f"domains/{domain}/{collection}/{owner}.{resource_id}"
+    name, short_name = _get_rollout_name(name, targets_job, subdomain), options.short_name(name)
+    domain = name.split("/")[1]
     request = rollout_pb2.ControlRolloutRequest(
         name=name, action=rollout_pb2.ROLLOUT_ACTION_OVERRIDE
     )

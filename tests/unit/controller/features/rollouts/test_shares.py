@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -10,18 +11,20 @@ import grpc
 import pytest
 
 from souverix.client.rollouts import count_wave_nodes
-from souverix.v1 import rollout_pb2
+from souverix.v1 import policy_pb2, rollout_pb2
 from tests.components import app
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,
     add_node,
     control,
+    edit,
     serving_people,
     start,
     until_shown,
 )
 from tests.unit.controller.harness import Controller
+from tools.lab.waiting import DEADLINE_S
 
 WHOLE, SHARE = "domains/region/policies/r1", "domains/zone/policies/region.r1"
 
@@ -61,15 +64,48 @@ async def test_share_includes_only_the_domains_own_nodes(served: Controller) -> 
     assert (count_wave_nodes(*share.waves), share.state) == (2, rollout_pb2.ROLLOUT_STATE_PAUSED)
     assert [node.node for each in reports for node in each.nodes] == ["n1", "n2"]
     assert "foreign" not in f"{share} {reports}"
+    whole = await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=WHOLE), **ALICE)
+    assert whole.rollout.name == SHARE
     for name, code in (
-        (WHOLE, "PERMISSION_DENIED"),
+        (f"{WHOLE}-elsewhere", "NOT_FOUND"),
+        ("domains/global/policies/r1", "PERMISSION_DENIED"),
         (f"{SHARE}-elsewhere", "NOT_FOUND"),
         ("domains/other/policies/region.r1", "NOT_FOUND"),
     ):
         with pytest.raises(grpc.aio.AioRpcError, match=code):
             await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name), **ALICE)
-    with pytest.raises(grpc.aio.AioRpcError, match="INVALID_ARGUMENT"):
-        await control(served, rollout_pb2.ROLLOUT_ACTION_RESUME, ALICE, SHARE)
+    for action, name, code in (
+        ("RESUME", SHARE, "FAILED_PRECONDITION"),
+        ("UNDO", SHARE, "INVALID_ARGUMENT"),
+        ("UNDO", WHOLE, "PERMISSION_DENIED"),
+        ("APPROVE", WHOLE, "PERMISSION_DENIED"),
+    ):
+        with pytest.raises(grpc.aio.AioRpcError, match=code):
+            await control(served, f"ROLLOUT_ACTION_{action}", ALICE, name)
+
+
+async def test_watch_follows_a_share_and_omits_policies_that_are_not_inherited(
+    served: Controller,
+) -> None:
+    rollouts = served.stub.WatchRollouts(
+        rollout_pb2.WatchRolloutsRequest(domain="zone", include_shares=True), **ALICE
+    )
+    policies = served.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain="region"), **ALICE)
+    async with asyncio.timeout(DEADLINE_S):
+        for watch, name in ((rollouts, SHARE), (policies, WHOLE)):
+            assert (await watch.read()).changed.name == name
+            assert (await watch.read()).bookmark
+        await edit(served, ADMIN, f"{WHOLE}-elsewhere", display_name="hidden")
+        await edit(served, ADMIN, WHOLE, display_name="shown")
+        await control(served, rollout_pb2.ROLLOUT_ACTION_PAUSE, ALICE, SHARE)
+        replies = [await policies.read()]
+        while replies[-1].changed.spec.display_name != "shown":
+            replies.append(await policies.read())
+        replies.append(await rollouts.read())
+        while replies[-1].changed.state != rollout_pb2.ROLLOUT_STATE_PAUSED:
+            replies.append(await rollouts.read())
+    assert "elsewhere" not in str(replies)
+    assert "foreign" not in str(replies)
 
 
 async def test_running_rollouts_are_listed_before_paused_and_finished_ones(

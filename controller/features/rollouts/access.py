@@ -1,0 +1,64 @@
+"""Resolves the name of a rollout to the part that the caller may see or control."""
+
+from __future__ import annotations
+
+from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.features.rollouts.counts import NODE_STATES, count_nodes
+from controller.features.rollouts.rollout import read_run_record
+from controller.features.rollouts.status import parse_run_name
+from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.sites import find_site
+from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import StateView
+from controller.replica.replica import Replica
+from controller.rpc.inheritance import is_inherited
+from federation.errors import NotFound
+
+
+async def resolve_run(
+    replica: Replica, name: str, role: Role, method: str, caller: Caller
+) -> DomainRun:
+    """Returns the run that a request for the rollout `name` applies to.
+
+    This is a descendant's share of the named rollout in two cases: the caller has `role` only in that descendant's
+    subtree, or this controller is in an air-gapped site, which runs the rollout on its own.
+
+    Raises:
+        InvalidField: If the name is invalid.
+        AccessDenied: If the caller has `role` in no such subtree, or in several.
+        NotFound: If the share's domain takes no part in the rollout.
+    """
+    run = parse_run_name(name)
+    domain = find_own_site(replica, run.domain) or run.domain
+    if not replica.authorizer.find_subtrees(role, caller, domain):
+        domain = run.domain
+    run = run._replace(domain=replica.authorizer.select_subtree(role, method, caller, domain))
+    if not await takes_part(replica, run):
+        raise NotFound(f"{name} not found on this controller", subject=name, domain=run.domain)
+    return run
+
+
+def find_own_site(replica: Replica, ancestor: str) -> str:
+    """Returns the air-gapped site below `ancestor` that contains this controller, or an empty string."""
+    return find_site(replica.state.authority, ancestor, replica.config.controller.domain)
+
+
+async def takes_part(replica: Replica, run: DomainRun) -> bool:
+    """Returns whether a run's domain declares or inherits the policy, or has nodes in the rollout."""
+    if run.is_owner or has_nodes(replica.state, run):
+        return True
+    if run.is_job or not replica.state.authority.is_within(run.domain, run.owner):
+        return False
+    await replica.nodes.catch_up()
+    latest = read_policy_history(replica.state, run.owner, run.id).latest
+    return (
+        latest is not None
+        and not latest.is_deletion
+        and is_inherited(replica, latest.spec, [run.domain])
+    )
+
+
+def has_nodes(state_view: StateView, run: DomainRun) -> bool:
+    """Returns whether a run's domain has counted any nodes in the rollout."""
+    return count_nodes(read_run_record(state_view, run, run.domain).waves, *NODE_STATES) > 0

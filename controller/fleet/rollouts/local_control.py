@@ -1,0 +1,154 @@
+"""A subtree's decisions about an inherited rollout: pause, abort, resume and retry. `marks.py` stores them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.fleet.revisions import marks
+from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
+from controller.fleet.revisions.marks import Marks, RolloutId, Writer
+from controller.fleet.rollouts.controls import stop_locally
+from controller.fleet.rollouts.jobs import Job, read_job
+from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.state_view import StateView, committed_state, get_authority_table
+from federation.errors import WrongState
+from souverix.internal.v1.revisions_pb2 import RolloutStop
+from souverix.v1.rollout_pb2 import (
+    ROLLOUT_ACTION_ABORT,
+    ROLLOUT_ACTION_PAUSE,
+    ROLLOUT_ACTION_RESUME,
+    ROLLOUT_ACTION_RETRY,
+    ControlRolloutRequest,
+)
+
+#: The actions that a domain can apply to its share of an inherited rollout.
+LOCAL_ACTIONS = (
+    ROLLOUT_ACTION_PAUSE,
+    ROLLOUT_ACTION_ABORT,
+    ROLLOUT_ACTION_RESUME,
+    ROLLOUT_ACTION_RETRY,
+)
+
+
+def draft_local_action(
+    state_view: StateView,
+    write: Writer,
+    run: DomainRun,
+    source: PolicyHistory | Job,
+    request: ControlRolloutRequest,
+    principal: str,
+    now_ms: int,
+) -> str:
+    """Drafts one of the `LOCAL_ACTIONS` for the subtree of a run's domain. The caller authorizes the action.
+
+    Args:
+        state_view: The state to read.
+        write: Drafts one event.
+        run: The run of a domain below the owner.
+        source: The policy or job, as that domain sees it.
+        request: Provides the action, the reason and the expected revision.
+        principal: The requesting user.
+        now_ms: The current time, in milliseconds since the epoch.
+
+    Returns:
+        The ID of the affected revision, or an empty string for a job.
+
+    Raises:
+        WrongState: If the action is not allowed or would have no effect.
+    """
+    subject = source if isinstance(source, Job) else _select_revision(run, source, request)
+    if request.action in (ROLLOUT_ACTION_PAUSE, ROLLOUT_ACTION_ABORT):
+        stop_locally(
+            state_view,
+            write,
+            subject.rollout,
+            run.domain,
+            principal=principal,
+            reason=request.reason,
+            now_ms=now_ms,
+            abort=request.action == ROLLOUT_ACTION_ABORT,
+        )
+    else:
+        stops = marks.read_local_marks(state_view, subject.rollout, run.domain).stops
+        own_stops = [stop for stop in stops if stop.domain == run.domain]
+        is_retry = request.action == ROLLOUT_ACTION_RETRY
+        if is_retry or not own_stops:
+            _require_no_upstream_stop(run, subject.marks)
+        if not (is_retry or own_stops):
+            raise _wrong_state_error(run, f"it has no stop of {run.domain} to lift")
+        # After a rollback, nodes attempt the revision again, so the same failures must stop it again.
+        lifts_abort = not run.is_job and any(stop.abort for stop in own_stops)
+        key, record = marks.draft_local_resume(
+            state_view, subject.rollout, run.domain, retry=is_retry or lifts_abort
+        )
+        write(*key, record)
+    return "" if isinstance(subject, Job) else subject.id
+
+
+def iter_local_stops(
+    state_view: StateView, run: DomainRun
+) -> Iterator[tuple[RolloutStop, Revision | Job]]:
+    """Yields the effective local stops in a run's subtree, each with the revision or job that it stops."""
+    tree = get_authority_table(state_view)
+    kind = marks.JOB_UID_PREFIX if run.is_job else ""
+    subject = RolloutId(run.owner, run.id, kind).local_subject
+    writers = committed_state(state_view).domains_of_subject.get(subject, ())
+    for domain in sorted({run.domain, *writers} - {run.owner}):
+        if not tree.is_within(domain, run.domain):
+            continue
+        sources: tuple[Revision | Job | None, ...]
+        if run.is_job:
+            sources = (read_job(state_view, run.name, domain),)
+        else:
+            history = read_policy_history(state_view, run.owner, run.id, domain)
+            sources = (history.current, history.offered, history.target)
+        yield from {
+            stop.id: (stop, source)
+            for source in sources
+            if source is not None
+            for stop in source.marks.local_stops
+            if stop.domain == domain
+        }.values()
+
+
+def _select_revision(
+    run: DomainRun, history: PolicyHistory, request: ControlRolloutRequest
+) -> Revision:
+    """Returns the revision that the subtree is rolling out. Raises `WrongState` if the action cannot apply to it."""
+    revision = history.offered or history.current
+    if revision is None:
+        raise _wrong_state_error(run, "it has no approved revision yet")
+    if request.revision not in ("", revision.id):
+        raise _wrong_state_error(run, f"it is at revision {revision.id}")
+    if not revision.is_staged:
+        raise _wrong_state_error(
+            run,
+            f"revision {revision.id} has no strategy, so it applies to all nodes at once; to hold back "
+            f"changes, declare a freeze with `souverixctl set domain {run.domain} --freeze`",
+        )
+    if request.action == ROLLOUT_ACTION_ABORT and revision.spec.enforced:
+        raise _wrong_state_error(
+            run,
+            f"the policy is enforced, so only an administrator of {run.owner} can roll it back; you "
+            "can pause it instead",
+        )
+    # After an abort, the nodes that are still moving are on their way to the rollback target.
+    target = history.target
+    is_pause = request.action == ROLLOUT_ACTION_PAUSE
+    return target if is_pause and target and target.is_staged else revision
+
+
+def _require_no_upstream_stop(run: DomainRun, rollout_marks: Marks) -> None:
+    """Raises `WrongState` if a stop is active that the run's domain cannot lift. The error reveals no other subtree."""
+    for stop in rollout_marks.stops:
+        if not (stop.is_local and stop.domain == run.domain):
+            domain = stop.domain if stop.is_local else run.owner
+            raise _wrong_state_error(
+                run,
+                f"it is {'aborted' if stop.abort else 'paused'} in all of {domain}, and only an "
+                f"administrator of {domain} can lift that",
+            )
+
+
+def _wrong_state_error(run: DomainRun, problem: str) -> WrongState:
+    return WrongState(f"{run.name} in {run.domain}: {problem}", subject=run.name)
