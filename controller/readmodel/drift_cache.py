@@ -326,6 +326,7 @@ class DomainInputsCache:
             history.name,
             write and (write.dot, self._state.effective_stamp(key, write)),
             *map(id_or_empty, (history.current, history.target, history.stable, history.baseline)),
+            history.local_retries,
             [
                 (revision.id, revision.is_aborted, revision.time_ms)
                 for revision in history.revisions
