@@ -7,7 +7,7 @@ it hot again, except through `peek`. Without a store, all subjects are hot.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, MutableMapping, Sequence
 from typing import Protocol
 
 from federation.errors import CorruptStore
@@ -53,7 +53,7 @@ class SubjectTable:
         #: kind -> the domains that have subjects of that kind.
         self.domains_of_kind: dict[str, list[str]] = {}
         #: The domains in which each subject has been written. The tuples are interned.
-        self.domains_of_subject: dict[str, tuple[str, ...]] = {}
+        self.domains_of_subject: MutableMapping[str, tuple[str, ...]] = {}
         self._interned_domains: dict[tuple[str, ...], tuple[str, ...]] = {}
 
     def attach(self, cold: ColdSubjects) -> None:

@@ -1,0 +1,68 @@
+"""A scratch state applies commits as the real state would, and leaves the real state as it was."""
+
+from __future__ import annotations
+
+from federation.events.aspects import POLICY
+from federation.events.identifiers import Key
+from federation.state.scratch import ScratchState
+from federation.state.state import FederationState
+from tests.federation_fixture import ROOT, controller_below, root_controller
+
+
+def describe(state: FederationState) -> object:
+    """Returns a snapshot of the parts of a state that later commits and reads depend on."""
+    return (
+        state.next_offset,
+        dict(state.table.items()),
+        dict(state.domains_of_subject),
+        {kind: list(domains) for kind, domains in state.table.domains_of_kind.items()},
+        {
+            stream: (
+                each.received,
+                each.applied,
+                len(each.waiting),
+                len(each.index),
+                state.limit(stream),
+            )
+            for stream, each in state.streams.items()
+        },
+        {domain: record.SerializeToString() for domain, record in state.authority.records.items()},
+        {name: state.keys.count_keys(name) for name in ("global-control", "other-control")},
+        sorted(state.stream_directory.list_domains()),
+        set(state.blocked),
+        dict(state.conflicts.open_keys),
+        list(state.control_offsets),
+    )
+
+
+def test_commits_change_only_the_scratch_state() -> None:
+    root = root_controller()
+    region = controller_below(root, "region-control", "region")
+    region.write_policy("region", "local")
+    root.write_policy("region", "concurrent")
+    root.write_policy("region", "new", subject="policies/p2")
+    controller_below(root, "other-control", "other")
+    root.rotate_key()
+    root.expel("other-control")
+    base, first_offset = region.replayed(), len(region.commits)
+    region.receive_from(root)
+    before, scratch = describe(base), ScratchState(base)
+
+    for commit in region.commits[first_offset:]:
+        scratch.apply(commit.offset, commit)
+
+    assert describe(scratch) == describe(region.state) != before
+    assert describe(base) == before
+
+
+def test_a_discarded_subject_has_its_real_values_again() -> None:
+    root, key = root_controller(), Key(ROOT, "policies/p1", POLICY)
+    root.write_policy(ROOT, "old")
+    scratch = ScratchState(root.replayed())
+    root.write_policy(ROOT, "new")
+    scratch.apply(root.commits[-1].offset, root.commits[-1])
+    assert key.require(scratch).version == "new"
+
+    scratch.table.discard(key.domain, key.subject)
+
+    assert key.require(scratch).version == "old"
