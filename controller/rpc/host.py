@@ -42,7 +42,7 @@ from controller.sync.upstream_payloads import ParentPayloadClient
 from controller.telemetry.catalogue import GaugeValue
 from federation.rules.keys import KEY_UNKNOWN
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
-from souverix.payloads.files import PayloadStore
+from souverix.payloads.files import PayloadStore, run_disk_io
 from souverix.payloads.limited_link import TrafficMeter, apply_link_limits, skip_metering
 
 _log = logging.getLogger(__name__)
@@ -135,6 +135,12 @@ class Host:
                 LogCompactor(replica, replica.log, int(config.log.budget_mib * 1024**2))
             )
             self.run_always(ArchivePruner(replica, replica.log, config.history))
+
+    async def find_payload(self, domain: str, digest: str) -> Path | None:
+        """Returns a payload's path, or None if it is not stored or the domain may not read it."""
+        if not await self.payload_rights.is_allowed([domain], digest):
+            return None
+        return await run_disk_io(self.payloads.store.file, digest)
 
     # Extension points for features.
 

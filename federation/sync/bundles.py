@@ -113,6 +113,8 @@ class BundleChecker:
         self.missing: dict[StreamId, MissingRange] = {}
         #: Number of events checked so far that are not in the local log.
         self.new_events = 0
+        #: Number of events that cannot be imported, because earlier events of their stream are missing.
+        self.events_after_gaps = 0
         #: Number of declined events, and whether any of them reveals an unrecorded ID collision.
         self.declined_events = 0
         self.has_new_collision = False
@@ -149,6 +151,7 @@ class BundleChecker:
             self.missing.setdefault(
                 stream, MissingRange(stream, received_sequence + 1, run.first_sequence - 1)
             )
+            self.events_after_gaps += len(run.events)
             return RunStatus.GAP
         if bundle_head is None:
             if not matches_seal(chain_hash, trim_run(run, received_sequence)):

@@ -131,7 +131,8 @@ class Bundles:
         result = None
         try:
             for reply in self._bundles.ImportBundle(iter(requests), timeout=TIMEOUT_S):
-                result = reply.result
+                if reply.HasField("result"):
+                    result = reply.result
         except grpc.RpcError as error:
             return _reason_of(error)
         assert result is not None

@@ -97,7 +97,7 @@ def _wait_for_no_nodes(demo: Demo, domain: str, node_filter: str) -> None:
 def _carry_bundle(demo: Demo, source: str, destination: str) -> None:
     recipient = demo.federation.plan(destination).controller
     ctl(f"--context {source} bundle export --to {recipient} --out", demo.stick)
-    ctl(f"--context {destination} bundle import", *demo.stick.iterdir())
+    ctl(f"--context {destination} bundle import --yes", *demo.stick.iterdir())
     shutil.rmtree(demo.stick)
 
 

@@ -42,7 +42,9 @@ def install(host: Host) -> None:
     host.run_on_leader(PeerLinkRecorder(replica, links))
     directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
     key = load_bundle_key(host.config.trust.bundle_key)
-    bundles = BundleMethods(replica, links, host.blobs, host.payloads, directory, key)
+    bundles = BundleMethods(
+        replica, links, host.blobs, host.payloads, host.find_payload, directory, key
+    )
     controllers = ControllerService(
         replica, links, bundles.ledger, host.payloads, lambda: len(host.node_links.links)
     )

@@ -8,15 +8,24 @@ import logging
 import shutil
 import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from functools import partial
 from pathlib import Path
+from typing import IO
 
 import grpc
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.auth.caller import Caller
+from controller.auth.roles import Role
 from controller.errors.exceptions import DataRestricted, JournalError, ServiceError, partial_write
 from controller.eventlog.errors import LogError
+from controller.features.peers.review.pauses import ImportPauses
+from controller.features.peers.review.preview import ImportReview
+from controller.features.peers.review.revisions import list_delivered_revisions
+from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
+from controller.fleet.revisions.history import histories_on_path
+from controller.fleet.revisions.marks import RolloutId
 from controller.replica.blobs import BlobStore
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
@@ -24,6 +33,7 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import cancel_and_wait, open_in_thread, run_uninterrupted
+from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter
 from controller.sync.bundle.ledger import BundleLedger
@@ -46,11 +56,12 @@ from controller.sync.bundle.sboms import SbomSelection, select_sboms
 from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.links import Links
 from controller.sync.pending_grants import admit_command
-from federation.errors import InvalidWrite, SigningKeyNotActive
+from federation.errors import InvalidField, InvalidWrite, SigningKeyNotActive
 from federation.events.identifiers import StreamId
 from federation.state.data_policy import PAYLOADS, restricting_domain
 from federation.sync.grants import GrantRejected
 from federation.sync.link_scope import LinkScope
+from federation.writes.proposal import Proposal
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.reader import read_unverified_grant
@@ -78,6 +89,8 @@ PROGRESS_INTERVAL_S = 0.25
 
 X25519_BYTES = 32
 
+_IMPORT_METHOD = "souverix.v1.ControllerService/ImportBundle"
+
 
 class BundleMethods(ServicePart):
     """Implements ExportBundle and ImportBundle. `private_key` decrypts incoming bundles, and is None if not
@@ -90,6 +103,7 @@ class BundleMethods(ServicePart):
         links: Links,
         blobs: BlobStore,
         payloads: Payloads,
+        find_payload: FindPayload,
         directory: Path,
         private_key: X25519PrivateKey | None,
     ) -> None:
@@ -97,6 +111,7 @@ class BundleMethods(ServicePart):
         self._links = links
         self._blobs = blobs
         self._payloads = payloads
+        self._find_payload = find_payload
         self._directory = directory
         self._private_key = private_key
         #: The record of bundles exchanged with each peer.
@@ -138,6 +153,7 @@ class BundleMethods(ServicePart):
                     volumes = task.result()
                 finally:
                     await cancel_and_wait(task)
+                revisions = self._list_revisions(options.peer)
                 yield build_progress()
                 manifest = exporter.manifest
                 # Audit before sending: a client that has received everything may disconnect.
@@ -173,66 +189,130 @@ class BundleMethods(ServicePart):
                     payloads=[*options.payloads.included, *options.payloads.missing],
                     images=options.payloads.images,
                     feed_packs=options.payloads.feed_packs,
+                    resources=exporter.resources.summarize(),
+                    revisions=revisions,
                 )
                 yield controller_pb2.ExportBundleResponse(summary=summary)
+
+    def _list_revisions(self, peer: BundlePeer) -> list[controller_pb2.DeliveredRevision]:
+        """Returns the revision of each policy that a peer gets, if the peer is a child."""
+        if peer.is_parent or peer is AUDITOR_PEER:
+            return []
+        return list_delivered_revisions(histories_on_path(self._state, peer.domain))
 
     async def import_bundle(
         self, request_iterator: AsyncIterator[controller_pb2.ImportBundleRequest], caller: Caller
     ) -> AsyncIterator[controller_pb2.ImportBundleResponse]:
-        """Imports one bundle volume and streams the progress. Raises `ServiceError` if the volume is too large."""
+        """Imports one bundle volume, or previews the import of several, and streams the progress.
+
+        Raises `AccessDenied` if the caller may not pause rollouts, and `ServiceError` if a volume is too large.
+        """
         self._replica.require_leader()
         async with _exclusive_operation(self._import_lock, "import"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
-            with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:
-                size, check_only = 0, False
-                async for request in request_iterator:
-                    if request.size_bytes:
-                        await asyncio.to_thread(
-                            _check_disk_space, self._directory, request.size_bytes
-                        )
-                    size, check_only = size + len(request.data), request.check_only
-                    if size > MAX_VOLUME_BYTES:
-                        raise ServiceError(
-                            grpc.StatusCode.INVALID_ARGUMENT,
-                            "BUNDLE_TOO_LARGE",
-                            f"bundle volume exceeds the limit of {MAX_VOLUME_BYTES} bytes; export it "
-                            "again with a smaller volume size",
-                        )
-                    await asyncio.to_thread(file.write, request.data)
-                await asyncio.to_thread(file.flush)
-                importer = BundleImporter(
-                    self._replica,
-                    self._blobs,
-                    self._payloads,
-                    self.ledger,
-                    self._private_key,
-                    wall_clock_ms(),
+            chunks = aiter(request_iterator)
+            first_chunk = await anext(chunks, controller_pb2.ImportBundleRequest())
+            upload = _Upload(first_chunk, chunks, self._directory)
+            if upload.pause_rollouts:
+                action = f"{_IMPORT_METHOD} with pause_rollouts"
+                self._replica.authorizer.require(
+                    Role.DOMAIN_ADMIN, action, caller, self._own_domain
                 )
-                task = asyncio.create_task(importer.run(Path(file.name), check_only=check_only))
-                try:
-                    while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL_S))[0]:
-                        progress = controller_pb2.ImportProgress(
-                            phase=importer.phase,
-                            done=importer.bytes_processed,
-                            total=importer.total_bytes,
-                        )
-                        yield controller_pb2.ImportBundleResponse(progress=progress)
-                    with contextlib.nullcontext() if check_only else partial_write("the import"):
-                        result = task.result()
-                except InvalidBundle as error:
-                    if error.reason is BundleErrorReason.KEY_UNKNOWN:
-                        await self._check_grant(Path(file.name), error, check_only=check_only)
-                    raise
-                finally:
-                    await cancel_and_wait(task)
-                    if importer.import_result is not None and not check_only:
-                        with partial_write("the import"):
-                            await run_uninterrupted(
-                                self._audit_import(caller, importer.import_result)
-                            )
-            if not check_only:
-                await self._import_feeds(result.exporter, importer.feed_packs)
-            yield controller_pb2.ImportBundleResponse(result=result)
+            dry_run = None
+            while upload.has_volume:
+                with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:
+                    await upload.receive_volume(file)
+                    if upload.check_only:
+                        dry_run = dry_run or DryRun(self._replica)
+                    responses = self._import_volume(
+                        Path(file.name), caller, dry_run, pause_rollouts=upload.pause_rollouts
+                    )
+                    async with upload.finish_on_rejection(), contextlib.aclosing(responses):
+                        async for response in responses:
+                            yield response
+            if dry_run is not None:
+                review = ImportReview(self._replica, dry_run, self._payloads, self._find_payload)
+                yield controller_pb2.ImportBundleResponse(preview=await review.build())
+
+    async def _import_volume(
+        self, path: Path, caller: Caller, dry_run: DryRun | None, *, pause_rollouts: bool
+    ) -> AsyncGenerator[controller_pb2.ImportBundleResponse, None]:
+        """Imports an uploaded volume into the log or into `dry_run`. Yields the progress, and then the result."""
+        importer, check_only = self._create_importer(dry_run), dry_run is not None
+        if not pause_rollouts:
+            work = importer.run(path)
+        elif dry_run is None:
+            work = importer.run(path, partial(self._pause_rollouts, path, caller))
+        else:
+            work = self._preview_pauses(importer, dry_run, path)
+        task = asyncio.create_task(work)
+        try:
+            while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL_S))[0]:
+                progress = controller_pb2.ImportProgress(
+                    phase=importer.phase, done=importer.bytes_processed, total=importer.total_bytes
+                )
+                yield controller_pb2.ImportBundleResponse(progress=progress)
+            with contextlib.nullcontext() if check_only else partial_write("the import"):
+                result = task.result()
+        except InvalidBundle as error:
+            if error.reason is BundleErrorReason.KEY_UNKNOWN:
+                await self._check_grant(path, error, check_only=check_only)
+            raise
+        finally:
+            await cancel_and_wait(task)
+            if importer.import_result is not None and not check_only:
+                with partial_write("the import"):
+                    await run_uninterrupted(self._audit_import(caller, importer.import_result))
+        if not check_only:
+            await self._import_feeds(result.exporter, importer.feed_packs)
+        yield controller_pb2.ImportBundleResponse(result=result)
+
+    def _create_importer(self, dry_run: DryRun | None) -> BundleImporter:
+        stores = self._blobs, self._payloads, self.ledger
+        return BundleImporter(self._replica, *stores, self._private_key, wall_clock_ms(), dry_run)
+
+    async def _find_pauses(
+        self, importer: BundleImporter, dry_run: DryRun, path: Path
+    ) -> tuple[controller_pb2.ImportResult, ImportPauses]:
+        """Imports a volume into `dry_run`. Returns the result, and the rollouts that the real import must pause."""
+        pauses = ImportPauses(self._state, dry_run.state, self._own_domain, wall_clock_ms())
+        dry_run.on_commit = pauses.observe
+        result = await importer.run(path)
+        pauses.add_unfinished()
+        return result, pauses
+
+    async def _preview_pauses(
+        self, importer: BundleImporter, dry_run: DryRun, path: Path
+    ) -> controller_pb2.ImportResult:
+        result, pauses = await self._find_pauses(importer, dry_run, path)
+        parent = self._replica.config.parent
+        is_from_parent = parent is not None and parent.controller == result.exporter
+        if is_from_parent and result.outcome == controller_pb2.IMPORT_OUTCOME_VALID:
+            pauses.report(result)
+        return result
+
+    async def _pause_rollouts(
+        self, path: Path, caller: Caller, result: controller_pb2.ImportResult
+    ) -> None:
+        """Commits and audits the pauses for a volume that is about to be applied, and adds them to `result`."""
+        dry_run = DryRun(self._replica)
+        _, pauses = await self._find_pauses(self._create_importer(dry_run), dry_run, path)
+
+        def pause(rollout: RolloutId, proposal: Proposal) -> None:
+            write = partial(proposal.write, principal=caller.principal)
+            pauses.draft(proposal, write, rollout, caller.principal)
+            record = caller.audit_record(
+                _IMPORT_METHOD,
+                verb="pause",
+                resource=pauses.rollouts[rollout],
+                message=f"paused revision {rollout.revision} in {self._own_domain} before importing "
+                f"bundles/{result.set_id}",
+            )
+            write_audit(proposal, record, domain=self._own_domain)
+
+        for rollout in pauses.rollouts:
+            await self._replica.journal().submit(partial(pause, rollout))
+        pauses.report(result)
 
     async def _check_grant(
         self, path: Path, unknown_key_error: InvalidBundle, *, check_only: bool
@@ -474,6 +554,65 @@ class BundleMethods(ServicePart):
         await journal.submit(
             lambda proposal: write_audit(proposal, record, domain=self._own_domain)
         )
+
+
+class _Upload:
+    """Splits the chunks of an ImportBundle call into volumes. `first` is the first chunk, which has the options."""
+
+    def __init__(
+        self,
+        first: controller_pb2.ImportBundleRequest,
+        chunks: AsyncIterator[controller_pb2.ImportBundleRequest],
+        directory: Path,
+    ) -> None:
+        self.check_only, self.pause_rollouts = first.check_only, first.pause_rollouts
+        self._next_chunk: controller_pb2.ImportBundleRequest | None = first
+        self._chunks, self._directory = chunks, directory
+
+    @property
+    def has_volume(self) -> bool:
+        """Whether another volume follows."""
+        return self._next_chunk is not None
+
+    async def receive_volume(self, file: IO[bytes]) -> None:
+        """Writes the next volume to `file`. Raises `InvalidField`, `ServiceError` or `OSError`."""
+        chunk, size_bytes = self._next_chunk, 0
+        while chunk is not None:
+            if chunk.size_bytes:
+                await asyncio.to_thread(_check_disk_space, self._directory, chunk.size_bytes)
+            size_bytes += len(chunk.data)
+            if size_bytes > MAX_VOLUME_BYTES:
+                raise ServiceError(
+                    grpc.StatusCode.INVALID_ARGUMENT,
+                    "BUNDLE_TOO_LARGE",
+                    f"bundle volume exceeds the limit of {MAX_VOLUME_BYTES} bytes; export it "
+                    "again with a smaller volume size",
+                )
+            await asyncio.to_thread(file.write, chunk.data)
+            chunk = self._next_chunk = await anext(self._chunks, None)
+            if chunk is not None:
+                self._check_options(chunk)
+                if chunk.next_volume:
+                    break
+        await asyncio.to_thread(file.flush)
+
+    @contextlib.asynccontextmanager
+    async def finish_on_rejection(self) -> AsyncGenerator[None, None]:
+        """Discards the remaining volumes if the block rejects one. A client that is still sending may miss errors."""
+        try:
+            yield
+        except (InvalidBundle, ServiceError):
+            while self._next_chunk is not None:
+                self._next_chunk = await anext(self._chunks, None)
+            raise
+
+    def _check_options(self, chunk: controller_pb2.ImportBundleRequest) -> None:
+        """Rejects options that arrive too late, because ignoring them would change more than the caller intends."""
+        for option in ("check_only", "pause_rollouts"):
+            if getattr(chunk, option) and not getattr(self, option):
+                raise InvalidField(option, "must be set in the first chunk")
+        if chunk.next_volume and not self.check_only:
+            raise InvalidField("next_volume", "requires check_only; import one volume per call")
 
 
 @contextlib.asynccontextmanager

@@ -12,6 +12,7 @@ from controller.fleet.assignment.guard import render
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.documents import Keys, changed_paths, get_value
+from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.versions import is_downgrade, is_order_ambiguous
@@ -20,7 +21,8 @@ from souverix.versions import is_downgrade, is_order_ambiguous
 class NodeUpdate:
     """The hypothetical update of a node from the state `before` to the state `after`.
 
-    `can_read` returns whether the caller may read a domain.
+    `can_read` returns whether the caller may read a domain. If the update also changes the artifacts, the node's own
+    supply policy has the new ones, and `previous_supply_policy` has those that `before` was delivered with.
     """
 
     def __init__(
@@ -29,6 +31,7 @@ class NodeUpdate:
         before: EffectiveState,
         after: EffectiveState,
         can_read: Callable[[str], bool],
+        previous_supply_policy: AdmissionPolicy | None = None,
     ) -> None:
         self._node, self._can_read, self._supply_policy = (
             node,
@@ -39,7 +42,9 @@ class NodeUpdate:
             before.desired.components,
             after.desired.components,
         )
-        self._before = render(before, node.report.actual, self._supply_policy, node.domain)
+        self._before = render(
+            before, node.report.actual, previous_supply_policy or self._supply_policy, node.domain
+        )
         self._after = render(after, node.report.actual, self._supply_policy, node.domain)
         self._changed_names = sorted(
             name

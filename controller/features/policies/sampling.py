@@ -32,39 +32,23 @@ MAX_EXAMPLE_NODES: Final = 20
 _HASH_MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
-class CandidateNodes:
-    """The nodes that a policy may select before or after an edit. `edited_policy` is None for a deletion."""
+class NodeSampler:
+    """Samples the nodes in the subtree of `domain`. The read model is not trusted for the nodes in `changed_ids`."""
 
     def __init__(
         self,
         state: FederationState,
         nodes: LiveColumns,
-        history: PolicyHistory,
-        edited_policy: PolicyAtRevision | None,
+        domain: str,
+        changed_ids: Collection[str] = (),
     ) -> None:
         self._state, self._nodes, self._columns = state, nodes, nodes.columns
-        self._domains = state.authority.list_subtree(history.owner)
+        self._domains = state.authority.list_subtree(domain)
         self._is_outdated = np.zeros(len(self._columns), np.bool_)
         outdated_ids = [subject.partition("/")[2] for subject in nodes.outdated_subjects() or ()]
-        self._is_outdated[self._columns.ids.find_rows(outdated_ids)] = True
-
-        is_selected = self._is_outdated | self._where(
-            "declared", lambda declaration: declaration[0] == history.policy
-        )
-        # A node can still pin a revision that has been pruned from the history.
-        is_selected |= self._where(
-            "policy_statuses",
-            lambda policy_statuses: parse_policy_status(policy_statuses, history.name) is not None,
-        )
-        has_no_named_policy = self._where("declared", lambda declared: not declared[0])
-        specs = [revision.spec for revision in history.revisions if not revision.is_deletion]
-        specs += [edited_policy.spec] if edited_policy else []
-        for tags, is_enforced in {(frozenset(spec.tags), spec.enforced) for spec in specs}:
-            is_selected |= self._where("tags", tags.issubset) & (has_no_named_policy | is_enforced)
-
-        in_subtree = self._columns.in_domains(set(self._domains))
-        self.subtree_node_count = int(in_subtree.sum())
-        self.rows = np.flatnonzero(in_subtree & is_selected)
+        self._is_outdated[self._columns.ids.find_rows([*outdated_ids, *changed_ids])] = True
+        #: The candidates.
+        self.rows = np.flatnonzero(self._columns.in_domains(set(self._domains)))
 
     def components(self) -> set[str]:
         """Returns the names of the components that are installed on any candidate."""
@@ -123,6 +107,35 @@ class CandidateNodes:
         keys = map(key, self._columns.values[column].values)
         by_code = np.fromiter(map(Interner[Hashable](None).code, keys), np.uint64)
         return by_code.take(self._columns.column(column, self.rows))
+
+
+class CandidateNodes(NodeSampler):
+    """The nodes that a policy may select before or after an edit. `edited_policy` is None for a deletion."""
+
+    def __init__(
+        self,
+        state: FederationState,
+        nodes: LiveColumns,
+        history: PolicyHistory,
+        edited_policy: PolicyAtRevision | None,
+    ) -> None:
+        super().__init__(state, nodes, history.owner)
+        is_selected = self._is_outdated | self._where(
+            "declared", lambda declaration: declaration[0] == history.policy
+        )
+        # A node can still pin a revision that has been pruned from the history.
+        is_selected |= self._where(
+            "policy_statuses",
+            lambda policy_statuses: parse_policy_status(policy_statuses, history.name) is not None,
+        )
+        has_no_named_policy = self._where("declared", lambda declared: not declared[0])
+        specs = [revision.spec for revision in history.revisions if not revision.is_deletion]
+        specs += [edited_policy.spec] if edited_policy else []
+        for tags, is_enforced in {(frozenset(spec.tags), spec.enforced) for spec in specs}:
+            is_selected |= self._where("tags", tags.issubset) & (has_no_named_policy | is_enforced)
+
+        self.subtree_node_count = len(self.rows)
+        self.rows = self.rows[is_selected[self.rows]]
 
 
 def _choose_groups(rows: Rows, hashes: Column, installed_codes: Column, limit: int) -> list[Rows]:

@@ -17,6 +17,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.bundle.payloads import PayloadSelection
 from controller.sync.bundle.peers import BundlePeer
+from controller.sync.bundle.resources import ExportedResources
 from controller.sync.bundle.sboms import SbomSelection
 from controller.sync.content.blobs import get_referenced_chunks
 from controller.sync.log_search import search_log
@@ -73,6 +74,8 @@ class BundleExporter:
         directory: Path,
     ) -> None:
         self.payload_bytes = 0
+        #: The resources that the events written so far change.
+        self.resources = ExportedResources()
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -156,6 +159,7 @@ class BundleExporter:
     def _put_runs(self, runs: Iterable[event_pb2.Run]) -> None:
         for run in runs:
             self._writer.put_run(run)
+            self.resources.add(run)
 
     async def _put_blobs(self, runs: Iterable[event_pb2.Run]) -> None:
         """Adds the blobs that `runs` reference, once per domain.

@@ -3,13 +3,15 @@
 The volume is read twice: once to verify it and once to apply it. The file could change in between, so the second pass
 checks all data against the signed hashes again. The journal then validates each event run as it does for a sync
 session. An interrupted import stops between proposals and reports how many events it applied.
+
+A dry run takes the same steps, but submits its proposals to a `DryRun`, and stores nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
 from itertools import islice
@@ -26,12 +28,14 @@ from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import open_in_thread, run_uninterrupted
 from controller.sync.bundle.authentication import open_bundle
+from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.own_streams import (
     OwnStreamChecker,
     drop_rejected_forks,
     full_bundle_required_error,
     repair_from_child,
+    require_no_repair,
 )
 from controller.sync.bundle.peers import BundlePeer, get_bundle_peer, get_link_scope
 from controller.sync.content.stored_sboms import find_missing_chunks, store_chunk
@@ -66,8 +70,8 @@ MAX_PROPOSALS_IN_FLIGHT = 4
 #: Maximum total event size per proposal. It is a quarter of a commit, which leaves space for other writes.
 MAX_PROPOSAL_BYTES = 256 * 1024
 
-#: Maximum number of gaps to report per volume. The fix is always to import an earlier volume, so a longer list would
-#: not help.
+#: Maximum number of gaps, and of missing volumes, to report per volume. The fix is always to import another volume, so
+#: a longer list would not help.
 MAX_REPORTED_GAPS = 100
 
 
@@ -132,13 +136,15 @@ class _RunResult(NamedTuple):
 _ProposalTask = asyncio.Task[CommitResult[list[_RunResult]]]
 _Contents = Iterator[bundle_pb2.Content]
 
+BeforeApplying = Callable[[controller_pb2.ImportResult], Awaitable[None]]
+
 
 class BundleImporter:
     """A bundle import in progress.
 
     `phase`, `bytes_processed` and `total_bytes` report the progress in bytes. `import_result` is the result, or None
     until the whole volume is verified. `private_key` decrypts encrypted bundles, and is None if this controller has no
-    such key.
+    such key. With `dry_run`, the volume is imported into that object, and the replica does not change.
     """
 
     def __init__(
@@ -149,6 +155,7 @@ class BundleImporter:
         ledger: BundleLedger,
         private_key: X25519PrivateKey | None,
         now_ms: int,
+        dry_run: DryRun | None = None,
     ) -> None:
         self.phase = controller_pb2.IMPORT_PHASE_VERIFYING
         self.bytes_processed = 0
@@ -167,27 +174,36 @@ class BundleImporter:
         self._ledger = ledger
         self._private_key = private_key
         self._now_ms = now_ms
+        self._dry_run = dry_run
+        self._state = replica.state if dry_run is None else dry_run.state
 
-    async def run(self, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
-        """Verifies a volume, and imports it unless `check_only` is set.
+    async def run(
+        self, path: Path, before_applying: BeforeApplying | None = None
+    ) -> controller_pb2.ImportResult:
+        """Verifies and imports a volume.
+
+        `before_applying` is awaited once a volume from the parent is known to be valid and new, before any of it is
+        stored. It may add to the result.
 
         Raises `InvalidBundle`, `ServiceError`, `NotFound`, `JournalError`, `LogError`, `PayloadError`, `OSError`.
         """
         self.total_bytes = (await asyncio.to_thread(path.stat)).st_size
         with await open_in_thread(path, "rb") as file:
-            reader = await open_bundle(file, self._replica.state, self._replica.config.parent)
+            reader = await open_bundle(file, self._state, self._replica.config.parent)
             manifest = reader.manifest
             peer = self._check_manifest(manifest)
-            scope = get_link_scope(self._replica.config, self._replica.state, peer.controller)
+            scope = get_link_scope(self._replica.config, self._state, peer.controller)
             self._check_roots(manifest)
+            if self._dry_run is not None:
+                return await self._rehearse(self._dry_run, reader, peer, scope)
             own_stream_checker = fork_detector = None
-            if peer.is_parent and not check_only:
+            if peer.is_parent:
                 own_stream_checker = OwnStreamChecker(self._replica, peer.controller)
                 await own_stream_checker.check_positions(manifest.held)
                 # A rotated-out key may have been stolen, so it must not be able to truncate the event that rotated it.
-                if not self._replica.state.keys.is_retired(peer.controller, reader.key_id):
+                if not self._state.keys.is_retired(peer.controller, reader.key_id):
                     await drop_rejected_forks(self._replica, manifest)
-            elif not check_only:
+            else:
                 fork_detector = ChildForkDetector(scope, self._replica.incarnation)
                 previously_rejected = self._ledger.rejected_versions(peer.controller)
                 await search_log(
@@ -197,7 +213,7 @@ class BundleImporter:
             result = self.import_result = await self._verify(
                 reader, peer, checker, own_stream_checker, fork_detector
             )
-            if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
+            if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
             if peer.is_parent:
                 owners = (
@@ -208,6 +224,8 @@ class BundleImporter:
                 self.phase, self.bytes_processed = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
                 await self._payloads.ensure_space(result.payloads)
+                if before_applying is not None and peer.is_parent:
+                    await before_applying(result)
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
@@ -227,6 +245,22 @@ class BundleImporter:
         await run_uninterrupted(self._acknowledge(manifest, result))
         return result
 
+    async def _rehearse(
+        self, dry_run: DryRun, reader: BundleReader, peer: BundlePeer, scope: LinkScope
+    ) -> controller_pb2.ImportResult:
+        """Verifies a volume, and applies its events to `dry_run`. It cannot repair a forked stream."""
+        if peer.is_parent and not self._state.keys.is_retired(peer.controller, reader.key_id):
+            await require_no_repair(self._replica, reader.manifest)
+        checker = BundleChecker(scope)
+        result = await self._verify(reader, peer, checker, None, None)
+        if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
+            return result
+        if checker.new_events or checker.has_new_collision:
+            self.bytes_processed = 0
+            await self._apply(reader, reader.contents(self._private_key), scope, checker, result)
+        dry_run.record_volume(reader.manifest, is_from_parent=peer.is_parent)
+        return result
+
     def _check_manifest(self, manifest: bundle_pb2.Manifest) -> BundlePeer:
         """Checks the manifest's audience, exporter and expiry time. Returns the exporting peer."""
         controller = self._replica.config.controller
@@ -237,7 +271,7 @@ class BundleImporter:
                 f"the bundle was exported for {manifest.audience[:63]!r}, but this controller is "
                 f"{controller.id}",
             )
-        peer = get_bundle_peer(self._replica.config, self._replica.state, manifest.exporter)
+        peer = get_bundle_peer(self._replica.config, self._state, manifest.exporter)
         if peer.domain and manifest.exporter_domain != peer.domain:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
@@ -262,7 +296,7 @@ class BundleImporter:
         Root key rotations that are missing locally are not taken from the manifest, because they arrive as regular
         events.
         """
-        mismatch = self._replica.state.keys.roots.find_mismatch(manifest.root_chain)
+        mismatch = self._state.keys.roots.find_mismatch(manifest.root_chain)
         if mismatch is not None:
             reason, message = _ROOT_CHAIN_ERRORS[mismatch]
             raise ServiceError(
@@ -274,7 +308,7 @@ class BundleImporter:
     def _time_lower_bound_ms(self, manifest: bundle_pb2.Manifest) -> int:
         """Returns a lower bound of the current time, so that a clock reset to 1970 cannot revive an expired bundle."""
         own_domain = self._replica.config.controller.domain
-        state = self._replica.state
+        state = self._state
         timestamps = [
             state.term_start_timestamps.get(domain, 0)
             for domain in state.authority.get_path(own_domain) or ()
@@ -353,6 +387,9 @@ class BundleImporter:
             )
         result.payloads.extend(await self._stat_payloads(manifest))
         result.feed_packs.extend(manifest.feed_packs)
+        result.missing_volumes.extend(
+            islice(self._iter_missing_volumes(manifest), MAX_REPORTED_GAPS)
+        )
         parts = [*zip(manifest.payloads, result.payloads, strict=True)]
         if result.missing or any(payload.stored_bytes < part.offset for part, payload in parts):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GAP
@@ -364,8 +401,16 @@ class BundleImporter:
         ):
             result.outcome = controller_pb2.IMPORT_OUTCOME_VALID
         events = sum(segment.events for segment in manifest.segments)
-        result.events_repeated = events - checker.new_events - checker.declined_events
+        unknown_events = checker.new_events + checker.events_after_gaps + checker.declined_events
+        result.events_repeated = events - unknown_events
         return result
+
+    def _iter_missing_volumes(self, manifest: bundle_pb2.Manifest) -> Iterator[int]:
+        """Yields the numbers of the export's other volumes that have not been imported."""
+        known_volumes = {manifest.volume, *self._ledger.imported_volumes(manifest)}
+        if self._dry_run is not None:
+            known_volumes |= self._dry_run.volumes[manifest.set_id]
+        return (volume for volume in range(1, manifest.volumes + 1) if volume not in known_volumes)
 
     async def _stat_payloads(self, manifest: bundle_pb2.Manifest) -> list[payload_pb2.Payload]:
         """Returns the local state of each payload in a volume."""
@@ -373,6 +418,9 @@ class BundleImporter:
         for part in manifest.payloads:
             payload = await self._payloads.stat(part.digest)
             payload.size_bytes = part.size_bytes
+            if self._dry_run is not None:
+                earlier_bytes = self._dry_run.stored_bytes.get(part.digest, 0)
+                payload.stored_bytes = max(payload.stored_bytes, earlier_bytes)
             payloads.append(payload)
         return payloads
 
@@ -419,7 +467,7 @@ class BundleImporter:
         A restored or rebuilt controller accepts its own earlier events only after the grant of their key. That grant
         can come later in the exporter's log, so the volume is read again for as long as a pass brings new keys.
         """
-        state = self._replica.state
+        state = self._state
         while True:
             self._streams_awaiting_keys.clear()
             key_count = state.keys.count_keys(state.controller)
@@ -442,7 +490,8 @@ class BundleImporter:
         in_flight: deque[_ProposalTask] = deque()
         try:
             while (content := await asyncio.to_thread(next, contents, None)) is not None:
-                await self._store_blobs(content, scope)
+                if self._dry_run is None:
+                    await self._store_blobs(content, scope)
                 accepted_runs = (
                     run
                     for run in content.runs
@@ -468,14 +517,14 @@ class BundleImporter:
 
         Such a run is accepted only after the events that introduce the key have been committed.
         """
-        state, writer = self._replica.state, run.stream.controller
+        state, writer = self._state, run.stream.controller
         return writer == state.controller and not state.keys.has_key(writer, run.seal.key_id)
 
     async def _propose(
         self, scope: LinkScope, second_pass: SecondPassVerifier, runs: Sequence[event_pb2.Run]
     ) -> CommitResult[list[_RunResult]]:
         """Submits event runs to the journal, skipping those that are already in the log."""
-        state = self._replica.state
+        state = self._state
         verified_runs = []
         for run in runs:
             last_received = max(
@@ -496,7 +545,7 @@ class BundleImporter:
                 for run, verification, new_events in verified_runs
             ]
 
-        return await self._replica.journal().submit(receive)
+        return await (self._dry_run or self._replica.journal()).submit(receive)
 
     async def _wait_for_oldest(
         self, in_flight: deque[_ProposalTask], result: controller_pb2.ImportResult
@@ -541,7 +590,7 @@ class BundleImporter:
         self, manifest: bundle_pb2.Manifest, result: controller_pb2.ImportResult
     ) -> None:
         """Records which events the exporter and its ancestors have acknowledged."""
-        state, durability = self._replica.state, self._replica.durability
+        state, durability = self._state, self._replica.durability
         positions = clamp_peer_positions(manifest.held, state)
         positions |= {stream: fork.last_sequence for stream, fork in self._rejected_forks.items()}
         own_positions = {

@@ -27,6 +27,9 @@ BUNDLES_DIRECTORY = "bundles"
 
 FILE_NAME = "ledger"
 
+#: Number of exports per peer whose imported volumes are remembered.
+MAX_TRACKED_EXPORTS = 16
+
 
 class BundleLedger:
     """A replica's bundle ledger, stored in a small file in `directory`. All methods block."""
@@ -60,6 +63,16 @@ class BundleLedger:
         """Returns the digests of the payloads that a peer had, as of its newest imported bundle."""
         peer = self._load_peers().get(controller)
         return set() if peer is None else set(peer.stored_payloads)
+
+    def imported_volumes(self, manifest: bundle_pb2.Manifest) -> set[int]:
+        """Returns the numbers of the imported volumes of the export that `manifest` belongs to, if it has several."""
+        peer = self._load_peers().get(manifest.exporter)
+        return {
+            volume
+            for export in (peer.imported_volumes if peer is not None else ())
+            if export.set_id == manifest.set_id
+            for volume in export.volumes
+        }
 
     def wanted_feeds(self) -> dict[str, feeds_pb2.WantedFeeds]:
         """Returns the feeds that each child requested in its newest bundle, keyed by controller ID."""
@@ -121,6 +134,8 @@ class BundleLedger:
             del peer.wanted_sboms[:]
             peer.wanted_sboms.extend(manifest.wanted_sboms[:MAX_WANTED])
         peer.import_time.FromMilliseconds(now_ms)
+        if manifest.volumes > 1:
+            _record_volume(peer, manifest)
         for stream, sequence in positions.items():
             peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
         for fork in peer.rejected_versions:
@@ -170,3 +185,12 @@ class BundleLedger:
                 "failed to persist the bundle ledger; exports will repeat events after a restart",
                 extra={"path": str(self._path), "error": str(error)},
             )
+
+
+def _record_volume(peer: bundle_pb2.LedgerPeer, manifest: bundle_pb2.Manifest) -> None:
+    exports = peer.imported_volumes
+    export = next((each for each in exports if each.set_id == manifest.set_id), None)
+    if export is None:
+        export = exports.add(set_id=manifest.set_id)
+    export.volumes[:] = sorted({*export.volumes, manifest.volume})
+    del exports[:-MAX_TRACKED_EXPORTS]

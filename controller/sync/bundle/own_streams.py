@@ -57,17 +57,7 @@ class OwnStreamChecker:
 
         If so, the log was rolled back: starts a new incarnation and raises `ServiceError`.
         """
-        lost_incarnation = 0
-        for position in positions:
-            stream = stream_from_message(position.stream)
-            is_current = stream.origin.incarnation >= self._replica.incarnation
-            if stream.origin.controller == self._replica.state.controller and is_current:
-                remote_position = build_peer_position(stream, position)
-                if not await search_log(
-                    self._replica, has_position(self._replica.state, remote_position)
-                ):
-                    lost_incarnation = max(lost_incarnation, stream.origin.incarnation)
-        if lost_incarnation:
+        if lost_incarnation := await _find_lost_incarnation(self._replica, positions):
             await _start_incarnation(self._replica, lost_incarnation, self._peer)
 
     def is_own_run(self, run: event_pb2.Run) -> bool:
@@ -143,17 +133,49 @@ async def drop_rejected_forks(replica: Replica, manifest: bundle_pb2.Manifest) -
 
     If any stream is truncated, raises `ServiceError` to request that the bundle be imported again.
     """
-    parent = manifest.exporter
+    if streams := await _find_rejected_forks(replica, manifest):
+        await _truncate(replica, streams, manifest.exporter)
+
+
+async def require_no_repair(replica: Replica, manifest: bundle_pb2.Manifest) -> None:
+    """Raises `ServiceError` if a parent's bundle would start a repair of the log, which a dry run cannot follow."""
+    if await _find_lost_incarnation(replica, manifest.held) or await _find_rejected_forks(
+        replica, manifest
+    ):
+        raise _chain_conflict_error(
+            f"the bundle from {manifest.exporter} shows that a log was rolled back, so its changes "
+            "cannot be previewed yet. Import it once, which only repairs this controller's log, and "
+            "then preview it again"
+        )
+
+
+async def _find_lost_incarnation(
+    replica: Replica, positions: Iterable[sync_pb2.StreamPosition]
+) -> int:
+    """Returns this controller's highest incarnation of which a peer has events that the log lacks, or 0."""
+    lost_incarnation = 0
+    for position in positions:
+        stream = stream_from_message(position.stream)
+        is_current = stream.origin.incarnation >= replica.incarnation
+        if stream.origin.controller == replica.state.controller and is_current:
+            remote_position = build_peer_position(stream, position)
+            if not await search_log(replica, has_position(replica.state, remote_position)):
+                lost_incarnation = max(lost_incarnation, stream.origin.incarnation)
+    return lost_incarnation
+
+
+async def _find_rejected_forks(
+    replica: Replica, manifest: bundle_pb2.Manifest
+) -> dict[StreamId, int]:
+    """Returns the last event to keep in each local stream fork that the parent has rejected."""
     try:
-        streams = await search_log(
+        return await search_log(
             replica, plan_bundle_truncations(replica.state, manifest.rejected_versions)
         )
     except PeerError as error:
         raise _chain_conflict_error(
-            f"failed to import the bundle from {parent}: {error}"
+            f"failed to import the bundle from {manifest.exporter}: {error}"
         ) from error
-    if streams:
-        await _truncate(replica, streams, parent)
 
 
 def full_bundle_required_error(peer: str) -> ServiceError:

@@ -6,6 +6,7 @@ Files are written atomically. The offline commands are in `souverix.cli.commands
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,30 +15,23 @@ from typing import Any, BinaryIO
 import click
 from rich.filesize import decimal
 
+from souverix.cli.commands.federation.bundle_import import BundleImport
+from souverix.cli.commands.federation.bundle_review import describe_revision, format_resource_names
 from souverix.cli.options import FILE, metadata_reason_option
-from souverix.cli.output.output import Cell
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.times import format_time, parse_duration
 from souverix.cli.requests import apply_options
-from souverix.cli.results import enum_cell, present
+from souverix.cli.results import present
 from souverix.cli.session import Session, Verbs
-from souverix.client.errors import ApiError, BadInput, ClientError
-from souverix.formats.bundle.errors import InvalidBundle
-from souverix.formatting import enum_field_name, format_count
-from souverix.internal.v1 import bundle_pb2
+from souverix.client.errors import BadInput, ClientError
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2, payload_pb2, release_pb2
-
-#: The largest upload chunk that a controller accepts.
-CHUNK_BYTES = 1024 * 1024
 
 INCOMPLETE_EXPORT_MESSAGE = "the controller closed the stream before the export was complete"
 
 #: Length of raw Ed25519 and X25519 public keys.
 KEY_BYTES = 32
-
-#: The error reasons for a bundle that has expired or whose signing key has been revoked.
-OUTDATED_REASONS = ("BUNDLE_EXPIRED", "BUNDLE_KEY_REVOKED")
 
 files_argument = click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
 
@@ -116,7 +110,8 @@ def parse_public_key(text: str) -> bytes:
 def export(session: Session, directory: Path, **option_values: Any) -> None:
     """Export a bundle for this controller's parent or one of its children.
 
-    Files are written atomically, and existing files are not overwritten.
+    Files are written atomically, and existing files are not overwritten. The summary lists what the bundle carries and
+    which revision of each policy a child gets, and warns if a newer revision is withheld.
 
     A bundle for a child includes the payloads of its nodes' desired versions, if the child does not have them and this
     controller can obtain them. For container images, only the missing layers for the nodes' platforms are included. The
@@ -239,6 +234,11 @@ def _show_export(
 ) -> None:
     for path in paths:
         session.output.line(str(path))
+    for resources in summary.resources:
+        session.output.note(format_resource_names(resources))
+    for revision in summary.revisions:
+        report = session.output.warn if revision.withheld_revision else session.output.note
+        report(describe_revision(revision, audience))
     present_state = payload_pb2.PAYLOAD_STATE_PRESENT
     sizes = {
         payload.digest: payload.size_bytes
@@ -268,9 +268,18 @@ def _show_export(
 
 @group.command("import")
 @files_argument
-@option("--dry-run", "Verify the bundles without importing them.", "check_only")
-def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
+@option("--dry-run", "Verify the bundles and list their changes, but import nothing.", "check_only")
+@option(
+    "--pause-rollouts",
+    "Pause the rollouts in this controller's subtree before any node can start them. Requires the domain-admin role.",
+)
+@option("-y --yes", "Import without listing the changes and asking for confirmation.")
+def import_(
+    session: Session, files: Sequence[Path], check_only: bool, pause_rollouts: bool, yes: bool
+) -> None:
     """Import bundle files into the controller.
+
+    On a terminal, the command first lists the changes and asks for confirmation.
 
     A rejected file has no effect. You can list the files in any order, because a file that depends on another is
     imported after it.
@@ -280,148 +289,14 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
     the same exporter.
 
     \b
+    souverixctl bundle import --dry-run stick/*.svxb
     souverixctl bundle import stick/*.svxb
+    souverixctl bundle import --pause-rollouts --yes stick/*.svxb
     """
-    manifests = _skip_other_recipients(session, {path: _read_manifest(path) for path in files})
-    pending_paths = list(manifests)
-    outdated_errors: list[ApiError] = []
-    while pending_paths:
-        blocked_files = []
-        for path in pending_paths:
-            try:
-                result = _import_file(session, path, check_only=check_only)
-            except ApiError as error:
-                if error.reason not in OUTDATED_REASONS:
-                    raise
-                if _is_superseded(path, manifests):
-                    session.output.warn(
-                        f"{path.name}: skipped, {error.reason}; a newer bundle replaces it"
-                    )
-                else:
-                    session.output.warn(f"{path.name}: not imported, {error.reason}")
-                    outdated_errors.append(error)
-                continue
-            if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP and not check_only:
-                blocked_files.append((path, result))
-            else:
-                _show_import(session, path, result)
-        if len(blocked_files) == len(pending_paths):
-            for path, result in blocked_files:
-                _show_import(session, path, result)
-            raise ClientError(
-                f"cannot import {format_count(len(blocked_files), 'file')} because earlier data is missing, such as "
-                f"{_describe_missing_data(blocked_files[0][1])[0]}",
-                "import the earlier bundle or volume, or export again with --full; then import these files again",
-            )
-        pending_paths = [path for path, _ in blocked_files]
-    # Raise this error last, so that one outdated bundle does not prevent the remaining bundles from being imported.
-    if outdated_errors:
-        raise outdated_errors[0]
-
-
-def _read_manifest(path: Path) -> bundle_pb2.Manifest:
-    """Reads a bundle's manifest without verifying it.
-
-    Returns an empty manifest for a corrupt file, so that the file is still uploaded and its rejection is recorded in
-    the audit log.
-    """
-    # Imported lazily, because many commands load this module and few need cryptography.
-    from souverix.formats.bundle.reader import read_unverified_manifest
-
-    with path.open("rb") as file, suppress(InvalidBundle):
-        return read_unverified_manifest(file)
-    return bundle_pb2.Manifest()
-
-
-def _skip_other_recipients(
-    session: Session, manifests: Mapping[Path, bundle_pb2.Manifest]
-) -> Mapping[Path, bundle_pb2.Manifest]:
-    """Filters out bundles addressed to other controllers.
-
-    If no bundle is addressed to this controller, nothing is filtered out, so that the import fails with an error.
-    """
-    if len({manifest.audience for manifest in manifests.values()}) == 1:
-        return manifests
-    controller = session.connection.call(controller_pb2.GetStatusRequest()).controller
-    own_manifests = {
-        path: manifest
-        for path, manifest in manifests.items()
-        if manifest.audience in (controller, "")
-    }
-    if not own_manifests:
-        return manifests
-    for path in sorted(manifests.keys() - own_manifests.keys()):
-        session.output.note(f"{path.name}: skipped, addressed to {manifests[path].audience[:63]}")
-    return own_manifests
-
-
-def _is_superseded(path: Path, manifests: Mapping[Path, bundle_pb2.Manifest]) -> bool:
-    """Returns whether `manifests` contains a newer bundle from the same exporter.
-
-    A newer bundle supersedes an older bundle because it includes all unacknowledged events again.
-    """
-    candidate = manifests[path]
-    return any(
-        manifest.exporter == candidate.exporter
-        and manifest.create_time.seconds > candidate.create_time.seconds
-        for manifest in manifests.values()
-    )
-
-
-def _import_file(session: Session, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
-    with session.output.progress() as progress:
-        size_bytes = path.stat().st_size
-        task = progress.add_task(f"sending {path.name}", total=size_bytes)
-
-        def iter_requests() -> Iterator[controller_pb2.ImportBundleRequest]:
-            yield controller_pb2.ImportBundleRequest(size_bytes=size_bytes, check_only=check_only)
-            with path.open("rb") as file:
-                while data := file.read(CHUNK_BYTES):
-                    yield controller_pb2.ImportBundleRequest(data=data, check_only=check_only)
-                    progress.update(task, completed=file.tell())
-
-        for reply in session.connection.stream(iter_requests):
-            if reply.HasField("result"):
-                return reply.result
-            progress_report = reply.progress
-            description = f"{enum_field_name(progress_report, 'phase').lower()} {path.name}"
-            progress.update(
-                task,
-                description=description,
-                completed=progress_report.done,
-                total=progress_report.total or None,
-            )
-    raise ClientError(
-        f"the controller did not report the import result for {path}",
-        "it is safe to import the file again",
-    )
-
-
-def _show_import(session: Session, path: Path, result: controller_pb2.ImportResult) -> None:
-    if not session.output.is_table:
-        session.output.stream_message(result)
+    bundle_import = BundleImport(session, files, pause_rollouts=pause_rollouts)
+    if check_only:
+        bundle_import.show_preview()
         return
-    parts: list[Cell] = [
-        f"{path.name}:",
-        enum_cell(result, "outcome"),
-        f"{format_count(result.events_applied, 'event')} applied, {result.events_repeated} already known",
-    ]
-    if result.rejected_batches:
-        parts.append(
-            f"{format_count(result.rejected_batches, 'batch')} rejected: see `get unapplied-batches`"
-        )
-    if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
-        parts += [f"missing {description}" for description in _describe_missing_data(result)]
-    session.output.line(*parts)
-    for payload in result.payloads:
-        progress_text = f"{decimal(payload.stored_bytes)} of {decimal(payload.size_bytes)} stored"
-        kind = "advisories" if payload.digest in result.feed_packs else "payload"
-        session.output.note(f"{kind} {payload.digest}: {progress_text}")
-
-
-def _describe_missing_data(result: controller_pb2.ImportResult) -> list[str]:
-    """Describes the data that must be imported before this volume can be applied."""
-    return [
-        f"events {gap.first_sequence} to {gap.last_sequence} of {gap.stream.domain} by {gap.stream.controller}"
-        for gap in result.missing
-    ] or ["the beginning of a payload"]
+    if sys.stdin.isatty() and not yes:
+        bundle_import.confirm()
+    bundle_import.run()

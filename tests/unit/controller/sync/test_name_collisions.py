@@ -152,7 +152,7 @@ async def carry(exporter: Controller, importer: Controller, directory: Path) -> 
         [volume] = await export.run()
         ledger = BundleLedger(directory / importer.domain)
         taking = BundleImporter(importer.replica, blobs, payloads, ledger, None, now_ms)
-        return (await taking.run(volume, check_only=False)).outcome
+        return (await taking.run(volume)).outcome
 
 
 async def test_bundles_report_a_collision_to_both_sides(siblings: Tree, tmp_path: Path) -> None:

@@ -8,6 +8,6 @@ from souverix.v1 import controller_pb2
 
 
 async def result_of(call: Any) -> controller_pb2.ImportResult:
-    *_, last = [reply async for reply in call]
-    result: controller_pb2.ImportResult = last.result
+    result: controller_pb2.ImportResult
+    [result] = [reply.result async for reply in call if reply.HasField("result")]
     return result

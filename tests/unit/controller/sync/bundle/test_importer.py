@@ -14,6 +14,7 @@ import pytest
 from controller.errors.exceptions import ServiceError
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
+from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter
 from controller.sync.bundle.ledger import BundleLedger
@@ -89,8 +90,9 @@ class Gap:
         ledger, blobs = BundleLedger(self.directory / "ledger"), BlobStore(self.directory / "in")
         now_ms = int(time.time() * 1000)
         payloads = payloads_in(self.directory / "payloads-in")
-        importer = BundleImporter(self.zone.replica, blobs, payloads, ledger, None, now_ms)
-        return (await importer.run(path, check_only=check_only)).outcome
+        dry_run = DryRun(self.zone.replica) if check_only else None
+        importer = BundleImporter(self.zone.replica, blobs, payloads, ledger, None, now_ms, dry_run)
+        return (await importer.run(path)).outcome
 
     async def refused(self, chain: Chain | None = None) -> str:
         """The reason for which a bundle is refused; nothing of it may be there afterwards."""

@@ -1,0 +1,101 @@
+"""Maps a bundle's events to the resources that users know, for import previews and export summaries."""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from typing import Final, NamedTuple
+
+from controller.fleet.audit.entries import UNAUDITED_ASPECTS
+from controller.fleet.audit.names import audit_resource_name
+from controller.fleet.revisions.history import HISTORY_COLLECTIONS, get_policy_for_key
+from controller.fleet.rollouts.jobs import job_for_key
+from federation.events.aspects import EXISTENCE
+from federation.events.codec import EventDecoder, stream_from_message
+from federation.events.identifiers import Key, Lane
+from federation.writes.run_verification import try_decode_run
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import controller_pb2
+
+#: The collections whose resources are always listed by name, in the order of `BundleChangeKind`.
+KINDS: Final = {
+    "policies": controller_pb2.BUNDLE_CHANGE_KIND_POLICY,
+    "artifacts": controller_pb2.BUNDLE_CHANGE_KIND_RELEASE,
+    "commands": controller_pb2.BUNDLE_CHANGE_KIND_COMMAND,
+    "jobs": controller_pb2.BUNDLE_CHANGE_KIND_JOB,
+    "bindings": controller_pb2.BUNDLE_CHANGE_KIND_ROLE_BINDING,
+    "revocations": controller_pb2.BUNDLE_CHANGE_KIND_REVOCATION,
+}
+
+#: Maximum number of names per collection in an export summary.
+MAX_EXPORTED_NAMES: Final = 20
+
+_SUBJECT_PREFIXES: Final = {f"{name}/".encode() for name in (*KINDS, *HISTORY_COLLECTIONS)}
+
+
+class Resource(NamedTuple):
+    """A resource, identified by its domain and its main subject."""
+
+    domain: str
+    subject: str
+
+    @property
+    def collection(self) -> str:
+        """The collection, such as "policies"."""
+        return self.subject.partition("/")[0]
+
+    @property
+    def id(self) -> str:
+        """The ID within the collection."""
+        return self.subject.partition("/")[2]
+
+    @property
+    def name(self) -> str:
+        """The name that the API uses."""
+        return audit_resource_name(self.domain, self.subject)
+
+
+def find_resource(domain: str, subject: str) -> Resource:
+    """Returns the resource that a subject belongs to: for example, a revision's policy or a delivery's command."""
+    key = Key(domain, subject, EXISTENCE)
+    if job := job_for_key(key):
+        return Resource(job[0], f"jobs/{job[1]}")
+    if policy := get_policy_for_key(key):
+        return Resource(policy[0], f"policies/{policy[1]}")
+    if subject.startswith("commands/"):
+        return Resource(domain, "/".join(subject.split("/")[:2]))
+    return Resource(domain, subject)
+
+
+class ExportedResources:
+    """Collects the resources of the `KINDS` that the runs of an export change."""
+
+    def __init__(self) -> None:
+        self._names: defaultdict[str, set[str]] = defaultdict(set)
+        self._decoder = EventDecoder()
+
+    def add(self, run: event_pb2.Run) -> None:
+        """Adds the resources that a run changes."""
+        stream = stream_from_message(run.stream)
+        if stream.lane not in (Lane.CONTROL, Lane.STATE):
+            return
+        # Most runs contain only node reports, and searching them is much faster than decoding them.
+        data = run.SerializeToString()
+        if not any(prefix in data for prefix in _SUBJECT_PREFIXES):
+            return
+        for write in filter(None, try_decode_run(stream, run, run.events[:], self._decoder) or ()):
+            resource = find_resource(stream.domain, write.subject)
+            if resource.collection in KINDS and write.aspect not in UNAUDITED_ASPECTS:
+                self._names[resource.collection].add(resource.name)
+
+    def summarize(self) -> list[controller_pb2.ResourceCount]:
+        """Returns the number of resources in each collection, with the first few names."""
+        return [
+            controller_pb2.ResourceCount(
+                collection=collection,
+                count=len(names),
+                names=heapq.nsmallest(MAX_EXPORTED_NAMES, names),
+            )
+            for collection in KINDS
+            if (names := self._names.get(collection))
+        ]

@@ -1,0 +1,521 @@
+"""The operator of an air-gapped site sees what a bundle will change before importing it, and can hold it back."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import random
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+import yaml
+from google.protobuf.json_format import ParseDict
+
+from controller.features.peers.review import preview as preview_module
+from controller.sync.bundle import dry_run, importer
+from souverix.cli.exit_codes import ExitCode
+from souverix.trust.documents import sha256_digest
+from souverix.trust.secret_values import PREFIX
+from souverix.v1 import controller_pb2, policy_pb2
+from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.replication import (
+    create_nodes,
+    create_policy,
+    policies,
+    rejected,
+    restore_snapshot,
+    stream_heads,
+    take_snapshot,
+    update_policy,
+)
+from tests.fleet.sites import Daemon, Sites
+from tests.signers import Signer
+from tests.small_disk import MIB
+
+STRATEGY = {"maxUnavailable": 10, "soakTime": "10s"}
+
+#: Long enough for a rollout on a few nodes.
+ROLLOUT_S = 90
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "seed" in metafunc.fixturenames:
+        first_seed, count = map(metafunc.config.getoption, ("--first-seed", "--seeds"))
+        metafunc.parametrize("seed", range(first_seed, first_seed + count))
+
+
+@pytest.fixture
+def island(fleet: Fleet) -> Controller:
+    """An air-gapped zone that has imported its first bundle, and so knows the root's administrator."""
+    island = fleet.add_air_gapped_controller("island")
+    fleet.root.send_bundle(island)
+    island.admin = fleet.root.admin
+    fleet.advance(seconds=1)
+    return island
+
+
+@pytest.fixture
+def site_node(sites: Sites, island: Controller) -> Daemon:
+    """The island's node i1, which runs 1.0. The connected fleet has finished its update to 2.0."""
+    sites.add_node("n1")
+    daemon = sites.add_node("i1", island)
+    island.send_bundle(sites.fleet.root)
+    sites.push("2.0", STRATEGY)
+    sites.wait(ROLLOUT_S)
+    return daemon
+
+
+def dry_run_text(at: Controller, *arguments: object) -> str:
+    return at.ctl("bundle import --dry-run", *arguments).out
+
+
+def review(at: Controller, files: list[Path]) -> tuple[controller_pb2.ImportPreview, list[Any]]:
+    """Returns the preview of some files, and their results as JSON."""
+    document = at.ctl("bundle import --dry-run -o json", *files).json
+    return ParseDict(document["preview"], controller_pb2.ImportPreview()), document["results"]
+
+
+def export_volumes(fleet: Fleet, island: Controller) -> list[Path]:
+    """Exports a release and its policy in three volumes."""
+    payload = fleet.directory / "gateway.bin"
+    payload.write_bytes(random.Random(1).randbytes(9 * MIB))
+    fleet.root.ctl(
+        "create artifact global/gateway --kind package --component gateway",
+        *("--component-version", "7.1", "--payload", payload),
+    )
+    fleet.root.ctl("create policy global/release --version gateway=7.1 --yes")
+    volumes = fleet.root.export_bundle(island, "--volume-size", "4MiB")
+    assert len(volumes) == 3
+    return volumes
+
+
+# The preview.
+
+
+def test_a_dry_run_names_what_will_change(
+    sites: Sites, island: Controller, site_node: Daemon
+) -> None:
+    text = dry_run_text(island, *sites.fleet.root.export_bundle(island))
+
+    assert f"policy global/sip created by user:{island.admin}" in text
+    assert "policy.components.sip.target_version: 2.0" in text
+    assert "sip restarts on 1 node: i1" in text
+    assert "no effect here" in text
+    assert "n1" not in text
+    sites.wait(ROLLOUT_S)
+    assert not site_node.restarts
+
+
+def test_the_first_bundle_can_be_previewed(fleet: Fleet) -> None:
+    island = fleet.add_air_gapped_controller("island")
+    create_policy(fleet.root, "global/sip")
+
+    assert "policy global/sip created" in dry_run_text(island, *fleet.root.export_bundle(island))
+
+
+def test_a_withheld_revision_is_announced_and_shown_when_it_takes_effect(
+    sites: Sites, island: Controller, site_node: Daemon
+) -> None:
+    root = sites.fleet.root
+    sites.push("2.1", STRATEGY)
+    export = root.ctl("bundle export --to island --out", stick := sites.fleet.directory / "stick")
+    text = dry_run_text(island, *stick.iterdir())
+
+    assert "1 policy: global/sip" in export.err
+    for output in (export.err, text):
+        assert "(sip 2.0) of policy global/sip; revision 2-" in output
+        assert "is withheld, because it is not stable yet" in output
+    assert "rollout.components.sip.target_version: 2.0" in text
+
+    island.ctl("bundle import", *stick.iterdir())
+    sites.wait(ROLLOUT_S)
+    assert site_node.version == "2.0"
+    text = dry_run_text(island, *root.export_bundle(island))
+    assert f"policy global/sip changed by user:{island.admin}" in text
+    assert "rollout.components.sip.target_version: 2.0 -> 2.1" in text
+    assert "sip restarts on 1 node: i1" in text
+
+
+def test_a_release_is_listed_with_its_signer_and_size(fleet: Fleet, island: Controller) -> None:
+    root, signer, file = fleet.root, Signer("release"), fleet.directory / "input"
+    trusted = {"name": "release", "publicKeyPem": signer.public_pem, "uses": ["SIGNER_USE_PAYLOAD"]}
+    file.write_text(yaml.safe_dump({"signers": [trusted]}))
+    root.ctl("set supply-policy global -f", file)
+    file.write_bytes(bytes(2000))
+    root.ctl("create payload", file)
+    digest = sha256_digest(file.read_bytes())
+    spec = {
+        "kind": "ARTIFACT_KIND_PACKAGE",
+        "component": "sip",
+        "version": "2.0",
+        "digest": digest,
+        "payloadSignature": {"signature": base64.b64encode(signer.raw_signature(digest)).decode()},
+    }
+    file.write_text(yaml.safe_dump({"artifact": {"name": "global/sip-2", "spec": spec}}))
+    root.ctl("apply --yes -f", file)
+    fleet.advance(seconds=2)
+
+    text = dry_run_text(island, *root.export_bundle(island, "--with-payload", digest))
+
+    assert "release global/sip-2 created" in text
+    assert "sip 2.0, 2.0 kB, VERIFIED, signed by release" in text
+    assert "supply_policy.signers[0].name" in text
+
+
+def test_secrets_are_hidden(fleet: Fleet, island: Controller) -> None:
+    fleet.root.ctl("create policy global/db --secret app:password=- --yes", stdin="hunter2-hunter2")
+    bundle = fleet.root.export_bundle(island)
+
+    for text in (dry_run_text(island, *bundle), dry_run_text(island, *bundle, "-o", "json")):
+        assert "(hidden)" in text
+        assert "hunter2" not in text
+        assert PREFIX not in text
+
+
+def test_a_conflict_says_which_edit_wins(fleet: Fleet, island: Controller) -> None:
+    root = fleet.root
+    create_policy(island, "island/sip")
+    island.send_bundle(root)
+    update_policy(island, "island/sip", "local")
+    fleet.advance(seconds=1)
+    update_policy(root, "island/sip", "remote")
+    bundle = root.export_bundle(island)
+
+    [change] = [each for each in review(island, bundle)[0].changes if each.conflicts]
+    island.ctl("bundle import", *bundle)
+
+    [conflict] = change.conflicts
+    assert change.name == "domains/island/policies/sip"
+    assert conflict.local_author == f"user:{island.admin}"
+    assert conflict.local_wins == (policies(island, "island") == {"sip": "local"})
+
+
+def test_an_edit_that_is_lost_to_a_deletion_is_a_conflict(fleet: Fleet, island: Controller) -> None:
+    create_policy(island, "island/sip")
+    island.send_bundle(fleet.root)
+    update_policy(island, "island/sip", "local")
+    fleet.root.ctl("delete policy island/sip --yes")
+
+    text = dry_run_text(island, *fleet.root.export_bundle(island))
+
+    assert "policy island/sip deleted" in text
+    assert "conflict: the local edit" in text
+
+
+def test_changes_beyond_the_limits_are_counted_and_hide_no_other_kind(
+    fleet: Fleet, island: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preview_module, "MAX_CHANGES_PER_KIND", 2)
+    monkeypatch.setattr(dry_run, "MAX_RETAINED_SUBJECTS", 1)
+    for number in range(5):
+        create_policy(island, f"island/p{number}")
+    island.ctl("create role-binding island/ops --role viewer --member user:eve")
+    create_nodes(island, "pump", 3)
+
+    preview, _ = review(fleet.root, island.export_bundle(fleet.root))
+
+    listed = [change.name for change in preview.changes]
+    unlisted = {each.collection: each.count for each in preview.unlisted}
+    assert sum("/policies/" in name for name in listed) == 2
+    assert "domains/island/bindings/ops" in listed
+    assert sum(name.startswith("nodes/") for name in listed) == 1
+    assert (unlisted["policies"], unlisted["nodes"]) == (3, 2)
+    assert any("counted, but not examined" in warning for warning in preview.warnings)
+
+
+def test_a_dry_run_does_not_repair_a_rolled_back_log(fleet: Fleet, island: Controller) -> None:
+    snapshot = take_snapshot(island)
+    create_policy(island, "island/sip")
+    island.send_bundle(fleet.root)
+    restore_snapshot(island, snapshot)
+    bundle = fleet.root.export_bundle(island, "--full")
+
+    error = island.ctl("bundle import --dry-run", *bundle, code=ExitCode.CONFLICT).err
+
+    assert "cannot be previewed" in error
+    assert "LOG_ROLLED_BACK" in island.ctl("bundle import", *bundle, code=None).err
+
+
+def test_a_late_check_only_is_rejected(fleet: Fleet, island: Controller) -> None:
+    create_policy(fleet.root, "global/sip")
+    [bundle] = fleet.root.export_bundle(island)
+    chunks = [
+        controller_pb2.ImportBundleRequest(data=bundle.read_bytes()),
+        controller_pb2.ImportBundleRequest(check_only=True),
+    ]
+
+    with rejected(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"):
+        list(island.api.ImportBundle(iter(chunks)))
+
+    assert not policies(island, "global")
+
+
+# Volumes.
+
+
+def test_several_volumes_are_previewed_together(fleet: Fleet, island: Controller) -> None:
+    [expired] = fleet.root.export_bundle(island, "--valid-for", "1s")
+    fleet.advance(seconds=2)
+    volumes = export_volumes(fleet, island)
+
+    output = island.ctl("bundle import --dry-run", *reversed(volumes), expired)
+
+    assert output.out.count("VALID") == 3
+    assert "gateway 7.1, 9.4 MB" in output.out
+    assert "skipped, BUNDLE_EXPIRED" in output.err
+    assert "GAP" in island.ctl("bundle import", volumes[1], code=ExitCode.FAILED).out
+
+
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_a_missing_volume_is_named(
+    fleet: Fleet, island: Controller, options: tuple[str, ...]
+) -> None:
+    first, _, third = export_volumes(fleet, island)
+
+    assert "without volumes 2, 3 of 3" in island.ctl("bundle import", first).err
+    error = island.ctl("bundle import", third, *options, code=ExitCode.FAILED).err
+
+    assert "such as volume 2 of 3" in error
+    assert not policies(island, "global")
+
+
+def test_events_after_a_missing_volume_are_not_reported_as_known(
+    fleet: Fleet, island: Controller
+) -> None:
+    island.send_bundle(fleet.root)
+    noise = random.Random(1)
+    for number in range(105):
+        configuration = {"noise": base64.b64encode(noise.randbytes(45_000)).decode()}
+        spec = {"components": {"app": {"configuration": configuration}}}
+        request = policy_pb2.CreatePolicyRequest(domain="global", policy_id=f"p{number}", spec=spec)
+        fleet.root.api.CreatePolicy(request)
+    _, second, *_ = fleet.root.export_bundle(island, "--volume-size", "4MiB")
+
+    result = island.ctl("bundle import -o json", second, code=ExitCode.FAILED).json
+
+    assert result["outcome"] == "IMPORT_OUTCOME_GAP"
+    assert 1 in result["missingVolumes"]
+    assert "eventsRepeated" not in result
+
+
+# Confirmation.
+
+
+def test_an_interactive_import_lists_the_changes_and_asks(
+    fleet: Fleet, island: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "click.testing._NamedTextIOWrapper.isatty", lambda self: self.name == "<stdin>"
+    )
+    create_policy(fleet.root, "global/sip")
+    bundle = fleet.root.export_bundle(island)
+
+    declined = island.ctl("bundle import", *bundle, stdin="n\n", code=ExitCode.INTERRUPTED)
+    assert "policy global/sip created" in declined.out
+    assert not policies(island, "global")
+
+    island.ctl("bundle import", *bundle, stdin="y\n")
+    assert "sip" in policies(island, "global")
+
+    create_policy(fleet.root, "global/web")
+    assert "created" not in island.ctl("bundle import -y", *fleet.root.export_bundle(island)).out
+    assert "web" in policies(island, "global")
+
+
+# Pausing.
+
+
+def test_paused_rollouts_start_no_node_even_during_a_slow_import(
+    sites: Sites, island: Controller, site_node: Daemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Revision 2.0 is stable, and so could start, long before the last event of 2.1 has been imported."""
+    root, propose = sites.fleet.root, importer.BundleImporter._propose  # noqa: SLF001 wrapped below
+    sites.push("2.1", STRATEGY)
+    sites.wait(ROLLOUT_S)
+    root.ctl("create job global/restart --action", "restart sip", "--yes")
+    create_policy(root, "global/unstaged")
+    sites.wait(ROLLOUT_S)
+
+    async def propose_slowly(self: importer.BundleImporter, *arguments: Any) -> Any:
+        result = await propose(self, *arguments)
+        if self._dry_run is None:
+            await asyncio.sleep(3)
+        return result
+
+    with monkeypatch.context() as patch:
+        patch.setattr(importer, "MAX_PROPOSAL_BYTES", 1)
+        patch.setattr(importer, "MAX_PROPOSALS_IN_FLIGHT", 1)
+        patch.setattr(importer.BundleImporter, "_propose", propose_slowly)
+        bundle = root.export_bundle(island)
+        preview = dry_run_text(island, "--pause-rollouts", *bundle)
+        text = island.ctl("bundle import --pause-rollouts", *bundle).out
+    sites.wait(ROLLOUT_S)
+
+    assert "the rollout of policy global/sip would be paused" in preview
+    assert "the rollout of policy global/sip is paused" in text
+    assert "the rollout of job global/restart is paused" in text
+    assert "policy global/unstaged takes effect without a pause" in text
+    assert not site_node.restarts
+    assert "global/sip" in island.ctl("get audit --action pause").out.replace("/policies", "")
+
+    island.ctl("rollout resume global/sip")
+    sites.wait(ROLLOUT_S)
+    assert site_node.versions == ["2.1"]
+
+
+def test_the_rollout_of_the_sites_own_policy_is_paused_too(
+    sites: Sites, island: Controller
+) -> None:
+    root, daemon = sites.fleet.root, sites.add_node("i1", island)
+    island.send_bundle(root)
+    root.ctl("create policy island/sip --version sip=2.0 --soak-time 10s --yes")
+
+    island.ctl("bundle import --pause-rollouts", *root.export_bundle(island))
+    sites.wait(ROLLOUT_S)
+    assert not daemon.restarts
+
+    island.ctl("rollout resume island/sip")
+    sites.wait_until(lambda: daemon.version == "2.0")
+
+
+def test_only_an_administrator_can_pause_rollouts(fleet: Fleet, island: Controller) -> None:
+    operator = fleet.add_user("olga", "operator")
+    fleet.root.send_bundle(island)
+    create_policy(fleet.root, "global/sip")
+    bundle = fleet.root.export_bundle(island)
+
+    denied = island.ctl("bundle import --pause-rollouts", *bundle, user=operator, code=None)
+
+    assert "requires the domain-admin role" in denied.err
+    assert not policies(island, "global")
+    island.ctl("bundle import", *bundle, user=operator)
+
+
+# The preview equals the import.
+
+#: The `souverixctl get` arguments for each kind of resource that a preview must list. The root's commands do not count.
+LISTINGS = ("policies", "artifacts", "commands --domain island", "role-bindings", "revocations")
+
+
+def read_resources(at: Controller) -> dict[str, Any]:
+    """Returns the resources that the public API shows, by name."""
+    resources: dict[str, Any] = {}
+    for kind in LISTINGS:
+        document = at.ctl(f"get {kind} -o json").json
+        for items in (value for value in document.values() if isinstance(value, list)):
+            resources |= {item["name"]: item for item in items if "name" in item}
+    return resources
+
+
+def edit_at_random(sites: Sites, island: Controller, choices: random.Random, tag: str) -> None:
+    """Makes one change at the root, or edits the island's policy there. `tag` is a value that no other edit uses."""
+    root, name = sites.fleet.root, choices.choice(("a", "b"))
+
+    def edit_policy() -> None:
+        if name not in policies(root, "global"):
+            create_policy(root, f"global/{name}", tag)
+        elif choices.random() < 0.5:
+            update_policy(root, f"global/{name}", tag)
+        else:
+            root.ctl(f"delete policy global/{name} --yes")
+
+    def release() -> None:
+        sites.push(tag, STRATEGY)
+        sites.wait(choices.choice((0, ROLLOUT_S)))
+
+    edits: list[Callable[[], object]] = [
+        edit_policy,
+        edit_policy,
+        release,
+        release,
+        lambda: update_policy(root, "island/shared", tag),
+        lambda: update_policy(island, "island/shared", f"local-{tag}"),
+        lambda: root.ctl(f"set desired-state i2 --version sip={tag}"),
+        lambda: root.ctl("command ping i1 --ttl 1d"),
+        lambda: root.ctl("command ping n1"),
+        lambda: root.ctl(f"create role-binding global --role viewer --member user:u{tag}"),
+        lambda: root.ctl(f"pki revoke user:u{tag} --domain global --reason lost"),
+        lambda: root.ctl(
+            f"create artifact global/tool-{tag.replace('.', '-')} --kind package --component tool",
+            *("--component-version", tag, "--digest", sha256_digest(tag.encode())),
+        ),
+    ]
+    choices.choice(edits)()
+
+
+def test_the_preview_equals_what_the_import_does(
+    sites: Sites, island: Controller, seed: int
+) -> None:
+    """The oracle is what the list methods and the daemons show before and after the real import."""
+    root, choices = sites.fleet.root, random.Random(seed)
+    sites.add_node("n1")
+    daemons = [sites.add_node(name, island) for name in ("i1", "i2")]
+    create_policy(island, "island/shared")
+    island.send_bundle(root)
+
+    for trip in range(3):
+        for step in range(6):
+            edit_at_random(sites, island, choices, f"{trip + 2}.{step}")
+        bundle, before = root.export_bundle(island), read_resources(island)
+        restart_counts = [len(daemon.restarts) for daemon in daemons]
+        heads = [stream_heads(island, domain) for domain in ("global", "island")]
+
+        preview, [expected] = review(island, bundle)
+
+        assert read_resources(island) == before
+        assert [stream_heads(island, domain) for domain in ("global", "island")] == heads
+
+        result = island.ctl("bundle import -o json", *bundle).json
+        after = read_resources(island)
+        sites.wait(ROLLOUT_S)
+
+        for count in ("eventsApplied", "eventsRepeated"):
+            assert expected.get(count) == result.get(count)
+        assert_changes_match(preview, before, after)
+        assert {node for restart in preview.restarts for node in restart.nodes} == {
+            daemon.name
+            for daemon, count in zip(daemons, restart_counts, strict=True)
+            if len(daemon.restarts) > count
+        }
+        if choices.random() < 0.5:
+            island.send_bundle(root)
+
+
+def assert_changes_match(
+    preview: controller_pb2.ImportPreview, before: dict[str, Any], after: dict[str, Any]
+) -> None:
+    """Checks the listed changes against two results of `read_resources`."""
+    operations = dict.fromkeys(after.keys() - before.keys(), controller_pb2.BUNDLE_OPERATION_CREATE)
+    operations |= dict.fromkeys(
+        before.keys() - after.keys(), controller_pb2.BUNDLE_OPERATION_DELETE
+    )
+    operations |= {
+        name: controller_pb2.BUNDLE_OPERATION_UPDATE
+        for name in before.keys() & after.keys()
+        if before[name].get("etag") != after[name].get("etag")
+    }
+    # The daemons reveal the changes to nodes and rollouts.
+    changes = {
+        change.name: change
+        for change in preview.changes
+        if change.kind != controller_pb2.BUNDLE_CHANGE_KIND_OTHER
+        and (
+            change.conflicts or not all(each.field.startswith("rollout.") for each in change.fields)
+        )
+    }
+    assert {name: change.operation for name, change in changes.items()} == operations
+    for name, change in changes.items():
+        assert bool(change.conflicts) == bool(after.get(name, {}).get("conflictedAspects")), name
+        if change.kind == controller_pb2.BUNDLE_CHANGE_KIND_POLICY:
+            old, new = (
+                each.get(name, {}).get("spec", {}).get("version", "") for each in (before, after)
+            )
+            shown = [
+                (each.old_value, each.new_value)
+                for each in change.fields
+                if each.field == "policy.version"
+            ]
+            assert shown == ([(old, new)] if old != new else []), name
