@@ -70,6 +70,7 @@ def get_current_freshness(replica: Replica) -> Freshness:
         is_log_stale=log_freshness.is_stale,
         stalled_since_ms=(replica.nodes_observed_ms or now_ms) if replica.is_stalled else None,
         leader_since_ms=None if live_view else replica.get_observed_since_ms(now_ms),
+        get_bundle_history=replica.get_bundle_history,
     )
 
 

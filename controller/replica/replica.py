@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from controller.auth.authorizer import Authorizer
@@ -72,7 +73,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.moves import PAUSE_REASONS
 from federation.state.state import FederationState
 from federation.writes.membership_copies import MembershipCopies
-from souverix.internal.v1 import event_pb2
+from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.tasks import restart_on_failure, spawn
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.files import ReloadedCredentials
@@ -168,6 +169,8 @@ class Replica:
         self.continuity = ContinuityGuard(config, log, self.state)
         #: When a leader was last known to record the state of its nodes, in milliseconds since the epoch; 0 if unknown.
         self.nodes_observed_ms = 0
+        #: Returns the record of the bundles exchanged with a peer, without blocking. Set by the peers feature.
+        self.get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None
         self._observed_since_ms = 0
         self._is_leader_stalled = False
         #: Tracks how far this replica may lag behind the log.

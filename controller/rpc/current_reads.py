@@ -59,6 +59,8 @@ class StalenessCause(StrEnum):
     LINK = "link"
     #: The links to other controllers are closed until the next scheduled sync.
     SCHEDULE = "schedule"
+    #: The domains are behind air gaps whose sync is not overdue.
+    AIR_GAP = "air-gap"
     #: Reports are not being recorded or applied, whatever the state of the links.
     STALL = "stall"
 
@@ -145,7 +147,9 @@ class ReadFreshnessChecker:
         if not unreachable:
             return None
         cause = StalenessCause.LINK
-        if all(map(freshness.is_between_syncs, unreachable)):
+        if all(map(freshness.is_air_gapped, unreachable)):
+            cause = StalenessCause.AIR_GAP
+        elif all(map(freshness.is_between_syncs, unreachable)):
             cause = StalenessCause.SCHEDULE
         elif all(map(freshness.explain_stall, unreachable)):
             cause = StalenessCause.STALL

@@ -14,6 +14,7 @@ from typing import Any
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
+from rich.text import Text
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.component_options import ComponentEdits, fetch_reported_components
@@ -90,6 +91,8 @@ class Resource:
     node_impact: NodeImpact | None = None
     #: Returns a warning, or an empty string, given the written resource and the option values.
     warning: Callable[[Any, Mapping[str, Any]], str] = lambda resource, given: ""
+    #: Returns a summary that `describe` prints before the fields, or None.
+    headline: Callable[[Any], Text | None] = lambda resource: None
     #: Prints a write's effect on nodes, given the old resource, the new resource and whether this is a dry run.
     preview: Callable[[Session, Any, Any, bool], None] | None = None
 
@@ -332,7 +335,8 @@ class Resource:
         """
 
         def run(session: Session, name: str) -> None:
-            present_details(session, *self.fetch(session, name))
+            reply, resource = self.fetch(session, name)
+            present_details(session, reply, resource, self.headline(resource))
 
         help = f"Show all fields of {self.with_article}. {extra_help}".strip()
         self.add_command(verbs.describe, run, help, self.example, self.argument)

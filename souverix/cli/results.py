@@ -75,6 +75,8 @@ def flags_cell(resource: Any) -> Cell:
     parts = [styled("unconfirmed", "yellow")] if resource.unconfirmed else []
     if getattr(resource, "controller_revoked", False):
         parts.append(styled("controller revoked", "red"))
+    if (air_gap := getattr(resource, "air_gap", None)) is not None and air_gap.domain:
+        parts.append(styled("sync overdue", "red") if air_gap.overdue else styled("air-gapped"))
     if resource.conflicted_aspects:
         parts.append(styled(f"conflict: {', '.join(resource.conflicted_aspects)}", "red"))
     return Text(" ").join(parts) if parts else ""
@@ -208,10 +210,14 @@ def present_rows(
     present(session, reply, lambda: show_table(session, columns, items, empty_note))
 
 
-def present_details(session: Session, reply: Message, subject: Message) -> None:
-    """Prints the reply as JSON or YAML, or all fields of `subject`."""
+def present_details(
+    session: Session, reply: Message, subject: Message, headline: Text | None = None
+) -> None:
+    """Prints the reply as JSON or YAML, or an optional headline and all fields of `subject`."""
 
     def show() -> None:
+        if headline is not None:
+            session.output.line(headline)
         for line in describe.describe(subject):
             session.output.line(Text(line))
 

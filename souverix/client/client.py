@@ -66,6 +66,7 @@ _RESUMABLE_CODES = {
 _WRITES_WITHOUT_REQUEST_ID = ("Delete", "Import", "Renew", "Request", "Rotate", "Upload")
 # Explanations for the staleness causes that a controller reports.
 _STALE_CAUSES = {
+    "air-gap": "showing the last known state across an air gap",
     "log": "the replica cannot reach its event log",
     "schedule": "a link is waiting for its next scheduled sync",
     "stall": "reports are not being recorded",

@@ -297,8 +297,8 @@ def test_a_domain_that_never_synced_is_unreachable_since_its_creation(
     assert "1970-" not in root.ctl("get graph --depth 4 -o json").out
     assert "unknown 1m (was AUTONOMOUS)" in root.ctl("get nodes").out
     page = console_page(fleet, "/domains/new").text
-    assert "This domain has never synced" in page
-    assert ">never synced<" in page
+    assert "Nothing received yet" in page
+    assert "air-gapped, nothing received yet" in page
 
 
 def test_the_domain_tree_shows_a_revoked_controller(

@@ -46,6 +46,7 @@ UNSET_FIELDS = {
     "Node.dropped_reports": "needs excessive or invalid reports",
     "DroppedReports": "needs excessive or invalid reports",
     "Connectivity.next_sync_time": "needs periodic sync",
+    "Connectivity.air_gapped": "needs manual sync",
     "Firmware.signature_chain": "needs a signer with a certificate",
     "InstalledComponent.caveat": "needs a verified release whose version is not signed",
     "LinkQuality.bandwidth_kbps": "needs a payload of at least 1 MiB",

@@ -30,6 +30,7 @@ from controller.fleet.commands.messages import (
 from controller.fleet.commands.targets import resolve_targets
 from controller.fleet.state_view import StateView, is_retired
 from controller.fleet.twin.fields import check_text, parse_resource_id
+from controller.fleet.twin.hops import estimate_air_gap_delay_ms
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
@@ -92,6 +93,12 @@ class CommandService(ServicePart):
             forecaster.latest_delivery_ms(*domain_nodes, request.semantics)
             for domain_nodes in nodes_by_domain.items()
         )
+        # Only the domains behind an air gap get its long lifetime, so that no other node runs the command weeks late.
+        wait_ms = {
+            domain: max(0, latest_delivery_ms - now_ms)
+            + estimate_air_gap_delay_ms(self._state.authority, self._own_domain, domain)
+            for domain in nodes_by_domain
+        }
         records = build_command_facts(
             request,
             command_id,
@@ -99,7 +106,7 @@ class CommandService(ServicePart):
             self._replica.config.controller.id,
             now_ms,
             caller.traceparent,
-            max(0, latest_delivery_ms - now_ms),
+            wait_ms,
         )
 
         def decide(context: WriteContext) -> None:
@@ -125,9 +132,9 @@ class CommandService(ServicePart):
             if existing_targets:
                 self._add_waits(reply.command, is_visible)
             else:
-                expire_ms = reply.command.expire_time.ToMilliseconds()
-                for domain_nodes in nodes_by_domain.items():
-                    reply.command.waits.extend(forecaster.predict_waits(*domain_nodes, expire_ms))
+                for domain, nodes in nodes_by_domain.items():
+                    expire_ms = records[domain].expire_time.ToMilliseconds()
+                    reply.command.waits.extend(forecaster.predict_waits(domain, nodes, expire_ms))
 
         domain = next(iter(records))
         reply: command_pb2.IssueCommandResponse = await write(
@@ -156,15 +163,16 @@ class CommandService(ServicePart):
             return
         forecaster = DeliveryForecaster(self._replica, command.issue_time.ToMilliseconds())
         for domain, command_write in iter_command_facts(self._state, command.id):
+            fact = command_write.body()
             pending_nodes = [
                 node
-                for node in (command_write.body().nodes if is_visible(domain) else ())
+                for node in (fact.nodes if is_visible(domain) else ())
                 if get_delivery_state(
                     self._state, get_delivery_key(DeliveryTarget(domain, command.id, node))
                 )
                 == command_pb2.DELIVERY_STATE_PENDING
             ]
-            expire_ms = command.expire_time.ToMilliseconds()
+            expire_ms = fact.expire_time.ToMilliseconds()
             command.waits.extend(forecaster.predict_waits(domain, pending_nodes, expire_ms))
 
     async def _resolve_targets(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:

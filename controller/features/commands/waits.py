@@ -75,6 +75,14 @@ class DeliveryForecaster:
         Nodes that the command will not reach before `expire_ms` are listed separately.
         """
         schedules = self._freshness.schedules(domain)
+        if nodes and self._freshness.is_air_gapped(domain):
+            yield command_pb2.CommandWait(
+                domain=domain,
+                node_count=len(nodes),
+                cause="air-gapped; the command and its result travel by bundle",
+                air_gapped=True,
+            )
+            return
         if nodes and self._freshness.unexpectedly_unreachable([domain]):
             cause = f"the controller of {domain} is unreachable"
             yield command_pb2.CommandWait(domain=domain, node_count=len(nodes), cause=cause)

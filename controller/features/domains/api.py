@@ -64,6 +64,7 @@ from controller.rpc.scopes import is_historical_request, retired_since
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import Watch, to_watch_response
 from controller.scheduling.sliced_scan import iter_in_slices
+from controller.sync.bundle.pending_changes import PendingChanges
 from controller.sync.peer_view import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
@@ -78,7 +79,7 @@ from federation.writes.transfers import (
     unknown_target_error,
 )
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import authority_pb2, domain_pb2
+from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2
 
 #: Maximum depth of the domain tree. It allows for global, region, zone, cluster and tenant, plus spare levels. The
 #: limit exists because authority terms and many paths grow with the depth.
@@ -96,6 +97,8 @@ class DomainReader:
     lags: Mapping[str, Lag] = field(default_factory=dict)
     #: The baseline counts of drifting and absent nodes, by domain.
     baselines: Mapping[str, NodeCounts] = field(default_factory=dict)
+    #: The changes that have yet to cross an air gap, by `AirGap.domain`. None if they are unknown.
+    changes: Mapping[str, connectivity_pb2.PendingChanges | None] = field(default_factory=dict)
 
     def read(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted, retired or unknown, or if none of its nodes match the filter."""
@@ -111,6 +114,8 @@ class DomainReader:
         lag = self.lags.get(find_serving_controller(committed_state(self.state_view), domain))
         if lag is not None:
             resource.lag.CopyFrom(to_lag_message(lag))
+        if (changes := self.changes.get(resource.air_gap.domain)) is not None:
+            resource.air_gap.changes.CopyFrom(changes)
         baseline = self.baselines.get(domain)
         if baseline is not None:
             counts = resource.usual_node_counts
@@ -131,7 +136,9 @@ class DomainReader:
             self.summaries.for_domain(domain),
             self.summaries.for_cluster(domain),
         )
-        return node_summaries, self.freshness.is_reachable(domain)
+        air_gap = self.freshness.find_air_gap_or_uplink(domain)
+        changes = air_gap and self.changes.get(air_gap.hop.domain)
+        return node_summaries, self.freshness.is_reachable(domain), air_gap, changes
 
 
 class DomainView:
@@ -224,8 +231,10 @@ class DomainMethods(ServicePart):
         peers: Callable[[], Sequence[PeerView]],
         lags: LagRecorder,
         counts: NodeCountRecorder,
+        pending_changes: PendingChanges | None = None,
     ) -> None:
         super().__init__(replica)
+        self._pending_changes = pending_changes
         self._peers = peers
         self._lags = lags
         self._counts = counts
@@ -473,7 +482,21 @@ class DomainMethods(ServicePart):
             return DomainReader(self._state, get_current_freshness(replica), None)
         summaries = await self._summary_builder.build_current(request, domains, is_visible)
         lags, baselines = self._lags.latest, self._counts.baselines
-        return DomainReader(self._state, summaries.freshness, summaries, lags, baselines)
+        changes = await self._count_changes(domains, summaries.freshness)
+        return DomainReader(self._state, summaries.freshness, summaries, lags, baselines, changes)
+
+    async def _count_changes(
+        self, domains: Sequence[str], freshness: Freshness
+    ) -> dict[str, connectivity_pb2.PendingChanges | None]:
+        """Counts the pending changes of the air gaps that `domains` show."""
+        if self._pending_changes is None:
+            return {}
+        hops = {
+            air_gap.hop
+            async for domain in iter_in_slices(domains)
+            if (air_gap := freshness.find_air_gap_or_uplink(domain)) is not None
+        }
+        return {hop.domain: await self._pending_changes.count(hop) for hop in hops}
 
 
 def _require_own_controller(spec: domain_pb2.DomainSpec, controller: str) -> None:

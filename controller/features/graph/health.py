@@ -182,6 +182,7 @@ class EdgeEvaluator:
         if (
             since_ms is not None
             and self.freshness.get_link_schedule(Hop(reporter, peer, domain)) is None
+            and not self.freshness.is_air_gapped(parent_domain if is_downstream else domain)
         ):
             return HealthCondition(
                 HealthState.DOWN, f"{reporter} is disconnected from {peer}", since_ms
@@ -195,11 +196,11 @@ class EdgeEvaluator:
         since_ms = self.freshness.unreachable_since_ms(domain)
         if since_ms is None:
             return None
-        reason = (
-            "is waiting for its next scheduled sync"
-            if self.freshness.schedules(domain)
-            else "is unreachable"
-        )
+        reason = "is unreachable"
+        if self.freshness.schedules(domain):
+            reason = "is waiting for its next scheduled sync"
+        elif self.freshness.is_air_gapped(domain):
+            reason = "is air-gapped"
         return HealthCondition(
             HealthState.UNKNOWN, f"the controller of {vertex} {reason}", since_ms
         )

@@ -76,7 +76,17 @@ class LinkHistory:
         periods = merge_periods(near_periods, far_periods, is_link_endpoint=self.is_link_endpoint)
         if not (periods and periods[0].end_ms == NEVER):
             periods[:0] = self._find_unrecorded_outage(is_first=not periods)
+        if periods and periods[0].end_ms == NEVER and is_manual(self._replica.state.authority, hop):
+            periods[0] = self._classify_air_gap(periods[0])
         return periods
+
+    def _classify_air_gap(self, period: OutagePeriod) -> OutagePeriod:
+        """Marks a manual link's ongoing disconnection as planned, unless its sync is known to be overdue."""
+        far_domain = self._replica.state.authority.find_domain_served_by(self.hop.far)
+        air_gap = get_current_freshness(self._replica).find_air_gap(far_domain or "")
+        if air_gap is not None and air_gap.hop == self.hop and air_gap.is_overdue:
+            return period._replace(start_ms=air_gap.last_sync_ms, is_planned=False)
+        return period._replace(is_planned=True)
 
     def _find_unrecorded_outage(self, *, is_first: bool) -> list[OutagePeriod]:
         """Returns the ongoing outage that this replica observes but has not yet recorded, if any."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.peers.api import ControllerService
 from controller.features.peers.bootstrap import Bootstrap
@@ -20,6 +22,7 @@ from controller.replica.recovery import StreamRecovery
 from controller.replica.tree_position import PositionRecorder
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY
+from controller.sync.bundle.pending_changes import PendingChanges
 from controller.sync.dialer import ParentDialer
 from controller.sync.service import SyncService
 from federation.sync.grants import Grant
@@ -45,8 +48,11 @@ def install(host: Host) -> None:
     bundles = BundleMethods(
         replica, links, host.blobs, host.payloads, host.find_payload, directory, key
     )
+    host.before_serving(lambda: asyncio.to_thread(bundles.ledger.load))
+    replica.get_bundle_history = bundles.ledger.peer
+    changes = PendingChanges(replica, bundles.ledger, bundles.get_peer_positions)
     controllers = ControllerService(
-        replica, links, bundles.ledger, host.payloads, lambda: len(host.node_links.links)
+        replica, links, bundles.ledger, changes, host.payloads, lambda: len(host.node_links.links)
     )
     controller_list = ControllerList(replica, links, lambda: host.get(LagRecorder).measure())
     host.serve(

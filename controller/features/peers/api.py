@@ -12,6 +12,8 @@ from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
 from controller.features.peers.site import describe_site
 from controller.fleet.state_view import optional_timestamp, set_duration, timestamp
+from controller.fleet.twin.connectivity import build_air_gap_message
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.retention import get_effective_retention
 from controller.rpc.scopes import domain_filter
@@ -20,6 +22,7 @@ from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.peers import get_link_scope
+from controller.sync.bundle.pending_changes import PendingChanges
 from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
 from controller.sync.strategy import get_effective_sync_strategy
@@ -28,7 +31,6 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_to_message
 from federation.sync.lag import SyncDebt, compute_sync_debt
 from federation.sync.phases import SyncPhase
-from souverix.internal.v1.bundle_pb2 import LedgerPeer
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import authority_pb2, child_limit_pb2, connectivity_pb2, controller_pb2
 from souverix.version import VERSION
@@ -49,6 +51,7 @@ class ControllerService(ServicePart):
         replica: Replica,
         links: Links,
         ledger: BundleLedger,
+        changes: PendingChanges,
         payloads: Payloads,
         connected_nodes: Callable[[], int],
     ) -> None:
@@ -56,6 +59,8 @@ class ControllerService(ServicePart):
         self._links = links
         self._payloads = payloads
         self._ledger = ledger
+        #: Counts the changes that have yet to cross an air gap.
+        self.changes = changes
         self._connected_nodes = connected_nodes
 
     async def list_peers(
@@ -213,16 +218,20 @@ class ControllerService(ServicePart):
         return (await self._build_peer_messages([view]))[0]
 
     async def _build_peer_messages(self, views: list[PeerView]) -> list[controller_pb2.Peer]:
-        ledger_entries = await asyncio.to_thread(
-            lambda: [self._ledger.peer(view.controller) for view in views]
-        )
-        entries = iter_in_slices(zip(views, ledger_entries, strict=True))
-        return [self._to_peer_message(view, ledger_entry) async for view, ledger_entry in entries]
+        freshness, tree, peers = get_current_freshness(self._replica), self._state.authority, []
+        async for view in iter_in_slices(views):
+            peers.append(peer := self._to_peer_message(view))
+            if peer.state != controller_pb2.PEER_STATE_DISCONNECTED:
+                continue
+            if air_gap := freshness.find_air_gap(tree.find_domain_served_by(view.controller) or ""):
+                peer.air_gap.CopyFrom(build_air_gap_message(air_gap, tree))
+                if (changes := await self.changes.count(air_gap.hop)) is not None:
+                    peer.air_gap.changes.CopyFrom(changes)
+        return peers
 
-    def _to_peer_message(
-        self, view: PeerView, ledger_entry: LedgerPeer | None
-    ) -> controller_pb2.Peer:
+    def _to_peer_message(self, view: PeerView) -> controller_pb2.Peer:
         sync_debt, now_ms = view.debt, wall_clock_ms()
+        ledger_entry = self._ledger.peer(view.controller)
         if sync_debt is None and ledger_entry is not None:
             sync_debt = self._compute_bundle_debt(view.controller, now_ms)
         peer = controller_pb2.Peer(

@@ -146,6 +146,15 @@ class BundleMethods(ServicePart):
                         )
                     )
 
+                manifest = exporter.manifest
+                # A bundle for the parent contains its own audit entry, which dates it for all upstream controllers.
+                await self._audit(
+                    caller,
+                    "ExportBundle",
+                    f"bundles/{manifest.set_id}",
+                    f"exporting {exporter.events_total} events and "
+                    f"{len(options.payloads.included)} payloads for {manifest.audience}",
+                )
                 task = asyncio.create_task(exporter.run())
                 try:
                     while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL_S))[0]:
@@ -155,15 +164,6 @@ class BundleMethods(ServicePart):
                     await cancel_and_wait(task)
                 revisions = self._list_revisions(options.peer)
                 yield build_progress()
-                manifest = exporter.manifest
-                # Audit before sending: a client that has received everything may disconnect.
-                await self._audit(
-                    caller,
-                    "ExportBundle",
-                    f"bundles/{manifest.set_id}",
-                    f"exported {exporter.events} events and {len(options.payloads.included)} payloads "
-                    f"for {manifest.audience} in {len(volumes)} volumes",
-                )
                 for volume_number, path in enumerate(volumes, 1):
                     size = (await asyncio.to_thread(path.stat)).st_size
                     volume_start = controller_pb2.VolumeStart(
@@ -177,9 +177,7 @@ class BundleMethods(ServicePart):
                         while data := await asyncio.to_thread(file.read, CHUNK_BYTES):
                             yield controller_pb2.ExportBundleResponse(data=data)
                 if not request.for_auditors:
-                    await asyncio.to_thread(
-                        self.ledger.record_export, manifest.audience, options.create_ms
-                    )
+                    await asyncio.to_thread(self.ledger.record_export, manifest)
                 summary = controller_pb2.ExportSummary(
                     set_id=manifest.set_id,
                     events=exporter.events,
@@ -404,9 +402,7 @@ class BundleMethods(ServicePart):
             AUDITOR_PEER if request.for_auditors else get_bundle_peer(config, self._state, audience)
         )
         peer_positions = (
-            {}
-            if request.full or request.for_auditors
-            else self._get_peer_positions(peer.controller)
+            {} if request.full or request.for_auditors else self.get_peer_positions(peer.controller)
         )
         payloads, sboms = await self._choose_payloads(request, peer), SbomSelection()
         if isinstance(peer.scope, LinkScope):
@@ -503,7 +499,7 @@ class BundleMethods(ServicePart):
             selection.owners.extend(ContentClaim(domain, digest) for domain in owners)
         return selection
 
-    def _get_peer_positions(self, controller: str) -> dict[StreamId, int]:
+    def get_peer_positions(self, controller: str) -> dict[StreamId, int]:
         """Returns the last sequence number of each stream that a peer has acknowledged, by bundle or sync session."""
         peer_positions = self.ledger.acknowledged_positions(controller, self._replica.state)
         incarnation = self.ledger.get_peer_incarnation(controller)

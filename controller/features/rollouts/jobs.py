@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from controller.auth.caller import Caller
@@ -17,10 +19,11 @@ from controller.features.rollouts.status import build_rollout_message
 from controller.features.rollouts.waves import check_filter, check_strategy
 from controller.fleet.commands.issuing import check_action
 from controller.fleet.resource import ResourceKind
-from controller.fleet.rollouts.jobs import DAY_MS, MAX_TTL_MS, read_job
+from controller.fleet.rollouts.jobs import DAY_MS, DEFAULT_TTL_MS, MAX_TTL_MS, read_job
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_size
+from controller.fleet.twin.hops import estimate_air_gap_delay_ms
 from controller.readmodel.filter import build_rollout_filter
 from controller.replica.node_rules import get_current_freshness
 from controller.rpc.request_fields import check_enums
@@ -49,6 +52,21 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
             raise InvalidField(
                 "spec.ttl", f"must be positive and at most {MAX_TTL_MS // DAY_MS} days"
             )
+
+    async def create(self, request: job_pb2.CreateJobRequest, caller: Caller) -> Any:
+        """Creates a job. If the subtree has an air gap, the default TTL allows for the time to cross it."""
+        tree = self._state.authority
+        delay_ms = max(
+            (
+                estimate_air_gap_delay_ms(tree, self._own_domain, domain)
+                for domain in tree.list_subtree(request.domain)
+            ),
+            default=0,
+        )
+        # The TTL is stored, because all controllers must agree on the deadline even if the sync frequency changes.
+        if delay_ms and request.HasField("spec") and not request.spec.HasField("ttl"):
+            request.spec.ttl.FromMilliseconds(min(DEFAULT_TTL_MS + delay_ms, MAX_TTL_MS))
+        return await super().create(request, caller)
 
     def fill_computed_fields(
         self, resource: job_pb2.Job, state_view: StateView, subject: str

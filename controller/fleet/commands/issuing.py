@@ -57,7 +57,7 @@ def build_command_facts(
     controller: str,
     now_ms: int,
     traceparent: str = "",
-    wait_ms: int = 0,
+    wait_ms: Mapping[str, int] | None = None,
 ) -> dict[str, facts_pb2.CommandFact]:
     """Validates a request and builds one command record per target domain.
 
@@ -68,13 +68,12 @@ def build_command_facts(
         controller: The ID of the issuing controller.
         now_ms: The issue time, in milliseconds since the epoch.
         traceparent: The trace context for the command's later spans, if any.
-        wait_ms: The longest delay that connection schedules cause for any target. It is added to the default TTL.
+        wait_ms: The expected delivery delay, by domain. It is added to the default TTL.
 
     Raises:
         InvalidWrite: If the request is invalid or the records are too large.
     """
     check_action(request.action)
-    ttl_ms = _resolve_ttl_ms(request, wait_ms)
     for name in ("reason", "override_constraints"):
         if len(getattr(request, name).encode()) > MAX_REASON_BYTES:
             raise InvalidWrite(f"{name} is longer than {MAX_REASON_BYTES} bytes")
@@ -86,7 +85,9 @@ def build_command_facts(
             semantics=request.semantics or command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,
             nodes=nodes,
             issue_time=timestamp(now_ms),
-            expire_time=timestamp(now_ms + ttl_ms),
+            expire_time=timestamp(
+                now_ms + _resolve_ttl_ms(request, (wait_ms or {}).get(domain, 0))
+            ),
             issuing_controller=controller,
             target_count=target_count,
             reason=request.reason,

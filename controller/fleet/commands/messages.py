@@ -311,10 +311,11 @@ def build_command_view(
     cancels = [
         write for key in cancel_keys if can_read(key.domain) and (write := state_view.winner(key))
     ]
+    facts = {domain: write.body() for domain, write in matching_writes}
     delivery_keys = [
         get_delivery_key(DeliveryTarget(domain, command_id, node))
-        for domain, write in matching_writes
-        for node in write.body().nodes
+        for domain, domain_fact in facts.items()
+        for node in domain_fact.nodes
     ]
     states = Counter(DeliveryState(get_delivery_state(state_view, key)) for key in delivery_keys)
     states[DeliveryState.PENDING] += fact.target_count - len(delivery_keys)
@@ -327,7 +328,7 @@ def build_command_view(
         principal=principal,
         issuing_controller=fact.issuing_controller,
         issue_time=fact.issue_time,
-        expire_time=fact.expire_time,
+        expire_time=timestamp(max(each.expire_time.ToMilliseconds() for each in facts.values())),
         deliveries=command_pb2.DeliveryCounts(
             **{state.name.lower(): count for state, count in states.items()}
         ),

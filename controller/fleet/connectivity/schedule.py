@@ -18,6 +18,9 @@ DEFAULT_FREQUENCY_S = 900.0
 #: An intermittent link that has not announced its next sync is overdue after this many intervals.
 OVERDUE_INTERVALS = 2.0
 
+#: The assumed interval between bundles if a manual link has no sync frequency (one week).
+DEFAULT_MANUAL_FREQUENCY_S = 7 * 86_400.0
+
 #: Schedule times are clamped to the year 9000, so that derived times are still valid timestamps.
 LATEST_MS = 221_845_392_000_000
 

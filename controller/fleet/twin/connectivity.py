@@ -8,9 +8,16 @@ from __future__ import annotations
 
 from controller.fleet.connectivity.schedule import get_node_schedule
 from controller.fleet.connectivity.table import LinkMeasurements
-from controller.fleet.state_view import StateView, Winners, set_duration, set_time
-from controller.fleet.twin.freshness import Freshness
+from controller.fleet.state_view import (
+    StateView,
+    Winners,
+    optional_timestamp,
+    set_duration,
+    set_time,
+)
+from controller.fleet.twin.freshness import AirGap, Freshness
 from federation.events.aspects import LINK_STATE
+from federation.rules.authority import AuthorityTable
 from souverix.formatting import is_linked
 from souverix.v1 import connectivity_pb2, node_pb2
 
@@ -95,6 +102,20 @@ def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.Conne
     if freshness.schedules(domain):
         return connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
     return connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
+
+
+def build_air_gap_message(air_gap: AirGap, table: AuthorityTable) -> connectivity_pb2.AirGap:
+    """Builds the API message for an air gap, without the counts of changes and nodes."""
+    hop = air_gap.hop
+    return connectivity_pb2.AirGap(
+        domain=hop.domain,
+        remote_domain=table.find_domain_served_by(hop.far),
+        exporter=hop.near,
+        last_sync_time=optional_timestamp(air_gap.last_sync_ms or None),
+        last_sync_by_bundle=air_gap.is_by_bundle,
+        overdue_time=optional_timestamp(air_gap.overdue_ms),
+        overdue=air_gap.is_overdue,
+    )
 
 
 def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
@@ -206,6 +227,8 @@ def fill_current_mode(node: node_pb2.Node, freshness: Freshness) -> LinkMeasurem
             set_time(connectivity.return_eta, schedule.next_ms)
         if (next_sync_ms := freshness.next_sync_ms(node.domain)) is not None:
             set_time(connectivity.next_sync_time, next_sync_ms)
+        has_synced = freshness.as_of_ms(node.domain) is not None
+        connectivity.air_gapped = has_synced and freshness.is_air_gapped(node.domain)
         return None
     measurements = freshness.get_link_measurements(node.id)
     if measurements is not None and measurements.last_seen_s is not None:

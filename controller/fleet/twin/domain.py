@@ -24,7 +24,7 @@ from controller.fleet.state_view import (
     is_unconfirmed,
     set_time,
 )
-from controller.fleet.twin.connectivity import controller_mode
+from controller.fleet.twin.connectivity import build_air_gap_message, controller_mode
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import LocatedNode, find_node
 from federation.errors import NotFound
@@ -149,6 +149,8 @@ def compose_domain(state_view: StateView, domain: str, freshness: Freshness) -> 
         resource.retirement.CopyFrom(retirement)
     else:
         _fill_link(resource, freshness)
+        if air_gap := freshness.find_air_gap_or_uplink(domain):
+            resource.air_gap.CopyFrom(build_air_gap_message(air_gap, table))
     spec_key = Key(domain, subject, DOMAIN_SPEC)
     spec = state_view.winner(spec_key)
     if spec is not None:

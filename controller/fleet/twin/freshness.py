@@ -21,21 +21,23 @@ This design is specific to Souverix.
 
 from __future__ import annotations
 
+import math
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
-from controller.fleet.connectivity.schedule import Schedule
+from controller.fleet.connectivity.schedule import LATEST_MS, Schedule, grace_s
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
 from controller.fleet.state_view import StateView, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
+    get_manual_allowance_ms,
     get_recorded_down_since_ms,
     hops_between,
     is_continuous_link,
@@ -48,7 +50,7 @@ from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import bundle_pb2, facts_pb2
 from souverix.v1 import data_policy_pb2
 
 
@@ -82,6 +84,19 @@ class LiveView:
     now_s: float
 
 
+class AirGap(NamedTuple):
+    """A manual link without an open session. Times are in milliseconds since the epoch."""
+
+    hop: Hop
+    #: When the far side wrote the newest data that has arrived, or 0 if none has.
+    last_sync_ms: int
+    #: Whether that data came in a bundle that this replica imported.
+    is_by_bundle: bool
+    #: When the sync becomes overdue, or None if it never does.
+    overdue_ms: int | None
+    is_overdue: bool
+
+
 #: Allowance for a link failure record to reach this controller after the failure is detected.
 PROPAGATION_DELAY_S = 2.0
 
@@ -102,6 +117,7 @@ class Freshness:
         is_log_stale: Whether `log_age_ms` is so large that every domain must be treated as unreachable.
         stalled_since_ms: Since when this controller has been unable to record the state of its nodes, if it is.
         leader_since_ms: On a standby, since when a leader is known to have been recording link failures.
+        get_bundle_history: Returns this replica's record of the bundles exchanged with a peer, if any.
     """
 
     def __init__(
@@ -116,7 +132,9 @@ class Freshness:
         is_log_stale: bool = False,
         stalled_since_ms: int | None = None,
         leader_since_ms: int | None = None,
+        get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None,
     ) -> None:
+        self._get_bundle_history = get_bundle_history
         self._historical_state = historical_state
         self._is_log_stale = is_log_stale
         self._stalled_since_ms = stalled_since_ms
@@ -126,6 +144,7 @@ class Freshness:
         self._live_view = live_view
         self._stale_since_ms: dict[str, int | None] = {}
         self._schedules: dict[str, Sequence[Schedule]] = {}
+        self._air_gaps: dict[str, AirGap | None] = {}
         self._routes: dict[str, list[Hop]] = {}
         self._state = state
         self.own_domain = own_domain
@@ -186,9 +205,11 @@ class Freshness:
         return unreachable
 
     def unexpectedly_unreachable(self, domains: Sequence[str]) -> list[str]:
-        """Returns the unreachable domains, excluding domains that are only waiting for their next scheduled sync."""
+        """Returns the unreachable domains, excluding those that only wait for a scheduled sync or a bundle."""
         return [
-            domain for domain in self.unreachable_domains(domains) if not self.schedules(domain)
+            domain
+            for domain in self.unreachable_domains(domains)
+            if not (self.schedules(domain) or self.is_air_gapped(domain))
         ]
 
     def is_disconnected(self, domain: str) -> bool:
@@ -234,6 +255,8 @@ class Freshness:
             return True
         if self.explain_stall(domain):
             return False
+        if (air_gap := self.find_air_gap(domain)) is not None:
+            return not air_gap.is_overdue
         hops = self._hops_to(domain)
         down_hops = [
             hop
@@ -245,6 +268,27 @@ class Freshness:
             or recorded_link(self._state, hop).reason == SYNC_OVERDUE
             for hop in down_hops
         )
+
+    def find_air_gap(self, domain: str) -> AirGap | None:
+        """Returns the air gap on the route to a domain, or None if there is none or any other link has failed.
+
+        Of several air gaps, the nearest overdue one is returned, or else the farthest.
+        """
+        if domain not in self._air_gaps:
+            self._air_gaps[domain] = self._compute_air_gap(domain)
+        return self._air_gaps[domain]
+
+    def find_air_gap_or_uplink(self, domain: str) -> AirGap | None:
+        """Like `find_air_gap`, but for a domain that this controller serves, returns the air gap to its parent."""
+        record = self._state.authority.records.get(self.own_domain)
+        if record is not None and record.parent and not self._hops_to(domain):
+            domain = record.parent
+        return self.find_air_gap(domain)
+
+    def is_air_gapped(self, domain: str) -> bool:
+        """Returns whether a domain's controller is unreachable only because of an air gap that is not overdue."""
+        air_gap = self.find_air_gap(domain)
+        return air_gap is not None and not air_gap.is_overdue
 
     def schedules(self, domain: str) -> Sequence[Schedule]:
         """Returns the sync schedules of the links towards a domain's controller, nearest first.
@@ -393,7 +437,48 @@ class Freshness:
         return self._revoked[controller]
 
     def _explain_disconnection(self, domain: str) -> str:
+        if (air_gap := self.find_air_gap(domain)) is not None:
+            return "is air-gapped" + (", and its sync is overdue" if air_gap.is_overdue else "")
         return "is between scheduled syncs" if self.schedules(domain) else "cannot be reached"
+
+    def _compute_air_gap(self, domain: str) -> AirGap | None:
+        tree, hops = self._state.authority, self._hops_to(domain)
+        if not any(is_manual(tree, hop) for hop in hops):
+            return None
+        if self._is_log_stale or self.explain_stall(domain):
+            return None
+        # Data also waits at each closed link on its way here, so the allowances add up.
+        air_gap, allowance_ms = None, 0.0
+        for hop in hops:
+            if (since_ms := self.get_link_down_since_ms(hop)) is None:
+                continue
+            if is_manual(tree, hop):
+                allowance_ms += get_manual_allowance_ms(tree, hop) or math.inf
+                air_gap = self._build_air_gap(hop, since_ms, allowance_ms)
+                if air_gap.is_overdue:
+                    break
+            elif (schedule := self.get_link_schedule(hop)) is not None:
+                allowance_ms += schedule.interval_ms + grace_s(schedule.interval_ms / 1000) * 1000
+            else:
+                return None
+        return air_gap
+
+    def _build_air_gap(self, hop: Hop, last_sync_ms: int, allowance_ms: float) -> AirGap:
+        history, is_by_bundle = self._get_bundle_history(hop.far), False
+        if history is not None and history.HasField("import_time"):
+            import_ms = history.import_time.ToMilliseconds()
+            is_by_bundle = import_ms >= last_sync_ms
+            # A bundle from an idle parent contains no recent event.
+            create_ms = min(history.imported_create_time.ToMilliseconds(), import_ms)
+            last_sync_ms = max(last_sync_ms, create_ms)
+        overdue_ms = (last_sync_ms or self._get_create_ms(hop.domain)) + allowance_ms
+        return AirGap(
+            hop,
+            last_sync_ms,
+            is_by_bundle,
+            int(overdue_ms) if overdue_ms <= LATEST_MS else None,
+            self.now_ms >= overdue_ms,
+        )
 
     @cached_property
     def _blocked_reporters(self) -> set[tuple[str, str]]:

@@ -9,7 +9,11 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from controller.fleet.connectivity.schedule import Schedule
+from controller.fleet.connectivity.schedule import (
+    DEFAULT_MANUAL_FREQUENCY_S,
+    OVERDUE_INTERVALS,
+    Schedule,
+)
 from controller.fleet.state_view import StateView, arrived_ms, get_effective_ms
 from federation.events.aspects import PEER_LINK
 from federation.events.identifiers import Key
@@ -75,6 +79,21 @@ def is_manual(table: AuthorityTable, hop: Hop) -> bool:
     """Returns whether a link syncs only through bundles or on request."""
     record = table.records.get(hop.domain)
     return record is not None and record.sync.mode == authority_pb2.SYNC_MODE_MANUAL
+
+
+def get_manual_allowance_ms(table: AuthorityTable, hop: Hop, default_frequency_s: float = 0) -> int:
+    """Returns how old the data from a manual link may be before its sync is overdue, or 0 without a frequency."""
+    frequency_ms = table.records[hop.domain].sync.frequency.ToMilliseconds()
+    return int(OVERDUE_INTERVALS * (frequency_ms or default_frequency_s * 1000))
+
+
+def estimate_air_gap_delay_ms(table: AuthorityTable, own_domain: str, domain: str) -> int:
+    """Returns how long a change may normally take to cross the manual links to a domain, or 0 if there are none."""
+    return sum(
+        get_manual_allowance_ms(table, hop, DEFAULT_MANUAL_FREQUENCY_S)
+        for hop in hops_between(table, own_domain, domain)
+        if is_manual(table, hop)
+    )
 
 
 def get_link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:

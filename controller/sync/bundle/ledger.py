@@ -32,11 +32,18 @@ MAX_TRACKED_EXPORTS = 16
 
 
 class BundleLedger:
-    """A replica's bundle ledger, stored in a small file in `directory`. All methods block."""
+    """A replica's bundle ledger, stored in a small file in `directory`.
+
+    The methods that record block. The others block only until the file has been loaded.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE_NAME
         self._peers: dict[str, bundle_pb2.LedgerPeer] | None = None
+
+    def load(self) -> None:
+        """Reads the file, unless it has been read already."""
+        self._load_peers()
 
     def peer(self, controller: str) -> bundle_pb2.LedgerPeer | None:
         """Returns a peer's ledger entry, or None if no bundles have been exchanged with it."""
@@ -95,9 +102,11 @@ class BundleLedger:
         ]
         return max(created_ms, default=0)
 
-    def record_export(self, controller: str, now_ms: int) -> None:
+    def record_export(self, manifest: bundle_pb2.Manifest) -> None:
         """Records that a bundle was exported for a peer."""
-        self._get_or_create_peer(controller).export_time.FromMilliseconds(now_ms)
+        peer = self._get_or_create_peer(manifest.audience)
+        peer.export_time.CopyFrom(manifest.create_time)
+        peer.exported_counter = manifest.counter
         self._save()
 
     def record_import(

@@ -64,7 +64,7 @@ async def show_domain(
         "site": site,
         "domain": domain,
         "modes": [counts[mode] for mode in MODES if mode in counts],
-        "healths": _health_counts(domain.summary),
+        "healths": _health_counts(domain),
         "subdomains": subdomains,
         "heat_map": heat_map,
         "describe_anomalies": describe_anomalies,
@@ -82,14 +82,20 @@ async def show_domain(
     return PageView("domain", name, values, name)
 
 
-def _health_counts(summary: domain_pb2.DomainSummary) -> list[tuple[str, int, str]]:
-    """Returns the label, node count and node filter for each health state."""
+def _health_counts(domain: domain_pb2.Domain) -> list[tuple[str, int, str]]:
+    """Returns the label, node count and node filter for each health state.
+
+    Behind an air gap, no node is known to be healthy now, so the page shows the count at the last sync instead.
+    """
+    summary = domain.summary
     counts = {entry.health: entry.node_count for entry in summary.healths}
     known_states = [
         ("healthy", counts.get(node_pb2.RUNTIME_HEALTH_OK, 0), "health = OK"),
         ("degraded", counts.get(node_pb2.RUNTIME_HEALTH_DEGRADED, 0), "health = DEGRADED"),
         ("failed", counts.get(node_pb2.RUNTIME_HEALTH_FAILED, 0), "health = FAILED"),
     ]
+    if domain.air_gap.HasField("healthy_node_count"):
+        return known_states[1:]
     unknown_count = summary.subtree_node_count - sum(count for _, count, _ in known_states)
     return [
         *known_states,

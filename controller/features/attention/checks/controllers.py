@@ -17,17 +17,21 @@ from controller.fleet.log_rollback import (
     rollback_record_key,
 )
 from controller.fleet.state_view import committed_state, get_authority_table
+from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
     get_controller_chain,
+    get_manual_allowance_ms,
     get_recorded_down_since_ms,
+    is_manual,
     recorded_link,
 )
 from controller.fleet.twin.progress import is_revoked
 from federation.events import aspects
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
+from souverix.formatting import format_exact_duration
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, authority_pb2
 
@@ -58,6 +62,10 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     (parent_domain, parent), (_, controller) = chain[-2:]
     is_upstream = authority.is_within(context.own_domain, domain)
     hop = Hop(controller, parent, domain) if is_upstream else Hop(parent, controller, domain)
+    if is_manual(authority, hop):
+        # Only the bundle ledger shows whether the bundles from an idle parent still arrive.
+        is_monitored = not is_upstream and get_manual_allowance_ms(authority, hop)
+        return _check_air_gap(context, hop, parent_domain) if is_monitored else CheckResult()
     since_ms = get_recorded_down_since_ms(state_view, hop)
     if since_ms is None or is_revoked(committed_state(state_view), hop.far):
         return CheckResult()
@@ -82,16 +90,43 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     return CheckResult((condition,), recount_ms)
 
 
+def _check_air_gap(context: CheckContext, hop: Hop, parent_domain: str) -> CheckResult:
+    """Checks whether a downstream manual link is overdue. This repeats, because an import writes no link record."""
+    state_view, state = context.state_view, committed_state(context.state_view)
+    air_gap = Freshness(
+        state,
+        context.own_domain,
+        context.now_ms,
+        historical_state=None if state_view is state else state_view,
+    ).find_air_gap(hop.domain)
+    recheck_ms = context.now_ms + RECOUNT_INTERVAL_MS
+    if air_gap is None or air_gap.hop != hop or not air_gap.is_overdue:
+        return CheckResult(requeue_at_ms=recheck_ms)
+    frequency_s = state.authority.records[hop.domain].sync.frequency.seconds
+    condition = Condition(
+        CONTROLLER_DISCONNECTED,
+        parent_domain,
+        f"controllers/{hop.far}",
+        Severity.HIGH,
+        air_gap.overdue_ms or 0,
+        f"the sync with air-gapped {hop.far} is overdue: {hop.near} expects a bundle from it every "
+        f"{format_exact_duration(frequency_s)}",
+        "souverixctl federation status",
+        nodes=context.count_nodes(state.authority.list_subtree(hop.domain)),
+    )
+    return CheckResult((condition,), recheck_ms)
+
+
 def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.PeerLink) -> float:
     """Returns how long a parent link may be down before it is reported, in milliseconds.
 
-    The period is infinite in manual sync mode. It is also infinite while a sync is scheduled, because only the link's
-    endpoints can tell that the sync was missed, which they record as `SYNC_OVERDUE`.
+    The period is infinite while a sync is scheduled, because only the link's endpoints can tell that the sync was
+    missed, which they record as `SYNC_OVERDUE`.
     """
     mode = record.sync.mode
     if link.reason == SYNC_OVERDUE:
         return 0.0
-    if mode == authority_pb2.SYNC_MODE_MANUAL or link.HasField("next_sync_time"):
+    if link.HasField("next_sync_time"):
         return math.inf
     if mode in CONTINUOUS:
         return 0.0

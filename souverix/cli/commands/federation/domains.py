@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands.federation.air_gap import describe_air_gap, format_changes
 from souverix.cli.confirmation import Subtree
 from souverix.cli.documents import read_resource
 from souverix.cli.editing import add_edit, add_label
@@ -180,6 +181,7 @@ DOMAINS = Resource(
         Minor("TERM"): "authority.term_path",
         Minor("AS OF"): "as_of_time",
         Minor("NEXT SYNC"): lambda domain: format_due_time(domain, "next_sync_time"),
+        Minor("CHANGES"): format_changes,
         "FLAGS": flags_cell,
         Wide("LABELS"): labels,
     },
@@ -270,6 +272,7 @@ DOMAINS = Resource(
         print_plan=_print_plan,
     ),
     warning=_format_inherited_requirement_warning,
+    headline=describe_air_gap,
 )
 RETIRED_COLUMNS: Columns = {
     "ID": "id",

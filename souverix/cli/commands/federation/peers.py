@@ -15,6 +15,7 @@ from rich.text import Text
 from rich.tree import Tree
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.commands.federation.air_gap import describe_air_gap, format_changes
 from souverix.cli.commands.federation.authority import (
     format_autonomy,
     format_sync_strategy,
@@ -57,6 +58,20 @@ def _format_origin(row: Any) -> str:
     return f"{row.stream.controller}#{row.stream.incarnation}"
 
 
+def _is_air_gapped(peer: controller_pb2.Peer) -> bool:
+    return peer.HasField("air_gap") and not peer.air_gap.overdue
+
+
+def _format_state(peer: controller_pb2.Peer) -> Text:
+    return styled("AIR_GAPPED") if _is_air_gapped(peer) else enum_cell(peer, "state")
+
+
+def _format_error(peer: controller_pb2.Peer) -> str:
+    if peer.air_gap.overdue:
+        return f"sync is overdue by {age(peer.air_gap, 'overdue_time')}"
+    return peer.last_error
+
+
 def _format_limit_usage(peer: controller_pb2.Peer) -> Text:
     """Formats a child controller's highest quota usage as a percentage. For a throttled child, shows the end time and
     reason instead.
@@ -78,17 +93,19 @@ STREAM_KEY_COLUMNS: Columns = {
     Key("LANE"): lambda row: enum_field_name(row.stream, "lane").lower() or "log",
 }
 PEER_COLUMNS: Columns = {
-    **build_field_columns("controller", "domain", "role", "state"),
+    **build_field_columns("controller", "domain", "role"),
+    "STATE": _format_state,
     "SEEN": "last_seen_time",
     "NEXT SYNC": lambda peer: format_due_time(peer, "next_sync_time"),
     "BEHIND": "lag.behind",
     "BACKLOG": lambda peer: str(count_backlog(peer.lag)) if peer.HasField("lag") else "",
+    Minor("CHANGES"): format_changes,
     Minor("SKEW"): "clock_skew",
     Minor("LIMIT USED"): _format_limit_usage,
     Minor("EXPORTED"): "export_time",
     Minor("IMPORTED"): "import_time",
     Minor("NEXT RETRY"): "next_attempt_time",
-    "LAST ERROR": "last_error",
+    "LAST ERROR": _format_error,
 }
 STREAM_COLUMNS: Columns = {
     **STREAM_KEY_COLUMNS,
@@ -149,16 +166,15 @@ def count_backlog(lag: connectivity_pb2.ReplicationLag) -> int:
 
 
 def _format_peer(peer: controller_pb2.Peer) -> Text:
-    text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(
-        enum_cell(peer, "state")
-    )
+    text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(_format_state(peer))
     if peer.HasField("last_seen_time"):
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
     lag = format_lag(peer.lag) if peer.HasField("lag") else "replication lag unknown"
     if lag == _NO_LAG:
         text.append(f"; {lag}")
     else:
-        text.append(f"\n  {lag}", style="" if peer.HasField("next_sync_time") else "yellow")
+        is_planned = peer.HasField("next_sync_time") or _is_air_gapped(peer)
+        text.append(f"\n  {lag}", style="" if is_planned else "yellow")
     if peer.limit_waits or peer.limit_uses:
         text.append("\n  limit used: ").append_text(_format_limit_usage(peer))
     return text
@@ -189,13 +205,15 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
         state.append(("controller revoked", "red"))
     elif domain.HasField("next_sync_time"):
         state.append((f"next sync {format_due_time(domain, 'next_sync_time')}", ""))
-    elif domain.HasField("unreachable_since_time"):
+    elif domain.HasField("unreachable_since_time") and not domain.HasField("air_gap"):
         state.append((f"unreachable for {age(domain, 'unreachable_since_time')}", "yellow"))
     lines = [
         Text("  ").join(styled(*part) for part in authority),
         Text("\n  ").join(styled(*part) for part in details),
         Text(", ").join(styled(*part) for part in state),
     ]
+    if domain.id == domain.air_gap.domain and (air_gap := describe_air_gap(domain)):
+        lines.append(air_gap)
     return Text("\n  ").join([*lines, _format_peer(peer)] if peer is not None else lines)
 
 

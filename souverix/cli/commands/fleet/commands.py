@@ -187,7 +187,8 @@ _issue_options = combined(
         "--ttl DURATION",
         "Time until the command expires, up to 30d. Default: 5m plus the expected delivery delay "
         "from periodic syncs and scheduled connections. Delays over 25h (1h with --at-most-once) are "
-        "not added to the default.",
+        "not added to the default. Nodes behind an air gap get twice its sync frequency in addition, "
+        "or 14d if it has none.",
         type=parse_duration,
     ),
     option(
@@ -611,7 +612,7 @@ def print_delivery_delays(session: Session, command: command_pb2.Command) -> Non
                 f"the command will expire before it reaches {format_delivery_delay(delay)}, but its {ttl_description}. "
                 f"Reissue it for these nodes with --ttl {suggested_ttl}"
             )
-        elif delay.HasField("delivery_time"):
+        elif delay.HasField("delivery_time") or delay.air_gapped:
             session.output.note(
                 f"waiting for {format_delivery_delay(delay)}; the command's {ttl_description}"
             )

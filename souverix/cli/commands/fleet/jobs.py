@@ -60,7 +60,8 @@ JOBS = Resource(
         strategy_options,
         option(
             "--ttl DURATION",
-            "Time until the job expires. An expired job does not start on any more nodes. Default: 7d.",
+            "Time until the job expires. An expired job does not start on any more nodes. Default: 7d, "
+            "plus the time to cross an air gap.",
             type=parse_duration,
         ),
         options.set_labels_option,

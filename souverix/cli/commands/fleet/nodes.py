@@ -70,7 +70,7 @@ def format_connectivity_mode(node: node_pb2.Node) -> Cell:
     if not connectivity.HasField("unreachable_since_time"):
         return enum_cell(connectivity.link, "mode")
     unreachable_for = age(connectivity, "unreachable_since_time")
-    if connectivity.HasField("next_sync_time"):
+    if connectivity.HasField("next_sync_time") or connectivity.air_gapped:
         return enum_cell(connectivity.last_known, "mode").append(f" as of {unreachable_for} ago")
     return styled(
         f"unknown {unreachable_for} (was {enum_field_name(connectivity.last_known, 'mode')})",

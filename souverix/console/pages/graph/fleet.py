@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, graph_pb2
+from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2
 
 #: Labels for edge health states, worst first.
 HEALTHS: dict[int, str] = {
@@ -124,8 +124,8 @@ class FleetGraph:
             return SyncLink(edge.to, "unknown", "never synced", Timestamp())
         if health == "healthy" and connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED in modes:
             return SyncLink(edge.to, "idle", "between syncs", since)
-        if health == "down" and domain.authority.record.sync.mode == authority_pb2.SYNC_MODE_MANUAL:
-            return SyncLink(edge.to, "idle", "not synced", since)
+        if domain.air_gap.domain == domain.id and not domain.air_gap.overdue:
+            return SyncLink(edge.to, "idle", "air-gapped", domain.air_gap.last_sync_time)
         return SyncLink(edge.to, health, _SYNC_LABELS.get(health, health), since)
 
 

@@ -99,7 +99,7 @@ def test_disconnected_child_reports_its_parent_as_unreachable() -> None:
     assert hop(zone, REGION) == CheckResult()
 
 
-def test_periodic_peer_is_reported_after_two_intervals_and_manual_peer_never() -> None:
+def test_peer_is_reported_after_two_intervals_and_manual_peer_without_one_never() -> None:
     _, region, zone = tree()
     key = Key(ZONE, f"domains/{ZONE}", AUTHORITY)
     winner = region.state.winner(key)
@@ -113,6 +113,10 @@ def test_periodic_peer_is_reported_after_two_intervals_and_manual_peer_never() -
     assert hop(region, ZONE) == CheckResult((), due_ms)
     assert hop(region, ZONE, due_ms).conditions
     record.sync.mode = authority_pb2.SYNC_MODE_MANUAL
+    region.submit(lambda p: p.write(*key, record, principal="user:x"))
+    assert not hop(region, ZONE, region.now_ms).conditions
+    assert "overdue" in hop(region, ZONE, due_ms * 2).conditions[0].message
+    record.sync.ClearField("frequency")
     region.submit(lambda p: p.write(*key, record, principal="user:x"))
     assert hop(region, ZONE, due_ms * 2) == CheckResult()
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from google.protobuf import duration_pb2
 
-from controller.sync.bundle.ledger import BundleLedger
+from controller.features.peers.bundles import BundleMethods
 from controller.sync.peer_view import PeerView
 from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import EXISTENCE, PLACEMENT
@@ -16,6 +16,7 @@ from federation.sync.lag import SyncDebt
 from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1.bundle_pb2 import Manifest
 from souverix.v1 import controller_pb2, domain_pb2, stream_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
@@ -143,7 +144,8 @@ async def test_lag_of_an_offline_peer_is_based_on_bundle_acknowledgements(
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
-    BundleLedger(zone.directory / "bundles").record_export(top.name, 5_000)
+    manifest = Manifest(audience=top.name, create_time={"seconds": 5})
+    zone.host.get(BundleMethods).ledger.record_export(manifest)
     zone.scripted.views = [view(phase=SyncPhase.CLOSED, debt=None)]
     reply = await zone.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
     [parent] = reply.peers

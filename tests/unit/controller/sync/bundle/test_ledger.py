@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from controller.sync.bundle.ledger import BundleLedger
+from souverix.internal.v1.bundle_pb2 import Manifest
 
 
 def test_ledger_that_cannot_be_stored_works_until_restart(
@@ -19,8 +20,8 @@ def test_ledger_that_cannot_be_stored_works_until_restart(
     ledger = BundleLedger(tmp_path)
     with monkeypatch.context() as disk:
         disk.setattr(os, "fsync", full)
-        ledger.record_export("zone-control", 7)
+        ledger.record_export(Manifest(audience="zone-control", counter=7))
     assert ledger.peer("zone-control")
     assert not BundleLedger(tmp_path).peer("zone-control")
-    ledger.record_export("zone-control", 8)
+    ledger.record_export(Manifest(audience="zone-control", counter=8))
     assert BundleLedger(tmp_path).peer("zone-control")

@@ -1,0 +1,217 @@
+"""An air gap is shown as normal operation until its sync is overdue, and its last known values are labelled."""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime, timedelta
+from typing import Any
+
+import pytest
+
+from souverix.v1 import advice_pb2, job_pb2, outage_pb2, rollout_pb2
+from tests.fleet.console import console_page
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.sites import Sites
+
+DAY_S = 86_400
+
+
+@pytest.fixture
+def island(fleet: Fleet) -> Controller:
+    """A site below the root with one healthy node, after a round trip."""
+    return add_site(fleet, fleet.root)
+
+
+def add_site(fleet: Fleet, parent: Controller) -> Controller:
+    site = fleet.add_air_gapped_controller("island", parent)
+    parent.send_bundle(site)
+    fleet.add_node("pump-1", site)
+    site.send_bundle(parent)
+    fleet.advance(seconds=15)
+    return site
+
+
+def skip_days(fleet: Fleet, days: float) -> None:
+    fleet.clock.block(seconds=days * DAY_S)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+
+
+def headline(controller: Controller) -> str:
+    return controller.ctl("describe domain island").out.splitlines()[0]
+
+
+def page_text(fleet: Fleet, path: str) -> str:
+    return " ".join(re.sub(r"<[^>]+>", "", console_page(fleet, path).text).split())
+
+
+def list_unplanned_outages(controller: Controller) -> list[outage_pb2.Outage]:
+    request = outage_pb2.ListOutagesRequest(name="domains/island", unplanned=True)
+    return list(controller.api.ListOutages(request).outages)
+
+
+def get_lifetime(command: Any) -> timedelta:
+    issued, expires = (datetime.fromisoformat(command[key]) for key in ("issueTime", "expireTime"))
+    return expires - issued
+
+
+def test_every_level_says_what_it_knows(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    island = add_site(fleet, region)
+    root.ctl("create policy global/ntp --config app:server=a --yes")
+    fleet.advance(seconds=3)
+    region.send_bundle(island)
+    skip_days(fleet, 2)
+
+    root.ctl("create policy global/sip --config app:port=1 --yes")
+    root.ctl("set policy global/sip --config app:port=2 --yes")
+    region.ctl("command ping pump-1")
+    region.ctl("create role-binding island --role viewer --member user:vera")
+    root.ctl("create node elsewhere --domain global")
+    island.ctl("label node pump-1 room=a")
+    fleet.advance(seconds=3)
+
+    assert headline(region) == (
+        "Air-gapped. Last bundle written 2d ago: 1 of 1 node healthy. "
+        "3 changes waiting, 1 exported and not yet confirmed."
+    )
+    assert headline(root) == (
+        "Air-gapped. Last data written 2d ago: 1 of 1 node healthy. "
+        "Waiting changes are unknown here; ask the leader of region-control."
+    )
+    assert (
+        headline(island) == "Air-gapped. Last bundle from region written 2d ago. 1 change waiting."
+    )
+    assert re.search(r"AIR_GAPPED .* 3 waiting, 1 exported", region.ctl("get peers").out)
+    assert re.search(r"island .* unknown +air-gapped", root.ctl("get domains").out)
+
+    region.send_bundle(island)
+    island.send_bundle(region)
+    assert headline(region).endswith("No changes waiting.")
+    assert headline(island).endswith("No changes waiting, 1 exported and not yet confirmed.")
+
+
+def test_last_known_values_are_labelled_and_not_counted_as_live(
+    fleet: Fleet, island: Controller
+) -> None:
+    root = fleet.root
+    fleet.add_node("pump-2", island).stop()
+    fleet.advance(seconds=30)
+    island.send_bundle(root)
+    fleet.advance(seconds=60)
+
+    assert "1 of 2 nodes healthy" in headline(root)
+    assert not root.node_ids("mode = LIVE OR health = OK")
+    assert "LIVE as of 1m ago" in root.ctl("get nodes").out
+    warning = root.ctl("get policies").err
+    assert "air gap" in warning
+    assert "scheduled" not in warning
+
+    page = page_text(fleet, "/domains/island")
+    assert (
+        "Air-gapped. Last bundle written 1m ago: 1 of 2 nodes healthy. No changes waiting." in page
+    )
+    assert "healthy at last sync 1" in page
+    for path in ("", "domains/island", "domains/island/authority", "nodes/pump-1"):
+        assert 'class="alert"' not in console_page(fleet, f"/{path}").text
+        assert "air-gapped" in page_text(fleet, f"/{path}").lower()
+    assert "No unplanned outages" in page_text(fleet, "/domains/global/outages")
+    assert "This is not an outage" in page_text(fleet, "/domains/island/outages")
+    assert "air-gapped" in page_text(fleet, "/domains/global/graph")
+    assert "air-gapped" in page_text(fleet, "/domains/global/policies")
+
+
+def test_it_is_an_outage_only_while_the_sync_is_overdue(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    island = add_site(fleet, region)
+    region.ctl("set authority island --sync manual --sync-frequency 1d")
+    region.send_bundle(island)
+
+    def assert_overdue(*, is_overdue: bool) -> None:
+        for controller in (root, region, island):
+            assert ("overdue" in headline(controller)) == is_overdue, controller.name
+            assert bool(list_unplanned_outages(controller)) == is_overdue, controller.name
+        for controller in (root, region):
+            assert bool(controller.attention("CONTROLLER_DISCONNECTED")) == is_overdue
+
+    skip_days(fleet, 1.5)
+    assert_overdue(is_overdue=False)
+    skip_days(fleet, 1)
+    assert_overdue(is_overdue=True)
+    assert "sync is overdue by 12h" in region.ctl("get peers").out
+    assert "sync is overdue by 12h" in page_text(fleet, "/domains/island")
+
+    island.send_bundle(region)
+    region.send_bundle(island)
+    fleet.advance(seconds=70)
+    assert_overdue(is_overdue=False)
+
+
+def test_the_bundle_of_an_idle_site_is_dated_by_its_export(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    island = add_site(fleet, region)
+    fleet.advance(seconds=130)
+
+    island.send_bundle(region)
+    fleet.advance(seconds=3)
+
+    assert re.search(r"Last data written \ds ago", headline(fleet.root))
+
+
+def test_a_failed_link_before_the_air_gap_is_not_hidden(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    add_site(fleet, region)
+
+    fleet.partition(region)
+    fleet.advance(seconds=30)
+
+    assert "airGap" not in fleet.root.ctl("get domain island -o json").json["domain"]
+
+
+def test_a_command_outlives_the_trip_only_at_the_site(fleet: Fleet, island: Controller) -> None:
+    root, offline = fleet.root, fleet.add_node("edge-1")
+    offline.stop()
+    issued = root.ctl("command ping pump-1 edge-1 -o json")
+    command = issued.json["command"]
+    assert get_lifetime(command) == timedelta(days=14, minutes=5)
+    assert "outage" not in issued.err
+
+    skip_days(fleet, 2)
+    root.send_bundle(island)
+    fleet.advance(seconds=5)
+    island.send_bundle(root)
+    result = root.ctl("get command", command["id"], "-o", "json").json["command"]
+    assert result["deliveries"] == {"succeeded": 1, "expired": 1}
+
+    root.ctl("set authority island --sync manual --sync-frequency 1d")
+    for controller, days in ((root, 2), (island, 0)):
+        command = controller.ctl("command ping pump-1 -o json").json["command"]
+        assert get_lifetime(command) == timedelta(days=days, minutes=5)
+
+
+@pytest.mark.usefixtures("island")
+def test_the_default_deadline_of_a_job_allows_for_the_trip(fleet: Fleet) -> None:
+    spec = {"action": {"ping": {}}}
+    request = job_pb2.CreateJobRequest(domain="global", job_id="ping", spec=spec)
+
+    job = fleet.root.api.CreateJob(request).job
+
+    assert job.spec.ttl.ToTimedelta() == timedelta(days=21)
+
+
+def test_a_rollout_that_a_site_has_completed_is_safe(sites: Sites) -> None:
+    root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    daemon = sites.add_node("i1", island)
+    island.send_bundle(root)
+    root.ctl("create policy island/sip --version sip=2.0 --soak-time 10s --yes")
+    root.send_bundle(island)
+    sites.wait_until(lambda: daemon.version == "2.0")
+    sites.wait(60)
+    island.send_bundle(root)
+    sites.wait(3)
+
+    request = rollout_pb2.ExplainRolloutRequest(name="domains/island/policies/sip")
+    report = root.api.ExplainRollout(request)
+
+    assert report.advice == advice_pb2.ADVICE_SAFE, report.reasons
+    assert "the counts of air-gapped island are last known values" in report.reasons
