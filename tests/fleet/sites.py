@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 from souverix.node.updates.updater import CallResult
+from souverix.trust.documents import sha256_digest
 from tests.fleet.applications import patch_updater_service
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.runtime import Host, Output
@@ -142,6 +143,16 @@ class Sites:
             spec["strategy"] = strategy
         documents = [{"owner": "voice"}, {"policy": {"name": name, "spec": spec}}]
         self.file.write_text(yaml.safe_dump_all(documents))
+
+    def publish(self, version: str) -> str:
+        """Registers a release of the daemon at the root, uploads its payload, and returns the payload's digest."""
+        payload = self.fleet.directory / f"sip-{version}.bin"
+        payload.write_text(f"sip {version}")
+        self.ctl(
+            f"create artifact global/sip-{version.replace('.', '-')} --kind package",
+            *("--payload", payload, "--component", "sip", "--component-version", version),
+        )
+        return sha256_digest(payload.read_bytes())
 
     def run_ci(self, code: int | None = 0) -> Output:
         """Applies the repository as the documented pipeline does, and expects the exit code `code`."""

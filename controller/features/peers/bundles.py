@@ -27,6 +27,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.revisions.marks import RolloutId
 from controller.replica.blobs import BlobStore
+from controller.replica.node_rules import get_current_freshness
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
@@ -51,7 +52,11 @@ from controller.sync.bundle.peers import (
     reject_indirect_descendant,
     resolve_peer_id,
 )
-from controller.sync.bundle.required_content import find_content_by_digest, find_required_content
+from controller.sync.bundle.required_content import (
+    find_content_by_digest,
+    find_required_content,
+    find_silent_domains,
+)
 from controller.sync.bundle.sboms import SbomSelection, select_sboms
 from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.links import Links
@@ -467,7 +472,9 @@ class BundleMethods(ServicePart):
             )
             selection.images = select_images(requested_content, selection)
             return selection
-        required_content = await find_required_content(self._state, peer.domain)
+        freshness = get_current_freshness(self._replica)
+        silent_domains = find_silent_domains(self._state, peer.domain, freshness)
+        required_content = await find_required_content(self._state, peer.domain, silent_domains)
         contents = [
             content
             for content in required_content

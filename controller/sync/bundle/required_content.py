@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Container, Iterator
 from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
@@ -25,6 +25,8 @@ from controller.fleet.supply.platforms import (
     select_content,
 )
 from controller.fleet.twin.domain import nodes_in
+from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.hops import estimate_air_gap_delay_ms
 from federation.events.aspects import ARTIFACT
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
@@ -59,12 +61,14 @@ class _ReleaseRequirement(NamedTuple):
     platform: _NodePlatform
 
 
-async def find_required_content(state: FederationState, root_domain: str) -> list[ReleaseContent]:
+async def find_required_content(
+    state: FederationState, root_domain: str, silent_domains: Container[str] = ()
+) -> list[ReleaseContent]:
     """Returns the release content that the subtree of `root_domain` needs.
 
     This covers the desired, assigned and previous versions of all known nodes, and every version that a policy may roll
-    out. A disconnected zone may have nodes that are not known locally, so a domain without known nodes gets all
-    platforms.
+    out. A domain that has no known nodes, or is one of `silent_domains`, may have nodes with any tags and platform. It
+    gets the releases of all its policies, for all platforms.
     """
     if next(iter(state.iter_subjects_in_all_domains("artifacts")), None) is None:
         return []
@@ -100,21 +104,37 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
             )
         for ancestor in state.authority.get_path(domain) or (domain,):
             platforms[ancestor] |= domain_platforms
-    requirements |= {
-        _ReleaseRequirement(domain, declared.component, version, platform)
-        for domain in domains
-        for spec in (
-            merge_untagged_policies(get_policies_on_path(state, domain)).desired,
+    for domain in domains:
+        policies = get_policies_on_path(state, domain)
+        specs: list[StateDeclaration] = [
+            merge_untagged_policies(policies).desired,
             *_iter_target_revisions(state, domain),
-        )
-        for declared, version in get_declared_versions(spec).items()
-        for platform in platforms[domain] or [_NodePlatform()]
-    }
+        ]
+        if domain in silent_domains or not platforms[domain]:
+            specs += (policy.spec for policy in policies if policy.spec.tags)
+            platforms[domain] = {_NodePlatform()}
+        requirements |= {
+            _ReleaseRequirement(domain, declared.component, version, platform)
+            for spec in specs
+            for declared, version in get_declared_versions(spec).items()
+            for platform in platforms[domain]
+        }
     return _deduplicate(
         content
         for requirement in requirements
         for content in _resolve_content(supply_policy, requirement)
     )
+
+
+def find_silent_domains(state: FederationState, root_domain: str, freshness: Freshness) -> set[str]:
+    """Returns the air-gapped domains in a subtree that have not reported for so long that their nodes are unknown."""
+    tree = state.authority
+    return {
+        domain
+        for domain in tree.list_subtree(root_domain)
+        if (delay_ms := estimate_air_gap_delay_ms(tree, freshness.own_domain, domain))
+        and (freshness.as_of_ms(domain) or 0) < freshness.now_ms - delay_ms
+    }
 
 
 async def find_rollback_payloads(state: FederationState, root_domain: str) -> dict[str, str]:

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from controller.fleet.supply.platforms import get_required_payloads
-from controller.sync.bundle.payloads import select_payloads
+from controller.sync.bundle.payloads import collect_payload_digests, select_payloads
+from controller.sync.bundle.required_content import find_required_content
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.payloads.files import PayloadChunk, PayloadChunks, PayloadStore
@@ -136,6 +137,16 @@ async def test_zone_with_unknown_nodes_gets_all_platforms_and_images_can_be_requ
     assert (await carry(tree, "region", THEIRS))[0] == payloads(*first.platforms)
     options = {"without_payloads": [first.digest], "payloads": [second.platforms[0].digest]}
     assert (await carry(tree, "region", THEIRS, **options))[0] == payloads(second.platforms[0])
+
+
+async def test_silent_zone_gets_the_platforms_of_nodes_that_it_may_have_added(tree: Tree) -> None:
+    image, state = await publish(tree, "1"), tree["region"].replica.state
+    await add_node(tree, "n1", "aarch64")
+    await roll_out(tree["region"], "region", "1")
+
+    for silent_domains, platforms in (((), image.platforms[1:]), ((OURS,), image.platforms)):
+        contents = await find_required_content(state, OURS, silent_domains)
+        assert collect_payload_digests(contents) == payloads(*platforms)
 
 
 async def test_export_includes_a_payload_whose_download_finishes_late(tmp_path: Path) -> None:
