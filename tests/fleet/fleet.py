@@ -198,7 +198,12 @@ class Controller(Host):
         self.install("join", token, "--request-out", request)
         self.upstream.ctl("pki", "admit", request, "--out", answer)
         self.install("join", token, "--answer", answer, "--admin", self.admin)
+        self.issue_admin_certificate()
+
+    def issue_admin_certificate(self) -> None:
+        """Runs `souverix-controller issue-user` for the administrator, and replaces any earlier certificate."""
         credentials = self._fleet.credentials_of(self.admin)
+        shutil.rmtree(credentials, ignore_errors=True)
         self.run("issue-user", self.admin, "--config", self.settings_file, "--out", credentials)
 
     def back_up(self) -> Path:
