@@ -150,7 +150,8 @@ services:
       <<: *ready
       test: [CMD, openssl, s_client, -connect, "127.0.0.1:8443", -verify_return_error, -CAfile, /etc/souverix/console.crt]
     ports: ["127.0.0.1:8443:8443"]
-    volumes: ["console-config:/etc/souverix:ro"]
+    # /var/tmp holds bundles while users upload or download them.
+    volumes: ["console-config:/etc/souverix:ro", /var/tmp]
 
   # Prints a console sign-in URL for the operator: docker compose run --rm login
   login:

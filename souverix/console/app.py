@@ -23,6 +23,7 @@ from souverix.client import ApiError, AsyncClient, BadInput, ClientError, Status
 from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.console import display, frame
+from souverix.console.bundles.transfers import TransferStore
 from souverix.console.catalog import ACTIONS
 from souverix.console.form_handler import FormHandler, parse_form
 from souverix.console.forms.action import simplify_denial
@@ -58,7 +59,7 @@ from souverix.console.pages import (
 from souverix.console.pages.graph.page import show_graph
 from souverix.console.point_in_time import apply_point_in_time, live_view_url
 from souverix.console.view import PageLoader, PageView
-from souverix.formatting import format_whole_duration, is_node_unreachable
+from souverix.formatting import format_count, format_size, format_whole_duration, is_node_unreachable
 
 
 async def _show_resource_page(
@@ -130,10 +131,6 @@ MAX_CACHED_PAGES = 16
 #: Limits concurrent page loads per user, so that one user with hundreds of tabs cannot starve the others.
 MAX_CONCURRENT_LOADS = 8
 
-#: Size limits for ordinary forms. The longest expected field is a return URL that contains a long filter.
-MAX_FIELDS = 16
-MAX_FIELD_BYTES = 16 * 1024
-
 #: Size limits for action forms, which require authentication. A field can contain a whole configuration.
 MAX_ACTION_FIELDS = 64
 MAX_ACTION_FIELD_BYTES = 256 * 1024
@@ -191,6 +188,7 @@ class Renderer:
             "next_step_link": attention.next_step_link,
             "format_result": commands.format_result,
             "duration": format_whole_duration,
+            "format_count": format_count,
         }
         self._templates.filters |= {
             "age": _format_age,
@@ -204,6 +202,7 @@ class Renderer:
             "tone": display.state_css_class,
             "live_view_url": live_view_url,
             "number": display.format_number,
+            "size": format_size,
             "query": urlencode,
         }
 
@@ -269,6 +268,7 @@ class Console:
         #: The CSRF token, included in every form that writes.
         self.form_token = secrets.token_hex()
         self.form_handler = FormHandler(client)
+        self.transfers = TransferStore()
         self._renderer = renderer
         self._live = LivePages(self._render_live_content)
         self._load_limit = asyncio.Semaphore(MAX_CONCURRENT_LOADS)
@@ -280,6 +280,22 @@ class Console:
     async def show(self, request: Request) -> Response:
         """Serves the requested page, or a CSV export of one of its lists."""
         return await self._respond(request, self._load_page(request))
+
+    async def show_result(
+        self, request: Request, pending_result: Awaitable[PageView | Response]
+    ) -> Response:
+        """Awaits a request handler, and renders its view or `ClientError` as a static page. Other responses are
+        returned unchanged.
+        """
+        try:
+            result = await pending_result
+        except ClientError as error:
+            page = _Page(*_error_page(error))
+        else:
+            if isinstance(result, Response):
+                return result
+            page = _Page(result)
+        return await self._respond(request, asyncio.sleep(0, page))
 
     async def _load_page(self, request: Request) -> _Page | Response:
         url = relative_url(request)
@@ -441,11 +457,6 @@ def sanitize_local_url(url: str) -> str:
     # Browsers strip tabs and newlines, and treat "\" as "/". Either could turn a path into "//other-host".
     is_local = url[:1] == "/" and url[1:2].isprintable() and url[1:2] not in ("/", "\\")
     return url if is_local else "/"
-
-
-async def read_form(request: Request) -> Mapping[str, object]:
-    """Parses a submitted form, enforcing `MAX_FIELDS` and `MAX_FIELD_BYTES`."""
-    return await request.form(max_files=0, max_fields=MAX_FIELDS, max_part_size=MAX_FIELD_BYTES)
 
 
 def _error_page(error: ClientError) -> tuple[PageView, int]:

@@ -28,6 +28,9 @@ class Authenticator(Protocol):
     async def authenticate(self, request: Request) -> Console | Response:
         """Returns the authenticated user's console, or a response to send instead, such as the sign-in page."""
 
+    def session_key(self, request: Request) -> str:
+        """Returns the secret that distinguishes an authenticated browser from the same user's other browsers."""
+
 
 class KeyAuthenticator:
     """Grants access to a single-user console to any browser that presents the access key.
@@ -56,6 +59,10 @@ class KeyAuthenticator:
         return self._renderer.render_page(
             request, PageView("locked", "Access key required", {}), 403
         )
+
+    def session_key(self, request: Request) -> str:
+        """See `Authenticator`. All browsers that have the access key share one session."""
+        return self._key
 
     def _is_key(self, key: str) -> bool:
         return hmac.compare_digest(key.encode(), self._key.encode())

@@ -6,7 +6,9 @@ import asyncio
 import hashlib
 import secrets
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+
+from starlette.requests import Request
 
 from souverix.client import AsyncClient
 from souverix.console.catalog import ACTIONS
@@ -15,6 +17,15 @@ from souverix.console.forms.action import Form, FormResponse
 #: Number of responses cached to handle double clicks and reloads. The controller deduplicates older submissions by
 #: request ID.
 MAX_CACHED_RESPONSES = 16
+
+#: Size limits for ordinary forms. The longest expected field is a return URL that contains a long filter.
+MAX_FIELDS = 16
+MAX_FIELD_BYTES = 16 * 1024
+
+
+async def read_form(request: Request) -> Mapping[str, object]:
+    """Parses a submitted form, enforcing `MAX_FIELDS` and `MAX_FIELD_BYTES`."""
+    return await request.form(max_files=0, max_fields=MAX_FIELDS, max_part_size=MAX_FIELD_BYTES)
 
 
 def parse_form(items: Iterable[tuple[str, object]]) -> dict[str, str]:

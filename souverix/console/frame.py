@@ -16,7 +16,12 @@ MENU = (
         "/software": "Software",
         "/vulnerabilities": "Vulnerabilities",
     },
-    {"/conflicts": "Conflicts", "/authority": "Authority", "/outages": "Outages"},
+    {
+        "/conflicts": "Conflicts",
+        "/authority": "Authority",
+        "/outages": "Outages",
+        "/bundles": "Bundles",
+    },
     {"/audit": "Audit log", "/role-bindings": "Access", "/more": "More"},
 )
 

@@ -20,6 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from souverix.client import audit_reason
 from souverix.console.app import PAGES, Console, sanitize_local_url
 from souverix.console.authentication import Authenticator
+from souverix.console.bundles.handlers import BUNDLE_ROUTES, BundleHandler, BundleRequest
 from souverix.console.frame import STATIC, STYLES
 from souverix.console.navigation import select_domain
 
@@ -56,12 +57,20 @@ def create_app(authenticator: Authenticator) -> Starlette:
 
         return respond
 
+    def bundle_route(method: str, path: str, handle: BundleHandler) -> Route:
+        async def respond(console: Console, request: Request) -> Response:
+            bundle_request = BundleRequest(console, request, authenticator.session_key(request))
+            return await console.show_result(request, handle(bundle_request))
+
+        return Route(path, require_auth(respond), methods=[method])
+
     routes = [
         Route("/live", require_auth(Console.update)),
         Route("/menu-counts", require_auth(Console.update_menu)),
         Route("/select-domain", select_domain),
         Route("/theme", _set_theme),
         Route("/do/{action}", require_auth(Console.handle_action), methods=["GET", "POST"]),
+        *(bundle_route(*route) for route in BUNDLE_ROUTES),
         *authenticator.routes,
         *(Route(path, require_auth(Console.show)) for path in PAGES),
     ]

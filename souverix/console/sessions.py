@@ -101,9 +101,12 @@ class SessionStore:
         return session.console if session.tokens.expires_s > time.time() else None
 
     async def end(self, key: str) -> None:
-        """Ends a session, if it exists."""
+        """Ends a session, if it exists, and discards its bundle files."""
         session = self._sessions.pop(key, None)
-        if session is not None and not self._use_newest_token(session.console):
+        if session is None:
+            return
+        session.console.transfers.discard_session(key)
+        if not self._use_newest_token(session.console):
             await session.console.client.close()
 
     async def close(self) -> None:

@@ -10,7 +10,8 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from souverix.client import ClientError
-from souverix.console.app import Console, Renderer, read_form, relative_url, sanitize_local_url
+from souverix.console.app import Console, Renderer, relative_url, sanitize_local_url
+from souverix.console.form_handler import read_form
 from souverix.console.login_codes import LoginCodes
 from souverix.console.oidc import OidcClient, SignInAttempt, SignInFailed, UserTokens
 from souverix.console.sessions import SessionStore
@@ -58,8 +59,12 @@ class SignInAuthenticator:
 
     async def authenticate(self, request: Request) -> Console | Response:
         """See `Authenticator`."""
-        console = await self._sessions.get_console(self._session_key(request))
+        console = await self._sessions.get_console(self.session_key(request))
         return console or self._sign_in_page(request, relative_url(request))
+
+    def session_key(self, request: Request) -> str:
+        """See `Authenticator`."""
+        return request.cookies.get(self._session_cookie, "")
 
     # OIDC sign-in.
 
@@ -122,21 +127,18 @@ class SignInAuthenticator:
     async def _start_session(
         self, request: Request, tokens: UserTokens, return_url: str
     ) -> Response:
-        await self._sessions.end(self._session_key(request))
+        await self._sessions.end(self.session_key(request))
         response = RedirectResponse(return_url, 303)
         self._set_cookie(response, self._session_cookie, await self._sessions.create(tokens))
         self._set_cookie(response, self._attempt_cookie, "", 0)
         return response
 
     async def _sign_out(self, request: Request) -> Response:
-        key = self._session_key(request)
+        key = self.session_key(request)
         console = await self._sessions.get_console(key)
         if console is not None and console.has_valid_token(await read_form(request)):
             await self._sessions.end(key)
         return RedirectResponse("/", 303)
-
-    def _session_key(self, request: Request) -> str:
-        return request.cookies.get(self._session_cookie, "")
 
     def _set_cookie(
         self, response: Response, name: str, value: str, max_age_s: int | None = None

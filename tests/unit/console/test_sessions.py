@@ -8,9 +8,10 @@ import time
 import httpx
 import pytest
 
-from souverix.client import Context
+from souverix.client import ClientError, Context
 from souverix.console import sessions
 from souverix.console.app import Renderer
+from souverix.console.bundles.imports import Import
 from souverix.console.oidc import OidcClient, UserTokens
 from souverix.console.sessions import SessionStore
 
@@ -43,6 +44,24 @@ async def test_console_uses_the_newest_token_among_active_sessions(
     assert ("authorization", "Bearer a.b.old") in console.client.context.metadata()
     await open_sessions.close()
     assert "authorization" not in dict(console.client.context.metadata())
+
+
+async def test_ending_a_session_discards_only_its_own_bundle_files(
+    open_sessions: SessionStore,
+) -> None:
+    ended, other = [await open_sessions.create(signed_in("alice")) for _ in range(2)]
+    console = await open_sessions.get_console(ended)
+    assert console is not None
+    uploads = {key: Import(console.client, may_pause=False) for key in (ended, other)}
+    for key, upload in uploads.items():
+        console.transfers.add(key, upload)
+
+    await open_sessions.end(ended)
+
+    assert console.transfers.list_session(ended) == []
+    assert console.transfers.list_session(other) == [uploads[other]]
+    with pytest.raises(ClientError, match="discarded"):
+        await uploads[ended].spool.append(b"late")
 
 
 async def test_oldest_session_is_evicted_at_the_limit(

@@ -64,6 +64,8 @@ spec:
             - {name: sign-in, mountPath: /etc/souverix/sign-in, readOnly: true}
             {{- end }}
             - {name: tmp, mountPath: /tmp}
+            # Holds bundles while users upload or download them.
+            - {name: tmp, mountPath: /var/tmp}
       volumes:
         - name: config
           configMap: {name: {{ $name }}}

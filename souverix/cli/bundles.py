@@ -1,0 +1,239 @@
+"""The bundle logic that the CLI and the console share: which files to import in which order, and what to report."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import BinaryIO, Generic, Protocol, TypeVar
+
+from rich.filesize import decimal
+
+from souverix.client.errors import ApiError, BadInput, ClientError
+from souverix.formats.bundle.errors import InvalidBundle
+from souverix.formatting import format_count
+from souverix.internal.v1 import bundle_pb2
+from souverix.v1 import controller_pb2, payload_pb2, release_pb2
+
+#: The largest upload chunk that a controller accepts.
+CHUNK_BYTES = 1024 * 1024
+
+#: Length of raw Ed25519 and X25519 public keys.
+KEY_BYTES = 32
+
+INCOMPLETE_EXPORT_MESSAGE = "the controller closed the stream before the export was complete"
+
+#: The error reasons for a bundle that has expired or whose signing key has been revoked.
+OUTDATED_REASONS = ("BUNDLE_EXPIRED", "BUNDLE_KEY_REVOKED")
+
+#: The error reasons for a bundle that cannot be previewed, but whose import can repair a log or record a lost grant.
+RECOVERY_REASONS = ("BUNDLE_CHAIN_CONFLICT", "BUNDLE_EXPORTER_NOT_ADMITTED", "BUNDLE_INTERRUPTED")
+
+#: Longer IDs in an unverified manifest are truncated.
+_MAX_ID_CHARS = 63
+
+
+class _Named(Protocol):
+    @property
+    def name(self) -> str: ...
+
+
+File = TypeVar("File", bound=_Named)
+
+
+def parse_public_key(text: str) -> bytes:
+    """Parses a hex-encoded raw public key. Raises BadInput."""
+    with suppress(ValueError):
+        key_bytes = bytes.fromhex(text)
+        if len(key_bytes) == KEY_BYTES:
+            return key_bytes
+    raise BadInput(
+        f"invalid public key {text[:80]!r}",
+        "use the 64 hexadecimal digits printed by `souverix-controller keygen` or `bundle new-key`",
+    )
+
+
+def format_image(image: release_pb2.ImagePayloads, sizes: Mapping[str, int]) -> str:
+    """Describes how much of an image a bundle contains. `sizes` maps bundled payload digests to sizes in bytes."""
+    bundled_sizes = [sizes[digest] for digest in image.payloads if digest in sizes]
+    return (
+        f"image {image.release or image.digest} for {image.architecture}: "
+        f"{len(bundled_sizes)} of its {len(image.payloads)} payloads, {decimal(sum(bundled_sizes))}"
+    )
+
+
+def describe_payloads(summary: controller_pb2.ExportSummary) -> Iterator[str]:
+    """Yields a line for each image, advisory pack and other payload that an export contains."""
+    sizes = {
+        payload.digest: payload.size_bytes
+        for payload in summary.payloads
+        if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT
+    }
+    yield from (format_image(image, sizes) for image in summary.images)
+    image_payloads = {digest for image in summary.images for digest in image.payloads}
+    for digest, size_bytes in sizes.items():
+        if digest in summary.feed_packs:
+            yield f"advisories {digest}, {decimal(size_bytes)}"
+        elif digest not in image_payloads:
+            yield f"payload {digest}, {decimal(size_bytes)}"
+
+
+def describe_missing_payloads(summary: controller_pb2.ExportSummary) -> Iterator[str]:
+    """Yields a warning for each payload that the recipient needs, but that an export does not contain."""
+    for payload in summary.payloads:
+        if payload.state != payload_pb2.PAYLOAD_STATE_PRESENT:
+            reason_suffix = f" ({payload.reason})" if payload.reason else ""
+            yield (
+                f"the recipient needs payload {payload.digest}, but this controller does not have it "
+                f"for that domain{reason_suffix}; upload it to the leader with --domain or import its image, "
+                "then export again"
+            )
+
+
+def read_header(file: BinaryIO) -> bundle_pb2.Manifest:
+    """Returns the manifest fields that identify a volume, without verifying them. Raises `OSError`.
+
+    Returns an empty manifest for a corrupt file, so that the file is still uploaded and its rejection is recorded in
+    the audit log.
+    """
+    # Imported lazily, because many commands load this module and few need cryptography.
+    from souverix.formats.bundle.reader import read_unverified_manifest
+
+    try:
+        manifest = read_unverified_manifest(file)
+    except InvalidBundle:
+        return bundle_pb2.Manifest()
+    return bundle_pb2.Manifest(
+        set_id=manifest.set_id[:_MAX_ID_CHARS],
+        exporter=manifest.exporter[:_MAX_ID_CHARS],
+        audience=manifest.audience[:_MAX_ID_CHARS],
+        volume=manifest.volume,
+        counter=manifest.counter,
+        create_time={"seconds": manifest.create_time.seconds},
+        expire_time={"seconds": manifest.expire_time.seconds},
+    )
+
+
+def find_blocked(results: Mapping[File, controller_pb2.ImportResult]) -> list[File]:
+    """Returns the files that cannot be imported because earlier data is missing."""
+    return [
+        file
+        for file, result in results.items()
+        if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP
+    ]
+
+
+class BundleFiles(Generic[File]):
+    """The files that a user wants to import together. `headers` has the result of `read_header` for each file."""
+
+    def __init__(self, headers: Mapping[File, bundle_pb2.Manifest]) -> None:
+        self._headers = dict(headers)
+        #: The files that have not been skipped, in the order in which to import them.
+        self.files = sorted(headers, key=lambda file: _get_order(headers[file]))
+        self._outdated_errors: list[ApiError] = []
+        self._blocked_count = len(headers) + 1
+
+    @property
+    def has_several_recipients(self) -> bool:
+        """Whether the files are addressed to more than one controller."""
+        return len({header.audience for header in self._headers.values()}) > 1
+
+    def skip_other_recipients(self, controller: str) -> list[str]:
+        """Skips the files that are not addressed to `controller`, and returns a note for each.
+
+        If no file is addressed to that controller, nothing is skipped, so that the import fails with an error.
+        """
+        own_files = [file for file in self.files if self._headers[file].audience in (controller, "")]
+        if not own_files:
+            return []
+        notes = [
+            f"{file.name}: skipped, addressed to {self._headers.pop(file).audience}"
+            for file in self.files
+            if file not in own_files
+        ]
+        self.files = own_files
+        return notes
+
+    def list_expired(self) -> list[File]:
+        """Returns the files that the controller will probably reject as expired.
+
+        A rejected file ends a preview. Previewing these files alone avoids uploading all others again for each.
+        """
+        now_s = time.time()
+        return [file for file in self.files if 0 < self._headers[file].expire_time.seconds <= now_s]
+
+    def skip_outdated(self, file: File, error: ApiError) -> str:
+        """Skips a file that was rejected as outdated, and returns a warning. Raises any other `error`."""
+        if error.reason not in OUTDATED_REASONS:
+            raise error
+        self.files.remove(file)
+        if self._is_superseded(self._headers[file]):
+            return f"{file.name}: skipped, {error.reason}; a newer bundle replaces it"
+        self._outdated_errors.append(error)
+        return f"{file.name}: not imported, {error.reason}"
+
+    def defer_blocked(self, results: Mapping[File, controller_pb2.ImportResult]) -> bool:
+        """Moves the blocked files of a preview to the end. Returns whether another preview can get further."""
+        blocked_files = find_blocked(results)
+        files = sorted(self.files, key=blocked_files.__contains__)
+        if files == self.files or len(blocked_files) >= self._blocked_count:
+            return False
+        self.files, self._blocked_count = files, len(blocked_files)
+        return True
+
+    def describe_missing_data(self, result: controller_pb2.ImportResult) -> list[str]:
+        """Describes the data that must be imported before a volume can be applied."""
+        descriptions = [
+            f"events {gap.first_sequence} to {gap.last_sequence} of {gap.stream.domain} by {gap.stream.controller}"
+            for gap in result.missing
+        ] or ["the beginning of a payload"]
+        if volumes := [each for each in self._find_missing_volumes(result) if each < result.volume]:
+            return [f"{_format_volumes(volumes, result)} ({descriptions[0]})"]
+        return descriptions
+
+    def describe_missing_volumes(
+        self, results: Mapping[File, controller_pb2.ImportResult]
+    ) -> list[str]:
+        """Returns a warning for each export that is incomplete."""
+        return [
+            f"the bundle from {result.exporter} is incomplete without {_format_volumes(volumes, result)}"
+            for result in {each.set_id: each for each in results.values()}.values()
+            if (volumes := self._find_missing_volumes(result))
+        ]
+
+    def check_complete(self, results: Mapping[File, controller_pb2.ImportResult]) -> None:
+        """Raises `ClientError` if a file is blocked, or is outdated and has no replacement."""
+        if blocked_files := find_blocked(results):
+            raise ClientError(
+                f"cannot import {format_count(len(blocked_files), 'file')} because earlier data is missing, such as "
+                f"{self.describe_missing_data(results[blocked_files[0]])[0]}",
+                "import the earlier bundle or volume, or export again with --full; then import these files again",
+            )
+        # Raise this error last, so that one outdated bundle does not prevent the remaining bundles from being imported.
+        if self._outdated_errors:
+            raise self._outdated_errors[0]
+
+    def _find_missing_volumes(self, result: controller_pb2.ImportResult) -> list[int]:
+        """Returns the volumes of an export that the controller lacks, and that are not among the files either."""
+        given_volumes = {
+            header.volume for header in self._headers.values() if header.set_id == result.set_id
+        }
+        return [volume for volume in result.missing_volumes if volume not in given_volumes]
+
+    def _is_superseded(self, candidate: bundle_pb2.Manifest) -> bool:
+        """Returns whether the exporter has a newer bundle, which includes all unacknowledged events again."""
+        return any(
+            header.exporter == candidate.exporter
+            and header.create_time.seconds > candidate.create_time.seconds
+            for header in self._headers.values()
+        )
+
+
+def _get_order(header: bundle_pb2.Manifest) -> tuple[int, int, str, int]:
+    return header.create_time.seconds, header.counter, header.set_id, header.volume
+
+
+def _format_volumes(volumes: Sequence[int], result: controller_pb2.ImportResult) -> str:
+    """Formats volume numbers, as in "volumes 2, 3 of 5"."""
+    noun = "volume" if len(volumes) == 1 else "volumes"
+    return f"{noun} {', '.join(map(str, volumes))} of {result.volumes}"

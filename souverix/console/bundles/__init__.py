@@ -1,0 +1,1 @@
+"""Exports, downloads, uploads, reviews and imports bundles."""
