@@ -143,7 +143,9 @@ class BundleFiles(Generic[File]):
 
         If no file is addressed to that controller, nothing is skipped, so that the import fails with an error.
         """
-        own_files = [file for file in self.files if self._headers[file].audience in (controller, "")]
+        own_files = [
+            file for file in self.files if self._headers[file].audience in (controller, "")
+        ]
         if not own_files:
             return []
         notes = [

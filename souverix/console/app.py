@@ -59,7 +59,12 @@ from souverix.console.pages import (
 from souverix.console.pages.graph.page import show_graph
 from souverix.console.point_in_time import apply_point_in_time, live_view_url
 from souverix.console.view import PageLoader, PageView
-from souverix.formatting import format_count, format_size, format_whole_duration, is_node_unreachable
+from souverix.formatting import (
+    format_count,
+    format_size,
+    format_whole_duration,
+    is_node_unreachable,
+)
 
 
 async def _show_resource_page(

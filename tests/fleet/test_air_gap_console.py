@@ -337,7 +337,9 @@ def test_an_upload_beyond_a_limit_is_discarded(
 def test_an_interrupted_upload_is_discarded(fleet: Fleet, open_console: OpenConsole) -> None:
     browser = open_console(fleet.root)
     form = {"token": browser.console.form_token}
-    request = httpx.Request("POST", "http://host", data=form, files={"files": ("a.svxb", b"x" * 99)})
+    request = httpx.Request(
+        "POST", "http://host", data=form, files={"files": ("a.svxb", b"x" * 99)}
+    )
 
     response = browser.post_raw("/bundles/upload", request.read()[:-50], request.headers)
 

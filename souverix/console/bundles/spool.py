@@ -95,7 +95,10 @@ class Spool:
         """Frees the disk space in the background, because that can take seconds."""
 
         def close_storage() -> None:
-            with self._lock, suppress(OSError):  # After a failed write, closing fails to flush again.
+            with (
+                self._lock,
+                suppress(OSError),
+            ):  # After a failed write, closing fails to flush again.
                 if self._storage is not None:
                     self._storage.close()
 

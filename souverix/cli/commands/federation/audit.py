@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.federation.bundle import fetch_export, parse_public_key
+from souverix.cli.bundles import parse_public_key
+from souverix.cli.commands.federation.bundle import fetch_export
 from souverix.cli.commands.federation.bundle_inspection import format_root_chain, to_integrity_error
 from souverix.cli.commands.federation.peers import STREAM_KEY_COLUMNS
 from souverix.cli.errors import AuditLogIncomplete, IntegrityError, NotFound

@@ -7,14 +7,19 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import click
-from rich.filesize import decimal
 
+from souverix.cli.bundles import (
+    INCOMPLETE_EXPORT_MESSAGE,
+    describe_missing_payloads,
+    describe_payloads,
+    parse_public_key,
+)
 from souverix.cli.commands.federation.bundle_import import BundleImport
 from souverix.cli.commands.federation.bundle_review import describe_revision, format_resource_names
 from souverix.cli.options import FILE, metadata_reason_option
@@ -26,12 +31,7 @@ from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput, ClientError
 from souverix.formatting import format_count
 from souverix.settings.options import option
-from souverix.v1 import controller_pb2, payload_pb2, release_pb2
-
-INCOMPLETE_EXPORT_MESSAGE = "the controller closed the stream before the export was complete"
-
-#: Length of raw Ed25519 and X25519 public keys.
-KEY_BYTES = 32
+from souverix.v1 import controller_pb2
 
 files_argument = click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
 
@@ -48,18 +48,6 @@ group = Verbs(
     "  souverixctl bundle import stick/*.svxb\n"
     "  souverixctl bundle export --to region-b --out stick/",
 )
-
-
-def parse_public_key(text: str) -> bytes:
-    """Parses a hex-encoded raw public key. Raises BadInput."""
-    with suppress(ValueError):
-        key_bytes = bytes.fromhex(text)
-        if len(key_bytes) == KEY_BYTES:
-            return key_bytes
-    raise BadInput(
-        f"invalid public key {text[:80]!r}",
-        "use the 64 hexadecimal digits printed by `souverix-controller keygen` or `bundle new-key`",
-    )
 
 
 @group.command("export")
@@ -220,15 +208,6 @@ def create_file_atomically(
         partial.unlink(missing_ok=True)
 
 
-def format_image(image: release_pb2.ImagePayloads, sizes: Mapping[str, int]) -> str:
-    """Describes how much of an image a bundle contains. `sizes` maps bundled payload digests to sizes in bytes."""
-    bundled_sizes = [sizes[digest] for digest in image.payloads if digest in sizes]
-    return (
-        f"image {image.release or image.digest} for {image.architecture}: "
-        f"{len(bundled_sizes)} of its {len(image.payloads)} payloads, {decimal(sum(bundled_sizes))}"
-    )
-
-
 def _show_export(
     session: Session, summary: controller_pb2.ExportSummary, audience: str, paths: Sequence[Path]
 ) -> None:
@@ -239,27 +218,10 @@ def _show_export(
     for revision in summary.revisions:
         report = session.output.warn if revision.withheld_revision else session.output.note
         report(describe_revision(revision, audience))
-    present_state = payload_pb2.PAYLOAD_STATE_PRESENT
-    sizes = {
-        payload.digest: payload.size_bytes
-        for payload in summary.payloads
-        if payload.state == present_state
-    }
-    for image in summary.images:
-        session.output.note(format_image(image, sizes))
-    image_payloads = {digest for image in summary.images for digest in image.payloads}
-    for payload in summary.payloads:
-        if payload.digest not in sizes:
-            reason_suffix = f" ({payload.reason})" if payload.reason else ""
-            session.output.warn(
-                f"the recipient needs payload {payload.digest}, but this controller does not have it "
-                f"for that domain{reason_suffix}; upload it to the leader with --domain or import its image, "
-                "then export again"
-            )
-        elif payload.digest in summary.feed_packs:
-            session.output.note(f"advisories {payload.digest}, {decimal(payload.size_bytes)}")
-        elif payload.digest not in image_payloads:
-            session.output.note(f"payload {payload.digest}, {decimal(payload.size_bytes)}")
+    for line in describe_payloads(summary):
+        session.output.note(line)
+    for warning in describe_missing_payloads(summary):
+        session.output.warn(warning)
     expiry = format_time(summary.expire_time)
     session.output.note(
         f"{format_count(summary.events, 'event')} for {audience}; the bundle can be imported until {expiry}"

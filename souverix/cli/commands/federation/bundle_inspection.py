@@ -11,12 +11,8 @@ from pathlib import Path
 import click
 from rich.filesize import decimal
 
-from souverix.cli.commands.federation.bundle import (
-    files_argument,
-    format_image,
-    group,
-    parse_public_key,
-)
+from souverix.cli.bundles import format_image, parse_public_key
+from souverix.cli.commands.federation.bundle import files_argument, group
 from souverix.cli.errors import IntegrityError
 from souverix.cli.options import FILE
 from souverix.cli.output.times import format_time

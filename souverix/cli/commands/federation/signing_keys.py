@@ -8,8 +8,8 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.bundles import parse_public_key
 from souverix.cli.commands.federation.authority import autonomy_and_sync_options
-from souverix.cli.commands.federation.bundle import parse_public_key
 from souverix.cli.commands.federation.peers import group
 from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
 from souverix.cli.listing import send_list

@@ -14,7 +14,7 @@ import click
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from souverix.cli import options
-from souverix.cli.commands.federation.bundle import parse_public_key
+from souverix.cli.bundles import parse_public_key
 from souverix.cli.commands.trust.ca_files import ask_passphrase
 from souverix.cli.errors import IntegrityError
 from souverix.cli.requests import send
