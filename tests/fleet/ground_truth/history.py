@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import product
 from typing import Any
@@ -19,9 +20,24 @@ PAUSES_S = (0, 0, 3, 12, NODE_DETECTION_DELAY_S + 5)
 #: How often a step of a staged history is preceded by an additional release, job or resumption.
 ROLLOUT_ACTION_PROBABILITY = 0.25
 
-#: How often such a release or job is aborted, and after which delays. After a longer delay, most would be stable.
+#: How often such a release or job is aborted.
 ABORT_PROBABILITY = 0.5
-ABORT_DELAYS_S = (1, 3, 6)
+
+#: The delays after which a rollout is aborted or a sync mode changes. After a longer delay, most would be stable.
+MID_ROLLOUT_DELAYS_S = (1, 3, 6)
+
+#: A courier's three bundles: "lost" never arrives, and "late" arrives after a newer bundle, which is then repeated.
+COURIER_SCRIPT = (
+    (World.send_courier, "late"),
+    (World.send_courier, "lost"),
+    (World.send_courier, "repeated"),
+    (World.receive_courier, "repeated"),
+    (World.receive_courier, "late"),
+    (World.receive_courier, "repeated"),
+)
+
+#: An action, and its arguments after the world.
+_PlannedAction = tuple[Callable[..., None], tuple[object, ...]]
 
 
 def run_history(world: World, seed: int) -> None:
@@ -33,7 +49,11 @@ def run_history(world: World, seed: int) -> None:
         world.carry_bundle("region")  # Otherwise, the island's node is not known upstream yet.
     if world.is_staged:
         world.run_job()
-    for _ in range(STEP_COUNT):
+    air_gap_plan = _plan_air_gap_actions(random.Random(f"air gap {seed}"), world.is_staged)
+    for step in range(STEP_COUNT):
+        for action, arguments in air_gap_plan[step]:
+            print(f"{time.time() - start_s:5.0f} s: {action.__name__}", *arguments)
+            action(world, *arguments)
         is_due = world.is_staged and rollout_rng.random() < ROLLOUT_ACTION_PROBABILITY
         if is_due and world.fleet.root.is_running:
             _run_rollout_action(world, rollout_rng, start_s)
@@ -49,6 +69,30 @@ def run_history(world: World, seed: int) -> None:
         world.finish_rollouts()
 
 
+def _plan_air_gap_actions(rng: random.Random, is_staged: bool) -> dict[int, list[_PlannedAction]]:
+    """Returns the actions that precede each step: a courier in each direction, and changes of sync mode."""
+    plan: dict[int, list[_PlannedAction]] = defaultdict(list)
+    for receiver in ("island", "region"):
+        steps = sorted(rng.sample(range(STEP_COUNT), len(COURIER_SCRIPT)))
+        for step, (action, label) in zip(steps, COURIER_SCRIPT, strict=True):
+            plan[step].append((action, (receiver, label)))
+    if is_staged:
+        # The island stops being manual, a connected link becomes manual, and one of them changes back.
+        domains = ("island", rng.choice(("region", "zone-a", "zone-b")))
+        for domain in (*domains, rng.choice(domains)):
+            delay_s = rng.choice(MID_ROLLOUT_DELAYS_S)
+            plan[rng.randrange(STEP_COUNT)].append((_change_sync_mode, (domain, delay_s)))
+    return plan
+
+
+def _change_sync_mode(world: World, domain: str, delay_s: float) -> None:
+    """Starts a release if possible, and changes a domain's sync mode while the release is rolled out."""
+    if world.fleet.root.is_running:
+        world.release()
+        world.advance(delay_s)
+    world.toggle_sync_mode(domain)
+
+
 def _run_rollout_action(world: World, rng: random.Random, start_s: float) -> None:
     """Starts or resumes a rollout, and sometimes aborts a rollout that it has started."""
     actions = (
@@ -60,7 +104,7 @@ def _run_rollout_action(world: World, rng: random.Random, start_s: float) -> Non
     print(f"{time.time() - start_s:5.0f} s: {start.__name__}")
     start()
     if abort and rng.random() < ABORT_PROBABILITY:
-        world.advance(rng.choice(ABORT_DELAYS_S))
+        world.advance(rng.choice(MID_ROLLOUT_DELAYS_S))
         print(f"{time.time() - start_s:5.0f} s: {abort.__name__}")
         abort()
 

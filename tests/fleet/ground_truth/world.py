@@ -7,6 +7,7 @@ global ─┬─ region ─┬─ zone-a
 from __future__ import annotations
 
 import shutil
+import tempfile
 import time
 from contextlib import suppress
 from functools import partial
@@ -61,6 +62,10 @@ class World:
     def __init__(self, fleet: Fleet, patch: pytest.MonkeyPatch) -> None:
         self.fleet, self.truth = fleet, Truth()
         self.bundles: list[Bundle] = []
+        #: The incremental bundles that couriers carry, by receiver and label.
+        self._in_transit: dict[tuple[str, str], Bundle] = {}
+        #: The sync mode that was last requested for each domain whose mode has been changed.
+        self._sync_modes: dict[str, str] = {}
         self.backups: dict[str, Backup] = {}
         self.nodes: dict[str, Host] = {}
         self._applications: dict[str, Application] = {}
@@ -154,6 +159,22 @@ class World:
     def heal(self, name: str) -> None:
         self.fleet.heal(self.hosts[name])
 
+    def toggle_sync_mode(self, domain: str) -> None:
+        """Switches a link between manual and continuous sync, without changing the network."""
+        mode = self._sync_modes.get(domain, "manual" if domain == "island" else "continuous")
+        self._set_sync_mode(domain, "continuous" if mode == "manual" else "manual")
+
+    def _set_sync_mode(self, domain: str, mode: str) -> None:
+        self._sync_modes[domain] = mode
+        controller, parent = self.controllers[domain], self.controllers[PARENTS[domain]]
+        if parent.is_running:
+            output = parent.ctl(f"set authority {domain} --sync {mode}", code=None)
+            assert output.code != ExitCode.USAGE, output.err
+        if mode == "continuous" and _get_reached(controller):
+            # A controller in manual mode learns its new mode only in a sync.
+            self.record_truth()
+            controller.ctl("federation sync-now --wait-timeout 5s", code=None)
+
     # Nodes.
 
     def toggle_health(self, node_id: str) -> None:
@@ -226,17 +247,37 @@ class World:
     # Bundles.
 
     def export_bundle(self, receiver: str) -> None:
-        """Exports a bundle at the other side of the air gap."""
-        sender = self.controllers["island" if receiver == "region" else "region"]
-        directory = self.fleet.directory / f"bundle-{time.time_ns()}-{len(self.bundles)}"
-        command = f"bundle export --full --to {receiver}-control --out"
-        if not sender.ctl(command, directory, code=None).code:
-            self.record_truth()
-            horizon = dict(self.truth.horizons[sender.name])
-            self.bundles.append(Bundle(receiver, sorted(directory.iterdir()), horizon))
+        """Exports a full bundle at the other side of the air gap."""
+        if bundle := self._export(receiver, "--full"):
+            self.bundles.append(bundle)
 
     def import_bundle(self, index: int) -> None:
-        bundle = self.bundles[index]
+        self._import(self.bundles[index])
+
+    def send_courier(self, receiver: str, label: str) -> None:
+        """Exports a bundle that omits acknowledged events, if the sender is running."""
+        if self._get_sender(receiver).is_running and (bundle := self._export(receiver)):
+            self._in_transit[receiver, label] = bundle
+
+    def receive_courier(self, receiver: str, label: str) -> None:
+        """Imports a bundle from `send_courier`, if it was exported and the receiver is running."""
+        bundle = self._in_transit.get((receiver, label))
+        if bundle and self.controllers[receiver].is_running:
+            self._import(bundle)
+
+    def _get_sender(self, receiver: str) -> Controller:
+        return self.controllers["island" if receiver == "region" else "region"]
+
+    def _export(self, receiver: str, *options: str) -> Bundle | None:
+        sender = self._get_sender(receiver)
+        directory = Path(tempfile.mkdtemp(prefix="bundle-", dir=self.fleet.directory))
+        command = f"bundle export --to {receiver}-control --out"
+        if sender.ctl(command, directory, *options, code=None).code:
+            return None
+        self.record_truth()
+        return Bundle(receiver, sorted(directory.iterdir()), dict(self.truth.horizons[sender.name]))
+
+    def _import(self, bundle: Bundle) -> None:
         self.truth.record_transfer(bundle.horizon, bundle.receiver)
         output = self.controllers[bundle.receiver].ctl("bundle import", *bundle.files, code=None)
         self._last_import_error = output.err
@@ -338,7 +379,11 @@ class World:
             self.check_claims()
 
     def _do_operator_work(self) -> None:
-        """Carries bundles, does what the attention queue asks for, and completes node moves."""
+        """Ends manual sync on network links, carries bundles, does what the attention queue asks for, and completes
+        node moves.
+        """
+        for domain in sorted(self._sync_modes.keys() - {"island"}):
+            self._set_sync_mode(domain, "continuous")
         self.carry_bundle("island")
         if (
             "BUNDLE_KEY_UNKNOWN" in self._last_import_error
