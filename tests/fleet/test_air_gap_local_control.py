@@ -305,3 +305,60 @@ def test_the_console_pauses_an_inherited_rollout_in_one_subtree(sites: Sites) ->
     assert (
         "/do/resume-rollout?" in console_page(fleet, "/domains/global/rollouts/sip", user=user).text
     )
+
+
+def test_a_node_that_joins_during_a_local_pause_gets_the_revision_that_the_site_runs(
+    island: Zone,
+) -> None:
+    sites = island.sites
+    island.release("2.0")
+    island.deliver("2.0")
+    island.release("3.0")
+    island.ctl("bundle import --pause-rollouts", *sites.fleet.root.export_bundle(island.controller))
+
+    late_node = sites.add_node("late-node", island.controller)
+    sites.wait(60)
+
+    assert late_node.versions == ["2.0"]
+
+
+def test_an_abort_returns_late_nodes_to_the_revision_that_they_joined_with(sites: Sites) -> None:
+    controller = sites.fleet.add_controller("zone")
+    sites.fleet.use_local_admin(controller)
+    sites.start(STRATEGY)
+    zone = Zone(sites, controller)
+    zone.release("2.0")
+
+    zone.ctl("rollout abort global/sip")
+    sites.wait(40)
+
+    assert zone.node.versions == ["2.0", "1.0"]
+
+
+def test_a_revision_that_was_paused_after_its_rollout_remains_the_rollback_target(
+    zone: Zone,
+) -> None:
+    zone.release("2.0")
+    zone.ctl("rollout pause global/sip")
+    zone.release("3.0")
+
+    zone.ctl("rollout abort global/sip")
+    zone.sites.wait(40)
+
+    assert zone.node.versions == ["2.0", "3.0", "2.0"]
+
+
+def test_a_late_rollback_does_not_install_a_paused_revision(island: Zone) -> None:
+    sites = island.sites
+    island.release("2.0")
+    island.deliver("2.0")
+    island.node.host.stop()
+    sites.wait(60)
+    island.ctl("rollout abort global/sip")
+    island.release("3.0")
+    island.ctl("bundle import --pause-rollouts", *sites.fleet.root.export_bundle(island.controller))
+
+    island.node.host.start()
+    sites.wait(60)
+
+    assert island.node.versions == ["2.0", "1.0"]

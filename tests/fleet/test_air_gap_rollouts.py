@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import base64
 import re
+from random import Random
 from typing import Any
 
 import pytest
 
-from souverix.v1 import rollout_pb2
+from souverix.v1 import policy_pb2, rollout_pb2
 from tests.fleet.fleet import Controller
 from tests.fleet.sites import RESTART_S, Daemon, Sites
 
@@ -194,7 +196,7 @@ def test_a_failure_on_a_stable_revision_stops_only_the_site_and_is_reported(
     assert (site.state, site.nodes.failed) == (rollout_pb2.ROLLOUT_STATE_PAUSED, 1)
     assert "last known to be blocked in air-gapped island" in sites.ctl("get rollouts").out
     (item,) = root.attention("ROLLOUT_BLOCKED")
-    assert (item.domain, "1 node failed" in item.message) == ("island", True)
+    assert (item.domain, "1 node failed" in item.cause) == ("island", True)
 
 
 def test_a_job_runs_in_a_site_after_the_connected_nodes(sites: Sites, island: Controller) -> None:
@@ -251,7 +253,7 @@ def test_after_a_change_of_mode_running_steps_finish_and_use_the_new_budget(site
     ahead, behind = sorted(remote, key=lambda daemon: not daemon.restarts)
 
     # The zone's slot returns to the connected nodes, and its soaking node is not downgraded.
-    sites.ctl("set authority zone --sync manual --yes")
+    sites.ctl("set authority zone --sync manual")
     connected.host.start()
     sites.wait_until(lambda: connected.version == "2.0", 40)
     sites.wait_until(lambda: sites.get_state() == "TAIL", step_s=5)
@@ -260,10 +262,94 @@ def test_after_a_change_of_mode_running_steps_finish_and_use_the_new_budget(site
     # The step that the site starts on its own then occupies the shared budget.
     carry(sites, sites.fleet.root, zone)
     sites.wait_until(lambda: behind.version == "2.0", 40)
-    sites.ctl("set authority zone --sync continuous --yes")
+    sites.ctl("set authority zone --sync continuous")
     carry(sites, sites.fleet.root, zone, 10)
     sites.push("3.0", strategy)
     sites.wait_until(lambda: sites.get_state() == "COMPLETED", step_s=10)
     assert connected.restarts[-1][0] >= behind.restarts[0][0] + 60
     first_s, second_s, third_s = start_times_s(connected, *remote)
     assert min(second_s - first_s, third_s - second_s) >= 60
+
+
+def test_a_site_soaks_one_node_even_if_the_revision_skipped_its_waves(
+    sites: Sites, island: Controller
+) -> None:
+    sites.add_node("n1")
+    remote = [sites.add_node(name, island) for name in ("i1", "i2")]
+    release(sites, "2.0")
+    release(sites, "3.0")
+    sites.ctl("rollout undo global/sip --skip-waves --reason urgent --yes")
+    sites.wait(40)
+
+    carry(sites, sites.fleet.root, island, ROLLOUT_S)
+
+    first_s, second_s = start_times_s(*remote)
+    assert second_s - first_s >= RESTART_S + SOAK_S
+
+
+def test_a_site_gets_the_stable_revision_if_a_newer_one_for_sites_only_was_aborted(
+    sites: Sites, island: Controller
+) -> None:
+    sites.add_node("n1")
+    remote = sites.add_node("i1", island)
+    release(sites, "2.0")
+    sites.ctl("delete node n1")
+    sites.push("3.0", STRATEGY)
+    sites.wait(10)
+    assert get_site(sites).delivery.startswith("gets revision 2-")
+    sites.ctl("rollout abort global/sip")
+
+    carry(sites, sites.fleet.root, island, 60)
+
+    assert remote.versions == ["2.0"]
+
+
+def test_a_site_starts_no_revision_from_a_partly_imported_bundle(
+    sites: Sites, island: Controller
+) -> None:
+    """The first volume promotes 2.0, and only the second says that 2.1 has replaced it."""
+    root, noise = sites.fleet.root, Random(1)
+    sites.add_node("n1")
+    remote = sites.add_node("i1", island)
+    release(sites, "2.0")
+    for number in range(105):
+        configuration = {"noise": base64.b64encode(noise.randbytes(45_000)).decode()}
+        spec = {"tags": ["none"], "components": {"app": {"configuration": configuration}}}
+        root.api.CreatePolicy(
+            policy_pb2.CreatePolicyRequest(domain="global", policy_id=f"p{number}", spec=spec)
+        )
+    release(sites, "2.1")
+    first_volume, *other_volumes = root.export_bundle(island, "--volume-size", "4MiB")
+
+    island.ctl("bundle import", first_volume)
+    island.stop()
+    island.start()
+    sites.wait(60)
+    assert not remote.restarts
+    assert "only partly imported" in island.ctl("rollout status global/sip").out
+
+    island.ctl("bundle import", *other_volumes)
+    sites.wait(40)
+    assert remote.versions == ["2.1"]
+
+
+def test_the_nodes_of_a_new_site_leave_the_counts_of_a_finished_rollout(sites: Sites) -> None:
+    sites.add_node("n1")
+    sites.add_node("z1", sites.fleet.add_controller("zone"))
+    sites.start(STRATEGY)
+
+    sites.ctl("set authority zone --sync manual")
+    sites.wait(10)
+
+    (rollout,) = sites.ctl("get rollouts -o json").json["rollouts"]
+    assert rollout["waves"] == [{"unchanged": 1}]
+
+
+def test_a_plan_names_a_site_that_cannot_run_a_rollout_on_its_own(
+    sites: Sites, island: Controller
+) -> None:
+    sites.ctl("federation transfer-authority island --reason audit --force --to global-control")
+
+    plan = sites.ctl("create policy global/sip --version sip=2.0 --wave 10% --dry-run").out
+
+    assert "air-gapped island is not its own master-of-record" in plan

@@ -80,9 +80,8 @@ class RolloutControl(ServicePart):
         run, method = parse_run_name(request.name), method_for_request(request)
         if request.action in LOCAL_ACTIONS:
             run = await resolve_run(self._replica, request.name, Role.DOMAIN_ADMIN, method, caller)
-            request.name = (
-                run.share_name
-            )  # The master-of-record must not resolve the name differently.
+            # The master-of-record must not resolve the name differently.
+            request.name = run.share_name
         else:
             self._replica.authorizer.require(Role.DOMAIN_ADMIN, method, caller, run.domain)
             if not (run.is_owner or request.action == ROLLOUT_ACTION_OVERRIDE):

@@ -224,6 +224,8 @@ class Engine:
         origin: Origin,
         now_ms: int,
         unreachable_children: Collection[str] = (),
+        *,
+        has_partial_import: bool = False,
     ) -> RolloutDecision | None:
         """Returns the next actions for a run, or None if the run has no work. Call `refresh` first.
 
@@ -232,6 +234,7 @@ class Engine:
             origin: This controller and its log incarnation, which identify the slot holder.
             now_ms: The current time, in milliseconds since the epoch.
             unreachable_children: The child domains that are disconnected.
+            has_partial_import: Whether this controller has imported only a part of its parent's latest bundle.
 
         Raises:
             InvalidWrite: If one of the rollout's node filters is invalid.
@@ -266,7 +269,9 @@ class Engine:
         )
         if selection.group_limits is not None and selection.awaits_group().any():
             self._group_waiters[run] = None
-        tree_view = read_tree_view(state, rollout, unreachable_children)
+        tree_view = read_tree_view(
+            state, rollout, unreachable_children, has_partial_import=has_partial_import
+        )
         local_nodes = self._add_unreported_children(
             selection.summary(nodes.wave_count), rollout, tree_view, selection.snapshot
         )
@@ -397,7 +402,7 @@ class Engine:
         run, draft = rollout.run, marks.draft_stop
         if rollout.site:
             record = read_run_record(state_view, run, run.domain)
-            draft = partial(marks.draft_local_stop, applied_revisions=record.applied_revisions)
+            draft = partial(marks.draft_local_stop, run_record=record)
         principal = f"controller:{self._controller}"
         return draft(
             state_view, rollout.id, run.domain, **stop._asdict(), principal=principal, now_ms=now_ms

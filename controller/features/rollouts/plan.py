@@ -44,6 +44,12 @@ def plan_rollout(
     plan.sites.extend(
         _plan_sites(state, snapshot, name, rows, is_withheld=bool(is_connected.any()))
     )
+    blockers += (
+        f"air-gapped {site.domain} is not its own master-of-record, so each step there needs a round "
+        f"trip; transfer its authority to {record.controller}"
+        for site in plan.sites
+        if (record := state.authority.records[site.domain]).master_of_record != record.controller
+    )
     if not len(rows := rows[is_connected]):
         return plan, blockers
     is_ready = is_reachable(snapshot, rows) & build_rollout_filter(strategy.condition, owner)(
@@ -123,7 +129,7 @@ def _plan_sites(
                     "gets the job with a bundle that is exported after it has passed all waves"
                 )
         elif is_withheld:
-            stable = read_policy_history(state, owner, source_id, site).stable
+            stable = read_policy_history(state, owner, source_id).stable
             current = f"revision {stable.id}" if stable and not stable.is_paused else "no revision"
             delivery = f"gets {current} until this change is stable"
         else:

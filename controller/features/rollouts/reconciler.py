@@ -86,6 +86,8 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         #: The domain and assignment outline of each node whose steps can be advanced by a report.
         self._tracked_nodes: dict[str, tuple[str, bytes]] = {}
         self._assignments: dict[str, Assignments] = {}
+        #: The runs that were last evaluated while a bundle was only partly imported.
+        self._runs_awaiting_import: set[DomainRun] = set()
         links.session_listeners.append(partial(self.queue.add, _LINKS))
 
     async def run(self, journal: Journal) -> None:
@@ -107,6 +109,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if applied.authority_changed or applied.select_keys(aspects.PEER_LINK):
             self.queue.add(_LINKS)
         self.queue.add_all(self._engine.on_commit(applied))
+        # The audit entry of an import is committed after the ledger has recorded its end.
+        if self._runs_awaiting_import and not self._has_partial_import():
+            self.queue.add_all(sorted(self._runs_awaiting_import))
+            self._runs_awaiting_import.clear()
         if self._engine.stale_domains:
             self.queue.scan(self._engine.pop_stale_runs)
         if applied.authority_changed or any(map(affects_assignments, applied.non_node_keys())):
@@ -159,7 +165,15 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
         origin = Origin(self.controller_id, self.replica.incarnation)
-        decision = self._engine.decide(run, origin, wall_clock_ms(), unreachable_children)
+        if has_partial_import := self._has_partial_import():
+            self._runs_awaiting_import.add(run)
+        decision = self._engine.decide(
+            run,
+            origin,
+            wall_clock_ms(),
+            unreachable_children,
+            has_partial_import=has_partial_import,
+        )
         if decision is None:
             return None
         return (
@@ -167,6 +181,11 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             if decision.has_writes
             else _requeue_delay_s(decision.deadline_ms)
         )
+
+    def _has_partial_import(self) -> bool:
+        parent = self.replica.config.parent
+        history = self.replica.get_bundle_history(parent.controller) if parent else None
+        return history is not None and history.partial_import_counter > 0
 
     async def _load_child_histories(self, run: DomainRun) -> None:
         """Caches each child's view of a new revision in slices. Otherwise, the first decision would build them all."""

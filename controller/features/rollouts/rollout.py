@@ -158,7 +158,8 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
         stop_reason=_stop_reason(current.marks),
         stopped_by=_name_stopping_users(current.marks),
         approval_blocker=approval_blocker,
-        skips_waves=current.skips_waves,
+        # A bundle arrives long after the emergency, and the site may never have run the revision's content.
+        skips_waves=current.skips_waves and not history.site,
         epoch=f"{current.id}/{(target or current).marks.resumes}",
         site=history.site,
         site_stops=_find_site_stops(current.marks),

@@ -65,6 +65,11 @@ from souverix.v1.rollout_pb2 import ROLLOUT_STATE_COMPLETED
 #: The maximum number of nodes or domains listed in a status message.
 MAX_EXAMPLES: Final = 3
 
+#: A bundle replays weeks of history, so its remainder can pause or replace the revision that a site sees first.
+_PARTIAL_IMPORT: Final = (
+    "the latest bundle is only partly imported; import all of its volumes, or a newer bundle"
+)
+
 _HOLDER_REPLACED: Final = (
     "the master-of-record was replaced or restored from a backup, so disconnected domains may still "
     "be using part of the disruption budget; resume the rollout when they have reconnected"
@@ -80,7 +85,7 @@ class RolloutTreeView:
     parent: RolloutRun | None = None
     #: The records of the children that are not air-gapped sites, and the IDs of those that are.
     children: Sequence[RolloutRun] = ()
-    child_sites: Container[str] = ()
+    child_sites: Collection[str] = ()
     #: Set only in the owner domain: the last record of every site below it.
     site_records: Mapping[str, RolloutRun] = field(default_factory=dict)
     #: The children that have not reported on the target, and how many of them are expected to report soon.
@@ -94,6 +99,8 @@ class RolloutTreeView:
     #: Set only in the lead domain: why some nodes are waiting for user action, and which release's digest has changed.
     blocker: str = ""
     changed_release: str = ""
+    #: Whether this controller has imported only a part of its parent's latest bundle.
+    has_partial_import: bool = False
 
 
 class AutomaticStop(NamedTuple):
@@ -143,7 +150,11 @@ def slot_holder_id(
 
 
 def read_tree_view(
-    state: FederationState, rollout: Rollout, unreachable: Collection[str]
+    state: FederationState,
+    rollout: Rollout,
+    unreachable: Collection[str],
+    *,
+    has_partial_import: bool = False,
 ) -> RolloutTreeView:
     """Reads the rollout records of the lead, parent and child domains. `unreachable` lists the disconnected child
     domains.
@@ -194,6 +205,7 @@ def read_tree_view(
         is_hidden_by_collision=_is_hidden_by_collision(state, run),
         blocker=_find_blocker(state, rollout) if rollout.is_lead else "",
         changed_release=why_release_changed(state, target) if target else "",
+        has_partial_import=has_partial_import,
     )
 
 
@@ -258,7 +270,13 @@ def next_run(
     )
     lead_record = tree_view.lead_record if rollout.is_staged else None
     is_finished = _is_idle(run) and (lead_record is None or _is_idle(lead_record))
-    if is_finished and rollout.matches_record(previous_run) and _is_idle(previous_run):
+    run.site_count = len(tree_view.child_sites) + sum(
+        child.site_count for child in tree_view.children
+    )
+    has_same_scope = rollout.matches_record(previous_run) and (
+        run.site_count == previous_run.site_count
+    )
+    if is_finished and has_same_scope and _is_idle(previous_run):
         # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
         del run.waves[:]
         run.waves.extend(previous_run.waves)
@@ -271,10 +289,14 @@ def next_run(
 def _list_applied_revisions(
     previous_run: RolloutRun, run: RolloutRun, rollout: Rollout
 ) -> list[str]:
-    """Returns `RolloutRun.applied_revisions`. A revision that is not stable counts only once all nodes have it."""
-    is_applied = count_nodes(run.waves, "succeeded", "unchanged", "overridden") and (
-        rollout.is_stable or not count_nodes(run.waves, *UNFINISHED, *FAILED)
-    )
+    """Returns `RolloutRun.applied_revisions`.
+
+    A revision that is not stable counts only once all nodes have it. A stable revision also counts in a subtree
+    without nodes, because the nodes that join later start with it.
+    """
+    is_on_some = count_nodes(run.waves, "succeeded", "unchanged", "overridden") > 0
+    is_on_all = not count_nodes(run.waves, *UNFINISHED, *FAILED)
+    is_applied = (is_on_some or is_on_all) if rollout.is_stable else (is_on_some and is_on_all)
     latest = [run.target] if run.target and is_applied else []
     return list(dict.fromkeys([*latest, *previous_run.applied_revisions]))[:MAX_APPLIED_REVISIONS]
 
@@ -424,7 +446,9 @@ def _lead(
     if rollout.is_withheld:
         run.reason = "the job is withheld from this site until it has passed all waves upstream"
     elif not (is_blocked or rollout.is_stable):
-        if sites and not (run.awaited_domains or count_nodes(run.waves, *NODE_STATES)):
+        if tree_view.has_partial_import and rollout.site and not run.released_waves:
+            run.reason = _PARTIAL_IMPORT
+        elif sites and not (run.awaited_domains or count_nodes(run.waves, *NODE_STATES)):
             is_untestable = not (pending_sites or run.silent_domains)
             should_promote = is_untestable or has_passed_in_a_site(rollout, sites)
             update = update._replace(should_promote=should_promote, is_for_sites_only=True)

@@ -15,7 +15,8 @@ Whether a revision needs approval is recorded at the edit, and is the same in ev
 between domains, so a history is always read for one domain.
 
 In an air-gapped site (see `sites.py`), the current revision is *withheld* until it is stable or cleared for sites, and
-the stable revision is the target in the meantime. A revision that has passed the site's own waves is stable there.
+the fleet's stable revision is the target in the meantime. The site's own stable revision is the last one that has
+passed the site's waves.
 """
 
 from __future__ import annotations
@@ -158,6 +159,13 @@ class Revision:
         return self.is_stable and not is_untested_here
 
     @property
+    def is_stopped_midway(self) -> bool:
+        """Whether a local stop is active, other than a pause after the subtree had finished with the revision."""
+        return any(
+            stop.abort or self.id not in stop.applied_revisions for stop in self.marks.local_stops
+        )
+
+    @property
     def needs_approval(self) -> bool:
         """Whether the policy or its domain required approval when the revision was created."""
         return self.record.needs_approval or bool(self.record.approval_domain)
@@ -239,10 +247,16 @@ class PolicyHistory:
 
     @cached_property
     def stable(self) -> Revision | None:
-        """The newest stable revision."""
-        return next(
-            (revision for revision in self._eligible_revisions() if revision.is_stable), None
-        )
+        """The newest stable revision, which new nodes and rollbacks get without waiting for a wave.
+
+        A subtree skips the revisions that it has stopped, and a site prefers a revision that it has tested itself.
+        """
+        candidates = [
+            revision
+            for revision in self._eligible_revisions()
+            if revision.is_stable and not revision.is_stopped_midway
+        ]
+        return max(candidates, key=lambda revision: revision.has_passed_waves, default=None)
 
     @cached_property
     def baseline(self) -> Revision | None:
@@ -518,6 +532,8 @@ def _read_revisions(
         rollout = RolloutId(owner, policy, revision_id)
         if write := state_view.winner(Key(owner, rollout.subject, POLICY_REVISION)):
             record, marks = write.body(), read_marks(state_view, rollout, domain)
+            is_cleared = site and read_clearance_ms(state_view, rollout, owner) is not None
+            is_aborted_upstream = any(stop.abort and not stop.is_local for stop in marks.stops)
             yield Revision(
                 *rollout,
                 record,
@@ -525,7 +541,7 @@ def _read_revisions(
                 revision_id in loser_ids,
                 site=site,
                 site_passed_ms=read_clearance_ms(state_view, rollout, site) if site else None,
-                is_cleared_for_site=bool(site and read_clearance_ms(state_view, rollout, owner)),
+                is_cleared_for_site=bool(is_cleared and not is_aborted_upstream),
             )
 
 
@@ -572,8 +588,8 @@ def _add_local_stops(
     """Returns a policy's revisions, newest first, each with all local stops that apply to it.
 
     The subtree's *previous revision* is the last one that it ran before the stopped revision, and has not stopped. For
-    example, a site runs 1.0 and misses 2.0. If it aborts 3.0, it returns to 1.0. As the rollback target of an abort,
-    the previous revision is returned as stable, and even if it was pruned.
+    example, a site runs 1.0 and misses 2.0. If it aborts 3.0, it returns to 1.0. The previous revision is returned
+    even if it was pruned, and as the rollback target of an abort, it is stable.
 
     A local stop applies to its own revision, and to all revisions between the previous revision and that one. A user's
     stop also holds later revisions. See `holds.py`.
@@ -601,16 +617,19 @@ def _add_local_stops(
     for stop in sorted(stops, key=count_newer, reverse=True):
         start = count_newer(stop)
         end = _find_previous(revisions, start, stop)
-        for position in (*range(start, end), *_iter_held(revisions, start, end, stop)):
+        stopped_positions = [*range(start, end), *_iter_held(revisions, start, end, stop)]
+        for position in stopped_positions:
             revision = revisions[position]
             if revision.is_staged and stop not in revision.marks.stops:
                 revisions[position] = replace(revision, marks=revision.marks.with_stops([stop]))
-        if stop.abort and end < len(revisions):
-            previous = revisions[end]
-            retained_ids.add(previous.id)
-            if previous.stable_ms is None:
-                marks = previous.marks._replace(stable_ms=stop.time.ToMilliseconds())
-                revisions[end] = replace(previous, marks=marks)
+        is_obsolete = retained_ids.isdisjoint(revisions[each].id for each in stopped_positions)
+        if is_obsolete or end == len(revisions):
+            continue
+        previous, stop_ms = revisions[end], stop.time.ToMilliseconds()
+        retained_ids.add(previous.id)
+        if stop.abort and not previous.has_passed_waves:
+            marks = previous.marks._replace(stable_ms=previous.stable_ms or stop_ms)
+            revisions[end] = replace(previous, marks=marks, site_passed_ms=stop_ms)
     return tuple(revision for revision in revisions if revision.id in retained_ids)
 
 
@@ -619,7 +638,7 @@ def _find_previous(revisions: Sequence[Revision], start: int, stop: RolloutStop)
     for position, revision in enumerate(revisions[start:], start):
         # A revision without a strategy reaches every node, and is not tracked in run records.
         was_applied = revision.id in stop.applied_revisions or not revision.is_staged
-        is_stopped = revision.id == stop.revision or revision.marks.local_stops
+        is_stopped = revision.id == stop.revision or revision.is_stopped_midway
         if was_applied and revision.is_approved and not (is_stopped or revision.is_aborted):
             return position
     return len(revisions)

@@ -28,6 +28,7 @@ from controller.fleet.state_view import (
 )
 from federation.events.aspects import ROLLOUT_MARKS
 from federation.events.identifiers import Aspect, Key
+from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.internal.v1.revisions_pb2 import RolloutApproval, RolloutMarks, RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
@@ -228,12 +229,12 @@ def draft_local_stop(
     reason: str,
     principal: str,
     now_ms: int,
-    applied_revisions: Sequence[str],
+    run_record: RolloutRun,
 ) -> MarksDraft | None:
     """Drafts a pause or an abort for the subtree of `domain`, which must be a descendant of the rollout's owner.
 
     The revision need not have been replicated yet. The stop replaces the principal's earlier stop of the same kind and
-    revision. `applied_revisions` comes from the domain's run record, and determines the rollback target of an abort.
+    revision. `run_record` is the domain's record of the rollout, and determines the rollback target of an abort.
     See `draft_stop` for the other arguments.
 
     Returns:
@@ -242,6 +243,12 @@ def draft_local_stop(
     key = Key(domain, rollout.local_subject, ROLLOUT_MARKS)
     marks = _merge_marks(state_view, key)
     retries = read_local_marks(state_view, rollout, domain).retries
+    is_unfinished = run_record.has_changes or run_record.used or run_record.failures
+    applied_revisions = [
+        revision
+        for revision in run_record.applied_revisions
+        if not (is_unfinished and revision == rollout.revision)
+    ]
     stop = RolloutStop(
         id=_derive_stop_id(domain, f"{rollout.revision}\0{retries}\0{cause}", abort),
         abort=abort,

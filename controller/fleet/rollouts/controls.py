@@ -17,6 +17,7 @@ from controller.fleet.rollouts.gates import describe_changed_release
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.errors import NotFound, WrongState
+from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
 
@@ -140,7 +141,7 @@ def stop_locally(
         reason=reason,
         principal=principal,
         now_ms=now_ms,
-        applied_revisions=record.applied_revisions if record else (),
+        run_record=record or RolloutRun(),
     ):
         write(*draft[0], draft[1])
 

@@ -55,8 +55,7 @@ def find_site_revision(history: PolicyHistory) -> SiteRevision:
     else:
         reason = "it is not stable yet"
     if target is not None and is_paused and target is not latest:
-        details = next((stop.reason for stop in target.marks.stops if stop.reason), "")
-        reason += f", and the stable revision is paused{f' ({details})' if details else ''}"
+        reason += ", and the stable revision is paused or being undone"
     return SiteRevision(revision, latest, reason)
 
 

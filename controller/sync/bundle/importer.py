@@ -229,6 +229,8 @@ class BundleImporter:
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
+                if peer.is_parent and checker.new_events:
+                    await asyncio.to_thread(self._ledger.record_import_start, manifest)
                 await self._apply(reader, contents, scope, checker, result)
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]

@@ -109,6 +109,11 @@ class BundleLedger:
         peer.exported_counter = manifest.counter
         self._save()
 
+    def record_import_start(self, manifest: bundle_pb2.Manifest) -> None:
+        """Records that an export is partly imported, until `record_import` has seen all of its volumes."""
+        self._get_or_create_peer(manifest.exporter).partial_import_counter = manifest.counter
+        self._save()
+
     def record_import(
         self,
         manifest: bundle_pb2.Manifest,
@@ -145,6 +150,9 @@ class BundleLedger:
         peer.import_time.FromMilliseconds(now_ms)
         if manifest.volumes > 1:
             _record_volume(peer, manifest)
+        is_complete = len({manifest.volume, *self.imported_volumes(manifest)}) == manifest.volumes
+        if is_complete and manifest.counter >= peer.partial_import_counter:
+            peer.ClearField("partial_import_counter")
         for stream, sequence in positions.items():
             peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
         for fork in peer.rejected_versions:

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from controller.fleet.revisions.holds import is_manual
+from controller.fleet.revisions.marks import RolloutId, read_local_marks
 from federation.state.name_collisions import is_hidden_by_collision
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, rollout_pb2
@@ -26,6 +28,8 @@ VALUES, LAST_VALUE = (2, 3, 4, 2, 3, 4, FALLS_BACK, CRASHES), 6
 
 #: The share of histories whose policy selects only the nodes of sites.
 SITES_ONLY = 0.3
+
+LOCAL_ACTIONS = ("pause", "abort", "resume", "retry")
 
 
 class _Bundle(NamedTuple):
@@ -124,7 +128,7 @@ class AirGaps:
         actions: tuple[tuple[int, Callable[[], object]], ...] = (
             (4, lambda: self._release(pick(VALUES))),
             (2, lambda: users.control(POLICY, pick(("pause", "resume", "abort", "retry", "undo")))),
-            (1, lambda: users.resume_locally(site)),
+            (3, lambda: users.control_locally(POLICY, site, pick(LOCAL_ACTIONS))),
             (1, lambda: users.create_job(ROOT, strategy(budget=2))),
             (1, lambda: node.set_online(not node.is_online)),
             (2, self._rollouts.settle),
@@ -156,6 +160,11 @@ class AirGaps:
         for node in self._nodes:
             if not node.is_online:
                 node.set_online(True)
+        # A user's stop can hold later revisions. An automatic stop must not.
+        for site in self._sites:
+            rollout, state = RolloutId(*POLICY, ""), self._rollouts.replica(site).state
+            if any(map(is_manual, read_local_marks(state, rollout, site).stops)):
+                self._users.resume_locally(site)
         self._rollouts.settle()
         self._release(LAST_VALUE)
         self._rollouts.settle()

@@ -234,7 +234,7 @@ class Checks:
             "I39",
             f"{described} in a site, although connected nodes have yet to test it",
         )
-        if last.state in BROKEN_PHASES or revision.skips_waves:
+        if last.state in BROKEN_PHASES or (revision.skips_waves and not is_in_site):
             return
         # The same commit can replace the lead's record that admitted this step with one for a newer revision.
         run = DomainRun(policy.owner, policy.owner, policy.subject)

@@ -21,6 +21,8 @@ from controller.fleet.revisions.marks import (
 )
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.rollouts.local_control import draft_local_action
+from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import exists, timestamp
 from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
@@ -174,6 +176,21 @@ class Users:
             if tree.is_within(node.domain, domain):
                 node.reassigned_ms = self._world.now_ms
         self._submit(tree.records[domain].parent, write)
+
+    def control_locally(self, policy: Policy, domain: str, action: str) -> None:
+        """Runs a `rollout` command such as "abort" for one subtree, unless the rollout's state does not allow it."""
+        request = rollout_pb2.ControlRolloutRequest(action=f"ROLLOUT_ACTION_{action.upper()}")
+
+        def write(context: WriteContext) -> None:
+            proposal, run = context.proposal, DomainRun(domain, policy.owner, policy.subject)
+            history = read_policy_history(proposal, *policy, domain)
+            with suppress(WrongState):
+                revision = draft_local_action(
+                    proposal, context.write, run, history, request, AUTHOR, proposal.wall_ms
+                )
+                self._world.trace(f"{action} {policy.name} {revision} in {domain}")
+
+        self._submit(domain, write)
 
     def resume_locally(self, domain: str) -> None:
         """Lifts all local stops of a domain."""

@@ -32,8 +32,7 @@ def _describe(history: PolicyHistory) -> controller_pb2.DeliveredRevision:
     delivered = controller_pb2.DeliveredRevision(
         policy=history.name,
         withheld_revision=withheld.id if withheld else "",
-        # The parentheses quote why the rollout was paused, which can name nodes that the caller may not read.
-        withheld_reason=reason.partition(" (")[0],
+        withheld_reason=reason,
     )
     if revision is not None:
         delivered.revision = revision.id
