@@ -277,11 +277,12 @@ def test_a_site_soaks_one_node_even_if_the_revision_skipped_its_waves(
     sites.add_node("n1")
     remote = [sites.add_node(name, island) for name in ("i1", "i2")]
     release(sites, "2.0")
-    release(sites, "3.0")
+    sites.push("3.0", STRATEGY)
     sites.ctl("rollout undo global/sip --skip-waves --reason urgent --yes")
-    sites.wait(40)
+    sites.wait_until(lambda: sites.get_state() == "TAIL", ROLLOUT_S, step_s=5)
 
-    carry(sites, sites.fleet.root, island, ROLLOUT_S)
+    carry(sites, sites.fleet.root, island)
+    sites.wait_until(lambda: all(daemon.restarts for daemon in remote), ROLLOUT_S)
 
     first_s, second_s = start_times_s(*remote)
     assert second_s - first_s >= RESTART_S + SOAK_S
