@@ -97,8 +97,8 @@ class DomainReader:
     lags: Mapping[str, Lag] = field(default_factory=dict)
     #: The baseline counts of drifting and absent nodes, by domain.
     baselines: Mapping[str, NodeCounts] = field(default_factory=dict)
-    #: The changes that have yet to cross an air gap, by `AirGap.domain`. None if they are unknown.
-    changes: Mapping[str, connectivity_pb2.PendingChanges | None] = field(default_factory=dict)
+    #: The results of `PendingChanges.count`, by `AirGap.domain`.
+    changes: Mapping[str, connectivity_pb2.AirGap] = field(default_factory=dict)
 
     def read(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted, retired or unknown, or if none of its nodes match the filter."""
@@ -115,7 +115,7 @@ class DomainReader:
         if lag is not None:
             resource.lag.CopyFrom(to_lag_message(lag))
         if (changes := self.changes.get(resource.air_gap.domain)) is not None:
-            resource.air_gap.changes.CopyFrom(changes)
+            resource.air_gap.MergeFrom(changes)
         baseline = self.baselines.get(domain)
         if baseline is not None:
             counts = resource.usual_node_counts
@@ -487,7 +487,7 @@ class DomainMethods(ServicePart):
 
     async def _count_changes(
         self, domains: Sequence[str], freshness: Freshness
-    ) -> dict[str, connectivity_pb2.PendingChanges | None]:
+    ) -> dict[str, connectivity_pb2.AirGap]:
         """Counts the pending changes of the air gaps that `domains` show."""
         if self._pending_changes is None:
             return {}

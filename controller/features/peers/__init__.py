@@ -50,7 +50,8 @@ def install(host: Host) -> None:
     )
     host.before_serving(lambda: asyncio.to_thread(bundles.ledger.load))
     replica.get_bundle_history = bundles.ledger.peer
-    changes = PendingChanges(replica, bundles.ledger, bundles.get_peer_positions)
+    host.run_on_leader(bundles.handover)
+    changes = PendingChanges(replica, links, bundles.handover, bundles.get_peer_positions)
     controllers = ControllerService(
         replica, links, bundles.ledger, changes, host.payloads, lambda: len(host.node_links.links)
     )

@@ -225,8 +225,7 @@ class ControllerService(ServicePart):
                 continue
             if air_gap := freshness.find_air_gap(tree.find_domain_served_by(view.controller) or ""):
                 peer.air_gap.CopyFrom(build_air_gap_message(air_gap, tree))
-                if (changes := await self.changes.count(air_gap.hop)) is not None:
-                    peer.air_gap.changes.CopyFrom(changes)
+                peer.air_gap.MergeFrom(await self.changes.count(air_gap.hop))
         return peers
 
     def _to_peer_message(self, view: PeerView) -> controller_pb2.Peer:

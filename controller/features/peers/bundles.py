@@ -38,6 +38,7 @@ from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter
 from controller.sync.bundle.ledger import BundleLedger
+from controller.sync.bundle.ledger_handover import LedgerHandover
 from controller.sync.bundle.payloads import (
     ALL,
     PayloadSelection,
@@ -121,6 +122,7 @@ class BundleMethods(ServicePart):
         self._private_key = private_key
         #: The record of bundles exchanged with each peer.
         self.ledger = BundleLedger(directory)
+        self.handover = LedgerHandover(replica, self.ledger)
         #: Allow only one export and one import at a time, because each can use a whole CPU core and fill the disk.
         self._export_lock = asyncio.Lock()
         self._import_lock = asyncio.Lock()
@@ -183,6 +185,7 @@ class BundleMethods(ServicePart):
                             yield controller_pb2.ExportBundleResponse(data=data)
                 if not request.for_auditors:
                     await asyncio.to_thread(self.ledger.record_export, manifest)
+                    await self.handover.store(manifest.audience)
                 summary = controller_pb2.ExportSummary(
                     set_id=manifest.set_id,
                     events=exporter.events,
@@ -266,6 +269,7 @@ class BundleMethods(ServicePart):
             if importer.import_result is not None and not check_only:
                 with partial_write("the import"):
                     await run_uninterrupted(self._audit_import(caller, importer.import_result))
+                await run_uninterrupted(self.handover.store(importer.import_result.exporter))
         if not check_only:
             await self._import_feeds(result.exporter, importer.feed_packs)
         yield controller_pb2.ImportBundleResponse(result=result)

@@ -90,7 +90,7 @@ class AirGap(NamedTuple):
     hop: Hop
     #: When the far side wrote the newest data that has arrived, or 0 if none has.
     last_sync_ms: int
-    #: Whether that data came in a bundle that this replica imported.
+    #: Whether that data came in a bundle that this controller imported.
     is_by_bundle: bool
     #: When the sync becomes overdue, or None if it never does.
     overdue_ms: int | None
@@ -467,7 +467,7 @@ class Freshness:
         history, is_by_bundle = self._get_bundle_history(hop.far), False
         if history is not None and history.HasField("import_time"):
             import_ms = history.import_time.ToMilliseconds()
-            is_by_bundle = import_ms >= last_sync_ms
+            is_by_bundle = import_ms + PROPAGATION_DELAY_S * 1000 >= last_sync_ms
             # A bundle from an idle parent contains no recent event.
             create_ms = min(history.imported_create_time.ToMilliseconds(), import_ms)
             last_sync_ms = max(last_sync_ms, create_ms)

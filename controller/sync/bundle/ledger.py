@@ -6,9 +6,11 @@ Losing the ledger is harmless. Events are exported again, and the recipient igno
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
 from controller.sync.content.sboms import MAX_WANTED
@@ -30,16 +32,30 @@ FILE_NAME = "ledger"
 #: Number of exports per peer whose imported volumes are remembered.
 MAX_TRACKED_EXPORTS = 16
 
+#: The fields about the last export and the last import that a leader passes to the next one.
+_EXPORT_FIELDS = FieldMask(paths=["export_time", "exported_incarnation", "exported_counter"])
+_IMPORT_FIELDS = FieldMask(
+    paths=[
+        "import_time",
+        "imported_incarnation",
+        "imported_counter",
+        "imported_create_time",
+        "held",
+        "rejected_versions",
+    ]
+)
+
 
 class BundleLedger:
     """A replica's bundle ledger, stored in a small file in `directory`.
 
-    The methods that record block. The others block only until the file has been loaded.
+    The methods that record or merge block. The others block only until the file has been loaded.
     """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE_NAME
         self._peers: dict[str, bundle_pb2.LedgerPeer] | None = None
+        self._file_lock = threading.Lock()
 
     def load(self) -> None:
         """Reads the file, unless it has been read already."""
@@ -106,13 +122,35 @@ class BundleLedger:
         """Records that a bundle was exported for a peer."""
         peer = self._get_or_create_peer(manifest.audience)
         peer.export_time.CopyFrom(manifest.create_time)
-        peer.exported_counter = manifest.counter
+        peer.exported_incarnation, peer.exported_counter = manifest.incarnation, manifest.counter
         self._save()
 
     def record_import_start(self, manifest: bundle_pb2.Manifest) -> None:
         """Records that an export is partly imported, until `record_import` has seen all of its volumes."""
         self._get_or_create_peer(manifest.exporter).partial_import_counter = manifest.counter
         self._save()
+
+    def summarize(self, controller: str) -> bundle_pb2.LedgerPeer:
+        """Returns the part of a peer's entry that `merge` uses."""
+        summary = bundle_pb2.LedgerPeer(controller=controller)
+        if (peer := self.peer(controller)) is not None:
+            _EXPORT_FIELDS.MergeMessage(peer, summary)
+            _IMPORT_FIELDS.MergeMessage(peer, summary)
+        return summary
+
+    def merge(self, other: bundle_pb2.LedgerPeer) -> None:
+        """Adopts the last export and the last import from another replica's entry, if they are newer."""
+        peer = self._get_or_create_peer(other.controller)
+        exports = [(each.exported_incarnation, each.exported_counter) for each in (other, peer)]
+        imports = [(each.imported_incarnation, each.imported_counter) for each in (other, peer)]
+        for fields, (offered, known) in ((_EXPORT_FIELDS, exports), (_IMPORT_FIELDS, imports)):
+            if offered > known:
+                fields.MergeMessage(
+                    other, peer, replace_message_field=True, replace_repeated_field=True
+                )
+                if fields is _IMPORT_FIELDS:
+                    del peer.stored_payloads[:]  # The peer may have deleted them since.
+                self._save()
 
     def record_import(
         self,
@@ -195,8 +233,9 @@ class BundleLedger:
         """Stores the ledger. A failure is only logged, because the export or import itself was successful."""
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            ledger = bundle_pb2.Ledger(peers=self._load_peers().values())
-            write_durably(self._path, ledger.SerializeToString())
+            with self._file_lock:
+                ledger = bundle_pb2.Ledger(peers=self._load_peers().values())
+                write_durably(self._path, ledger.SerializeToString())
         except OSError as error:
             _log.warning(
                 "failed to persist the bundle ledger; exports will repeat events after a restart",

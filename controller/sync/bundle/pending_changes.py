@@ -8,18 +8,23 @@ The count is derived from the current state, so its cost does not grow with the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from itertools import chain, product
 from typing import Final, NamedTuple
 
 from controller.fleet.audit.entries import UNAUDITED_ASPECTS
-from controller.fleet.twin.hops import Hop
+from controller.fleet.twin.hops import Hop, get_recorded_down_since_ms, recorded_link
 from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
 from controller.scheduling.sliced_scan import iter_in_slices
-from controller.sync.bundle.ledger import BundleLedger
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.bundle.ledger_handover import LedgerHandover
+from controller.sync.links import Links
 from federation.events.aspects import DECLARED
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
+from souverix.internal.v1 import bundle_pb2
 from souverix.trust.principals import is_member
 from souverix.v1 import connectivity_pb2
 
@@ -33,11 +38,15 @@ _INHERITED_COLLECTIONS: Final = tuple(
     ).difference(("", *_LOCAL_COLLECTIONS))
 )
 
+#: How much two measurements of the same contact with a peer can differ.
+_CONTACT_MARGIN_MS = 2000
+
 
 class _Change(NamedTuple):
     """The latest event that a user wrote to a resource."""
 
     offset: int
+    commit_ms: int
     stream: StreamId
     sequence: int
     #: Identifies the request. Requests without an ID are told apart by their commit.
@@ -50,35 +59,62 @@ class PendingChanges:
     def __init__(
         self,
         replica: Replica,
-        ledger: BundleLedger,
+        links: Links,
+        handover: LedgerHandover,
         get_peer_positions: Callable[[str], Mapping[StreamId, int]],
     ) -> None:
         self._replica = replica
-        self._ledger = ledger
+        self._links = links
+        self._handover = handover
         self._get_peer_positions = get_peer_positions
         #: By domain and collection: the result of `_get_version`, and the changes at that version.
         self._cache: dict[tuple[str, str], tuple[object, list[_Change]]] = {}
 
-    async def count(self, hop: Hop) -> connectivity_pb2.PendingChanges | None:
-        """Returns the changes that have yet to cross `hop`, or None unless this replica exports its bundles."""
+    async def count(self, hop: Hop) -> connectivity_pb2.AirGap:
+        """Returns the fields about the changes that have yet to cross `hop`, which only its exporter's leader sets."""
         state = self._replica.state
-        if hop.near != state.controller or not self._replica.is_leader:
-            return None
+        if hop.near != state.controller or not await self._handover.try_load(hop.far):
+            return connectivity_pb2.AirGap()
+        history = self._replica.get_bundle_history(hop.far) or bundle_pb2.LedgerPeer()
+        # A restore reuses offsets, and may have lost the record of a later export.
+        is_restored = max(history.exported_incarnation, 1) != self._replica.incarnation
+        forgotten_ms = self._get_forgotten_session_ms(hop, history)
+        waiting, exported = set(), set()
+        async for change in self._iter_unconfirmed(hop):
+            is_exported = change.offset < history.exported_counter
+            if is_restored or (not is_exported and change.commit_ms <= forgotten_ms):
+                return connectivity_pb2.AirGap(changes_unknown_until_export=True)
+            (exported if is_exported else waiting).add(change.request)
+        changes = connectivity_pb2.PendingChanges(
+            waiting_count=len(waiting), exported_count=len(exported - waiting)
+        )
+        return connectivity_pb2.AirGap(changes=changes)
+
+    def _get_forgotten_session_ms(self, hop: Hop, history: bundle_pb2.LedgerPeer) -> int:
+        """Returns when the link's last sync session ended if its acknowledgements were lost in a restart, or else 0."""
+        state, now_ms = self._replica.state, wall_clock_ms()
+        if not recorded_link(state, hop).state:
+            return 0
+        known_ms = history.imported_create_time.ToMilliseconds()
+        end_ms = get_recorded_down_since_ms(state, hop)
+        if (session_s := self._links.last_current_s(hop.far)) is not None:
+            if end_ms is None:
+                return 0  # The session has only just closed.
+            known_ms = max(known_ms, now_ms - int((time.monotonic() - session_s) * 1000))
+        end_ms = now_ms if end_ms is None else end_ms
+        return end_ms + _CONTACT_MARGIN_MS if end_ms > known_ms + _CONTACT_MARGIN_MS else 0
+
+    async def _iter_unconfirmed(self, hop: Hop) -> AsyncIterator[_Change]:
+        """Yields the changes from this side of a link that concern the far side, unless it has acknowledged them."""
+        state = self._replica.state
         tree, positions = state.authority, self._get_peer_positions(hop.far)
         is_site = self._replica.config.controller.domain == hop.domain
         ancestors = () if is_site else (tree.get_path(hop.domain) or ())[:-1]
         subtree = tree.list_subtree(hop.domain)
-        scopes = [
-            *((domain, name) for domain in subtree for name in _LOCAL_COLLECTIONS),
-            *(
-                (domain, name)
-                for domain in (*ancestors, *subtree)
-                for name in _INHERITED_COLLECTIONS
-            ),
-        ]
-        ledger_entry = self._ledger.peer(hop.far)
-        exported_offset = ledger_entry.exported_counter if ledger_entry is not None else 0
-        waiting, exported = set(), set()
+        scopes = chain(
+            product(subtree, _LOCAL_COLLECTIONS),
+            product((*ancestors, *subtree), _INHERITED_COLLECTIONS),
+        )
         async for scope in iter_in_slices(filter(state.table.subjects.__contains__, scopes)):
             async for change in iter_in_slices(await self._list_changes(*scope)):
                 if change.sequence <= positions.get(change.stream, 0):
@@ -86,10 +122,7 @@ class PendingChanges:
                 # The far side has its own changes, even if the ledger has lost its acknowledgement.
                 writer_domain = tree.find_domain_served_by(change.stream.origin.controller) or ""
                 if tree.is_within(writer_domain, hop.domain) == is_site:
-                    (exported if change.offset < exported_offset else waiting).add(change.request)
-        return connectivity_pb2.PendingChanges(
-            waiting_count=len(waiting), exported_count=len(exported - waiting)
-        )
+                    yield change
 
     async def _list_changes(self, domain: str, collection: str) -> list[_Change]:
         """Returns the latest change of each resource in a collection."""
@@ -108,14 +141,15 @@ class PendingChanges:
 
 def _get_version(state: FederationState, domain: str, collection: str) -> object:
     """Returns a value that changes whenever a user writes to a collection, but not with every node report."""
-    streams = [(id_, state.streams[id_]) for id_ in state.stream_directory.list_streams([domain])]
-    if collection != "nodes":
-        return [stream.applied for id_, stream in streams if id_.lane is Lane.CONTROL]
-    return [
-        (stream.index.counts_after(0) | {"message": 0}, stream.received - stream.applied)
-        for id_, stream in streams
-        if id_.lane in (Lane.CONTROL, Lane.STATE)
-    ]
+    version: list[object] = []
+    for stream_id in state.stream_directory.list_streams([domain]):
+        stream = state.streams[stream_id]
+        if stream_id.lane is Lane.CONTROL and collection != "nodes":
+            version.append(stream.applied)
+        elif stream_id.lane in (Lane.CONTROL, Lane.STATE):
+            counts = stream.index.counts_after(0) | {"message": 0}
+            version.append((counts, stream.received - stream.applied))
+    return version
 
 
 def _iter_changes(state: FederationState, domain: str, subject: str) -> Iterator[_Change]:
@@ -125,6 +159,8 @@ def _iter_changes(state: FederationState, domain: str, subject: str) -> Iterator
             if aspect in UNAUDITED_ASPECTS or not is_member(write.principal):
                 continue
             stream = StreamId(domain, write.origin, aspect.lane)
-            offset = state.streams[stream].index.require_offset(write.sequence)
+            index = state.streams[stream].index
+            offset = index.require_offset(write.sequence)
             request = write.principal, caller_request_id(write.request_id) or offset
-            yield _Change(offset, stream, write.sequence, request)
+            commit_ms = index.commit_time_ms(write.sequence) or 0
+            yield _Change(offset, commit_ms, stream, write.sequence, request)

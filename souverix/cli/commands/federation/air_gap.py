@@ -46,6 +46,8 @@ def _describe_last_sync(air_gap: connectivity_pb2.AirGap) -> str:
 
 
 def _describe_changes(air_gap: connectivity_pb2.AirGap) -> str:
+    if air_gap.changes_unknown_until_export:
+        return "Waiting changes are unknown until the next export"
     if not air_gap.HasField("changes"):
         return f"Waiting changes are unknown here; ask the leader of {air_gap.exporter}"
     changes = air_gap.changes
