@@ -38,6 +38,7 @@ from controller.fleet.twin.component_views import (
     ComponentVersions,
 )
 from controller.fleet.twin.drift import NodeDrift
+from controller.fleet.twin.hops import is_behind_air_gap
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -285,7 +286,11 @@ class DomainInputsCache:
             levels = get_inherited_constraints(self._state, domain)
             if any(level.blocker for level in levels):
                 parts.append(b"observe-only")
-            elif can_delay_changes(levels, has_groups=bool(find_group_rule(self._state, domain))):
+            elif can_delay_changes(
+                levels,
+                has_groups=bool(find_group_rule(self._state, domain)),
+                is_air_gapped=is_behind_air_gap(self._state, domain),
+            ):
                 parts.append(b"delayed")
             policies_digest = _digest(parts) if parts else b""
             self._tags[policies_digest] = frozenset(

@@ -126,6 +126,13 @@ SYNC_NEXT = Metric(
     "Time until the next periodic sync with a peer; absent unless the peer is on schedule",
     ("souverix.peer",),
 )
+SYNC_AIR_GAPPED = Metric(
+    "souverix.sync.air_gapped",
+    "gauge",
+    "{link}",
+    "1 if a peer is behind an air gap whose sync is not overdue; otherwise absent",
+    ("souverix.peer",),
+)
 SYNC_DEBT = Metric(
     "souverix.sync.debt", "gauge", "s", "Replication lag of a peer", ("souverix.peer",)
 )

@@ -130,6 +130,7 @@ groups:
         expr: |
           max by (souverix_peer) (souverix_sync_debt_seconds) > 900
           unless on (souverix_peer) souverix_sync_next_seconds
+          unless on (souverix_peer) souverix_sync_air_gapped
         for: 10m
         labels: {severity: warning}
         annotations:

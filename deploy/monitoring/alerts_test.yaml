@@ -66,13 +66,17 @@ tests:
             exp_annotations:
               summary: A controller's event history has diverged from its peers (stream-quarantined)
               description: "For details, run: souverixctl get attention --kind stream-quarantined"
-  # A peer that syncs hourly raises no lag alert until its sync is overdue.
+  # A peer that syncs hourly or by bundle raises no lag alert until its sync is overdue.
   - interval: 1m
     input_series:
       - series: 'souverix_sync_debt_seconds{instance="r1", souverix_peer="region-a-control"}'
         values: 0+60x90
       - series: 'souverix_sync_next_seconds{instance="r1", souverix_peer="region-a-control"}'
         values: 3600-60x60 stale
+      - series: 'souverix_sync_debt_seconds{instance="r1", souverix_peer="island-control"}'
+        values: 0+60x90
+      - series: 'souverix_sync_air_gapped{instance="r1", souverix_peer="island-control"}'
+        values: 1x90
     alert_rule_test:
       - eval_time: 59m
         alertname: SouverixReplicationLag

@@ -22,6 +22,7 @@ Most items are derived from replicated events. The *Notes* column marks these sp
 - **Undated:** no event records when the problem started, so its age is measured from when the controller first saw it.
 - **Requires connectivity:** the item is hidden while its domain's controller is unreachable. The queue shows the
   disconnected controller instead.
+- **Deadline:** the item is hidden if it started after an air-gapped site's last bundle, unless the sync is overdue.
 
 Connectivity, drift, health and failed-update items are suppressed for nodes that are in maintenance, updating, being
 decommissioned or retired. Drift, health and failed-update items are also suppressed for quarantined nodes.
@@ -53,3 +54,5 @@ def _traits(kind: AttentionKind) -> Iterator[str]:
         yield "undated"
     if kind.needs_link:
         yield "requires connectivity"
+    if kind.starts_at_deadline:
+        yield "deadline"

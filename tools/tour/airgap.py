@@ -96,7 +96,7 @@ class Stick:
             await play_line(stage, f"{bundle} inspect {shown(path)}")
             told = await play_line(stage, f"{bundle} verify {shown(path)} --exporter-key {key}")
             expect("valid" in told, f"bundle verification failed: {told}")
-        bring = f"{souverixctl(stage, to)} bundle import {shown(path)}"
+        bring = f"{souverixctl(stage, to)} bundle import --yes {shown(path)}"
         told = await play_line(stage, bring, quiet=quiet)
         expect(bool(APPLIED.search(told)), f"the bundle was not applied: {told}")
         if quiet:

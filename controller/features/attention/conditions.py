@@ -39,6 +39,8 @@ class AttentionKind:
     needs_link: bool = False
     #: Whether the problem is inferred from a lack of updates. Such items are also hidden between periodic syncs.
     is_timeout_based: bool = False
+    #: Whether the problem starts at a deadline, which an air-gapped site may have met since its last bundle.
+    starts_at_deadline: bool = False
 
     @property
     def name(self) -> str:

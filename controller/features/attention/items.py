@@ -162,6 +162,8 @@ def is_status_known(item: QueueItem, freshness: Freshness) -> bool:
     Node connectivity is unknown while the node's controller is unreachable. If that controller syncs periodically and
     is on schedule, its last report is still considered valid.
     """
+    if item.kind.starts_at_deadline and freshness.is_air_gapped(item.domain):
+        return item.since_ms <= (freshness.as_of_ms(item.domain) or 0)
     if not item.kind.needs_link or freshness.unreachable_since_ms(item.domain) is None:
         return True
     return not item.kind.is_timeout_based and bool(freshness.schedules(item.domain))

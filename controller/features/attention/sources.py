@@ -20,10 +20,12 @@ from controller.features.attention.state_check import (
     Tracker,
 )
 from controller.fleet.attention.rules import AttentionLimits
+from controller.fleet.revisions.sites import has_manual_link
 from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
+from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
@@ -89,8 +91,12 @@ class SourceEvaluator:
             for name, domain_check in _DOMAIN_CHECKS.items():
                 if aspect in domain_check.aspects:
                     yield f"{name}/{domain}"
+        tree = get_authority_table(self._context.state_view)
+        for stream in applied.streams:
+            # Every bundle from a site contains the audit entry of its export.
+            if stream.lane is Lane.AUDIT and has_manual_link(tree, stream.domain):
+                yield from (f"{name}/{stream.domain}" for name in _DOMAIN_CHECKS)
         if applied.authority_domains:
-            tree = get_authority_table(self._context.state_view)
             for domain in tree.list_related(applied.authority_domains):
                 yield from (f"{name}/{domain}" for name in _DOMAIN_CHECKS)
         for name, tracker in self._trackers.items():

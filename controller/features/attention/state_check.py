@@ -56,7 +56,7 @@ def subject_check(collection: str) -> Callable[[CheckSubject], SubjectCheck]:
 
 
 def domain_check(*aspects: Aspect[Any]) -> Callable[[CheckDomain], DomainCheck]:
-    """Declares a per-domain check, which reruns when authority changes or any of `aspects` is written."""
+    """Declares a per-domain check, which reruns on an authority change, a site's bundle or a write of `aspects`."""
     return lambda evaluate: DomainCheck(aspects, evaluate)
 
 

@@ -129,11 +129,16 @@ class GaugeCollector:
             yield catalogue.LOG_UNARCHIVED, max(0, unarchived_commits)
 
     def _iter_peer_gauges(self) -> Iterator[GaugeValue]:
+        freshness, tree = get_current_freshness(self._replica), self._replica.state.authority
         for peer in self._links.peers():
             yield catalogue.SYNC_SESSIONS, int(peer.phase is SyncPhase.SYNCING), peer.controller
             if peer.next_sync_ms is not None:
                 next_in_s = max(0, peer.next_sync_ms - wall_clock_ms()) / 1000
                 yield catalogue.SYNC_NEXT, next_in_s, peer.controller
+            elif peer.phase is SyncPhase.CLOSED and freshness.is_air_gapped(
+                tree.find_domain_served_by(peer.controller) or ""
+            ):
+                yield catalogue.SYNC_AIR_GAPPED, 1, peer.controller
             if peer.debt is not None:
                 yield catalogue.SYNC_DEBT, peer.debt.behind_ms / 1000, peer.controller
                 for kind, count in peer.debt.by_kind.items():

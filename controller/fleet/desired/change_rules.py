@@ -101,17 +101,25 @@ def without_windows(levels: Iterable[ConstraintLevel]) -> list[ConstraintLevel]:
     return [level._replace(constraints=_without_window(level.constraints)) for level in levels]
 
 
-def can_delay_changes(levels: Sequence[ConstraintLevel], *, has_groups: bool) -> bool:
-    """Returns whether a change may have to wait for a window, a freeze, battery charge or a redundancy group.
+def can_delay_changes(
+    levels: Sequence[ConstraintLevel], *, has_groups: bool, is_air_gapped: bool
+) -> bool:
+    """Returns whether a change may wait for a window, a freeze, battery charge, a redundancy group or a bundle.
 
     `has_groups` is whether the domain has redundancy groups. The result is false for an observe-only domain, which
     allows no changes at all.
     """
     if any(level.blocker for level in levels):
         return False
-    return has_groups or any(
-        level.freezes or level.constraints.maintenance_window or level.constraints.min_battery_pct
-        for level in levels
+    return (
+        has_groups
+        or is_air_gapped
+        or any(
+            level.freezes
+            or level.constraints.maintenance_window
+            or level.constraints.min_battery_pct
+            for level in levels
+        )
     )
 
 

@@ -7,6 +7,7 @@ a difference is unassigned.
 
 An edit without a rollout is unassigned in the same way, until the node receives it, if the node's changes can be
 delayed (`can_delay_changes`). This does not depend on whether a window is open, so no alert is raised when it opens.
+Upstream of an air gap, every change is delayed.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ from controller.fleet.twin.component_views import (
     ComponentVersions,
     target_versions,
 )
+from controller.fleet.twin.hops import is_behind_air_gap
 from controller.fleet.twin.node import LocatedNode
 from controller.fleet.twin.value_limits import (
     ValueLimits,
@@ -207,6 +209,7 @@ class DriftAnalyzer:
         self._compliance = ComplianceChecker()
         self._get_constraints = cache(partial(get_inherited_constraints, state_view))
         self._find_group_rule = cache(partial(find_group_rule, state_view))
+        self._is_behind_air_gap = cache(partial(is_behind_air_gap, state_view))
 
     def assignments(self, domain: str) -> Assignments:
         """Returns the cached reader for the desired and assigned state of a domain's nodes."""
@@ -302,6 +305,7 @@ class DriftAnalyzer:
                 ConstraintLevel(node.subject, node.desired.desired.constraints),
             ],
             has_groups=bool(self._find_group_rule(node.domain)),
+            is_air_gapped=self._is_behind_air_gap(node.domain),
         ):
             return set()
         components = set(filter(node.report.is_at_last_spec, node.unapplied_components()))

@@ -14,7 +14,13 @@ from controller.fleet.connectivity.schedule import (
     OVERDUE_INTERVALS,
     Schedule,
 )
-from controller.fleet.state_view import StateView, arrived_ms, get_effective_ms
+from controller.fleet.state_view import (
+    StateView,
+    arrived_ms,
+    committed_state,
+    get_authority_table,
+    get_effective_ms,
+)
 from federation.events.aspects import PEER_LINK
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
@@ -79,6 +85,13 @@ def is_manual(table: AuthorityTable, hop: Hop) -> bool:
     """Returns whether a link syncs only through bundles or on request."""
     record = table.records.get(hop.domain)
     return record is not None and record.sync.mode == authority_pb2.SYNC_MODE_MANUAL
+
+
+def is_behind_air_gap(state_view: StateView, domain: str) -> bool:
+    """Returns whether a manual link separates this controller from a domain."""
+    table = get_authority_table(state_view)
+    own_domain = table.find_domain_served_by(committed_state(state_view).controller) or ""
+    return any(is_manual(table, hop) for hop in hops_between(table, own_domain, domain))
 
 
 def get_manual_allowance_ms(table: AuthorityTable, hop: Hop, default_frequency_s: float = 0) -> int:

@@ -91,7 +91,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
 
 
 def _check_air_gap(context: CheckContext, hop: Hop, parent_domain: str) -> CheckResult:
-    """Checks whether a downstream manual link is overdue. This repeats, because an import writes no link record."""
+    """Checks whether a downstream manual link is overdue."""
     state_view, state = context.state_view, committed_state(context.state_view)
     air_gap = Freshness(
         state,
@@ -100,8 +100,11 @@ def _check_air_gap(context: CheckContext, hop: Hop, parent_domain: str) -> Check
         historical_state=None if state_view is state else state_view,
     ).find_air_gap(hop.domain)
     recheck_ms = context.now_ms + RECOUNT_INTERVAL_MS
-    if air_gap is None or air_gap.hop != hop or not air_gap.is_overdue:
+    if air_gap is None or air_gap.hop != hop:
+        # A nearer link may have failed, and its recovery does not rerun this domain's checks.
         return CheckResult(requeue_at_ms=recheck_ms)
+    if not air_gap.is_overdue:
+        return CheckResult(requeue_at_ms=air_gap.overdue_ms)
     frequency_s = state.authority.records[hop.domain].sync.frequency.seconds
     condition = Condition(
         CONTROLLER_DISCONNECTED,

@@ -46,6 +46,7 @@ MAINTENANCE_OVERDUE = AttentionKind(
     title="{id} has overrun its maintenance period",
     group_title="{count} nodes in {domain} have overrun their maintenance period",
     group_next_step="get nodes --domain {domain} --filter phase=UPDATING",
+    starts_at_deadline=True,
 )
 
 

@@ -198,6 +198,7 @@ ATTESTATION_MISSING = AttentionKind(
     weight=8,
     title="{id} has no valid attestation",
     group_title="{count} nodes in {domain} have no valid attestation",
+    starts_at_deadline=True,
 )
 
 
