@@ -26,7 +26,9 @@ def install(host: Host) -> None:
     host.run_on_leader(OutageRecorder(replica))
     host.run_on_leader(NameCollisionReconciler(replica))
     host.run_always(ConfigMismatchReporter(replica))
-    domains = DomainMethods(replica, peers, lags, counts, host.get(ControllerService).changes)
+    domains = DomainMethods(
+        replica, peers, lags, counts, lambda: host.get(ControllerService).changes
+    )
     host.serve(
         domain_pb2,
         domains,
