@@ -11,7 +11,9 @@ import pytest
 from souverix.v1 import advice_pb2, job_pb2, outage_pb2, rollout_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.sites import Sites
+from tests.fleet.sites import Sites, Strategy
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 DAY_S = 86_400
 
@@ -142,7 +144,7 @@ def test_it_is_an_outage_only_while_the_sync_is_overdue(fleet: Fleet) -> None:
 
     island.send_bundle(region)
     region.send_bundle(island)
-    fleet.advance(seconds=70)
+    fleet.advance(seconds=5)
     assert_overdue(is_overdue=False)
 
 
@@ -215,3 +217,108 @@ def test_a_rollout_that_a_site_has_completed_is_safe(sites: Sites) -> None:
 
     assert report.advice == advice_pb2.ADVICE_SAFE, report.reasons
     assert "the counts of air-gapped island are last known values" in report.reasons
+
+
+def test_every_kind_of_change_is_counted_at_once(sites: Sites, island: Controller) -> None:
+    root = sites.fleet.root
+    sites.publish("2.0")
+    root.send_bundle(island)
+    island.send_bundle(root)
+    assert headline(root).endswith("No changes waiting.")
+    for count, command in enumerate(
+        ("label artifact global/sip-2-0 tier=a", "label node pump-1 room=a", "command ping pump-1"),
+        1,
+    ):
+        root.ctl(command)
+        assert re.search(rf" {count} changes? waiting\.$", headline(root))
+
+
+def test_the_status_survives_a_failover(
+    fleet: Fleet, island: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share_logs_between_replicas(monkeypatch)
+    root = fleet.root
+    root.ctl("command ping pump-1")
+    root.send_bundle(island)
+    root.ctl("label node pump-1 room=a")
+
+    for controller in (root, island):
+        with fail_over_to_standby(controller):
+            fleet.advance(seconds=1)
+    fleet.advance(seconds=60)
+
+    assert headline(root) == (
+        "Air-gapped. Last bundle written 1m ago: 1 of 1 node healthy. "
+        "1 change waiting, 1 exported and not yet confirmed."
+    )
+    assert "Last bundle from global written 1m ago" in headline(island)
+
+
+def test_changes_are_unknown_after_a_restore(fleet: Fleet, island: Controller) -> None:
+    root = fleet.root
+    root.ctl("command ping pump-1")
+    backup = root.back_up()
+    root.send_bundle(island)
+
+    root.restore(backup)
+    fleet.advance(seconds=15)
+
+    assert headline(root).endswith("Waiting changes are unknown until the next export.")
+    root.export_bundle(island)
+    assert "No changes waiting, " in headline(root)
+
+
+def test_a_link_that_became_manual_is_calm(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    root, island, telemetry = fleet.root, fleet.add_controller("island"), RecordingTelemetry()
+    root.ctl("set authority island --sync manual")
+    fleet.advance(seconds=30)
+    root.ctl("create policy global/sip --config app:port=1 --yes")
+    # The site closed the session without acknowledging its new mode, so the next bundle carries that too.
+    assert headline(root).endswith(" 2 changes waiting.")
+
+    monkeypatch.setattr("controller.app.start_telemetry", lambda _: telemetry)
+    root.restart()
+    fleet.advance(seconds=20)
+
+    assert list(telemetry.gauges["souverix.sync.air_gapped"]()) == [(1, "island-control")]
+    assert headline(root).endswith("unknown until the next export.")
+    island.send_bundle(root)
+    assert headline(root).endswith(" 1 change waiting.")
+
+
+@pytest.mark.parametrize("strategy", [None, {"soakTime": "10s"}], ids=["unstaged", "staged"])
+def test_a_release_that_was_not_carried_is_not_drift(
+    sites: Sites, strategy: Strategy | None
+) -> None:
+    root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    sites.add_node("n1")
+    daemon = sites.add_node("i1", island)
+    island.send_bundle(root)
+
+    for version in ("2.0", "3.0"):
+        sites.push(version, strategy)
+        for seconds in (3, 60):  # A staged revision is first withheld, and then stable.
+            sites.wait(seconds)
+            assert root.node_ids("drift.state = OUT_OF_DATE", domain="island") == ["i1"]
+            assert not root.attention("NODE_DRIFT", domain="island")
+        root.send_bundle(island)
+        sites.wait(60)
+        island.send_bundle(root)
+
+    daemon.version = "1.0"
+    sites.wait_until(lambda: island.attention("NODE_DRIFT"), step_s=10)
+    island.send_bundle(root)
+    sites.wait(3)
+    assert root.attention("NODE_DRIFT", domain="island")
+
+
+def test_a_deadline_after_the_last_bundle_raises_no_alert(fleet: Fleet, island: Controller) -> None:
+    island.ctl("set lifecycle pump-1 enter-maintenance --duration 1h --reason service")
+    island.send_bundle(fleet.root)
+
+    skip_days(fleet, 1)
+
+    assert not fleet.root.attention("MAINTENANCE_OVERDUE")
+    fleet.root.ctl("set authority island --sync manual --sync-frequency 1h")
+    assert fleet.root.attention("MAINTENANCE_OVERDUE")

@@ -90,6 +90,10 @@ class RolloutReports(ServicePart):
         ]
         if run.is_owner:
             connected_domains = set(list_connected_subtree(state.authority, run.domain))
+            # A site's own rollout that has completed needs no newer data.
+            has_site_completed = status.complete and freshness.is_air_gapped(run.domain)
+            if has_site_completed:
+                connected_domains -= set(filter(freshness.is_air_gapped, subtree))
             stale_reasons = freshness.explain_unreachable(
                 [domain for domain in subtree if domain in connected_domains]
             )
@@ -99,6 +103,8 @@ class RolloutReports(ServicePart):
                 )
             reply.advice, reasons = advise(status, stale_reasons)
             reply.reasons.extend(reasons)
+            if has_site_completed:
+                reply.reasons.append(f"the counts of air-gapped {run.domain} are last known values")
         unreachable = set(freshness.unexpectedly_unreachable(subtree))
         domain_reports: list[_DomainReport] = []
         groups = self._replica.nodes.groups
