@@ -56,7 +56,10 @@ class ClaimChecker:
         for domain in domains:
             self._check_freshness(domain)
             subtree = {other.id for other in domains if domain.id in other.path}
-            self._check_counts(domain, [node for node in nodes if node.domain in subtree])
+            subtree_nodes = [node for node in nodes if node.domain in subtree]
+            self._check_counts(domain, subtree_nodes)
+            if domain.air_gap.HasField("last_sync_time"):
+                self._check_air_gap(domain, subtree_nodes)
 
     def check_nothing_is_unknown(self, domains: Collection[str], homes: Mapping[str, str]) -> None:
         """Raises `FalseClaim` unless `domains` and their nodes are current. `homes` has each node's domain."""
@@ -108,6 +111,25 @@ class ClaimChecker:
                 not is_live and not self._can_read_current(domain.id),
                 f"current: {domain.id} is {age_s:.0f} s old",
             )
+
+    def _check_air_gap(self, domain: domain_pb2.Domain, nodes: list[node_pb2.Node]) -> None:
+        air_gap = domain.air_gap
+        sync_s = air_gap.last_sync_time.ToMilliseconds() / 1000
+        excess_s = sync_s - self._truth.horizons[self._observer].get(air_gap.remote_domain, 0.0)
+        self._require(
+            excess_s <= AS_OF_TOLERANCE_S,
+            f"age: the last sync with {air_gap.remote_domain} is shown {excess_s:.0f} s too recent",
+            air_gap,
+        )
+        true_count = sum(
+            any(state.is_healthy and state.reaches for state in self._get_states(node, sync_s))
+            for node in nodes
+        )
+        self._require(
+            air_gap.healthy_node_count <= true_count,
+            f"healthy count: at most {true_count} in {domain.id} at its last sync",
+            air_gap,
+        )
 
     def _check_counts(self, domain: domain_pb2.Domain, nodes: list[node_pb2.Node]) -> None:
         summary = domain.summary

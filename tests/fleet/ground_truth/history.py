@@ -10,7 +10,8 @@ from itertools import product
 from typing import Any
 
 from tests.fleet.ground_truth.claims import NODE_DETECTION_DELAY_S
-from tests.fleet.ground_truth.world import PARENTS, World
+from tests.fleet.ground_truth.truth import PARENTS
+from tests.fleet.ground_truth.world import World
 
 STEP_COUNT = 20
 

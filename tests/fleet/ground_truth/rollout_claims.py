@@ -14,8 +14,8 @@ from contextlib import contextmanager
 import grpc
 
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
-from tests.fleet.ground_truth.claims import FalseClaim
-from tests.fleet.ground_truth.truth import Truth
+from tests.fleet.ground_truth.claims import AS_OF_TOLERANCE_S, FalseClaim
+from tests.fleet.ground_truth.truth import PARENTS, Truth
 from tools.lab.stubs import Stub
 
 POLICY = "domains/global/policies/app"
@@ -44,7 +44,7 @@ class RolloutChecker:
             with _ignore_unknown():
                 rollout = self._api.GetRollout(rollout_pb2.GetRolloutRequest(name=name)).rollout
                 if rollout.HasField("strategy"):
-                    self._check_rollout(rollout)
+                    self._check_rollout(name, rollout)
 
     def _check_step(self, node_id: str, step: node_pb2.NodeStep) -> None:
         if step.state not in ("soaking", "succeeded"):
@@ -63,44 +63,72 @@ class RolloutChecker:
                 step,
             )
 
-    def _check_rollout(self, rollout: rollout_pb2.Rollout) -> None:
+    def _check_rollout(self, name: str, rollout: rollout_pb2.Rollout) -> None:
         # The summary describes the latest revision, such as "app 2".
         version, truth = rollout.summary.removeprefix("app "), self._truth
-        candidates = set(truth.homes)
-        if rollout.name == POLICY and rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED:
+        # A controller in an air-gapped site answers with the site's share.
+        scope = _get_subtree(rollout.share_domain or "global")
+        selected = {node for node, homes in truth.homes.items() if homes & scope}
+        candidates = set(selected)
+        if name == POLICY and rollout.state == rollout_pb2.ROLLOUT_STATE_ABORTED:
             # The counts then describe the rollback, which a node that still runs the aborted version has not made.
             candidates -= {node for node in candidates if self._get_version(node) == version}
-            version = self._read_declared_version(rollout.target_revision)
-        done = {node for node in candidates if self._has_done(node, rollout.name, version)}
+            version = self._read_declared_versions()[rollout.target_revision]
+        done = {node for node in candidates if self._has_done(node, name, version)}
         # A domain keeps counting a node until it learns that the node has left.
         true_count = sum(len(truth.homes[node_id]) for node_id in done)
         claimed_count = _count(rollout, _UPDATED_COUNTS)
         self._require(
             claimed_count <= true_count,
-            f"updated count: {claimed_count} in {rollout.name}, but only {sorted(done)} were updated",
+            f"updated count: {claimed_count} in {name}, but only {sorted(done)} were updated",
             rollout,
         )
+        sites = self._api.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=name)).sites
+        for site in sites:
+            self._check_site(name, site)
         if rollout.state == rollout_pb2.ROLLOUT_STATE_COMPLETED:
-            missed = truth.homes.keys() - done - truth.displaced_nodes
-            request = rollout_pb2.ExplainRolloutRequest(name=rollout.name)
-            sites = self._api.ExplainRollout(request).sites
+            missed = selected - done - truth.displaced_nodes
             admitted_count = _count(rollout, _ADMITTED_COUNTS) + sum(
                 getattr(site.nodes, field) for site in sites for field in _ADMITTED_COUNTS
             )
             self._require(
                 len(missed) <= admitted_count,
-                f"completed: {rollout.name} has not reached {sorted(missed)}",
+                f"completed: {name} has not reached {sorted(missed)}",
                 rollout,
             )
+
+    def _check_site(self, name: str, site: rollout_pb2.RolloutSite) -> None:
+        """Checks the last known result of an air-gapped site."""
+        truth = self._truth
+        horizon_s = truth.horizons[self._observer].get(site.domain, 0.0)
+        self._require(
+            site.state_time.ToMilliseconds() / 1000 <= horizon_s + AS_OF_TOLERANCE_S,
+            f"age: the result of {name} in {site.domain} cannot have arrived yet",
+            site,
+        )
+        version = self._read_declared_versions().get(site.revision, "") if site.revision else ""
+        # After an abort, the counts describe a rollback whose target the result does not name.
+        if name == POLICY and (not version or site.state == rollout_pb2.ROLLOUT_STATE_ABORTED):
+            return
+        subtree = _get_subtree(site.domain)
+        true_count = sum(
+            len(homes & subtree)
+            for node_id, homes in truth.homes.items()
+            if self._has_done(node_id, name, version)
+        )
+        self._require(
+            sum(getattr(site.nodes, field) for field in _UPDATED_COUNTS) <= true_count,
+            f"updated count: at most {true_count} in {name} at {site.domain}",
+            site,
+        )
 
     def _get_version(self, node_id: str) -> str:
         """Returns the version that a node really runs."""
         return self._truth.get_states(node_id, 0.0, time.time())[-1].version
 
-    def _read_declared_version(self, revision_id: str) -> str:
+    def _read_declared_versions(self) -> dict[str, str]:
         reply = self._api.ListPolicyRevisions(policy_pb2.ListPolicyRevisionsRequest(name=POLICY))
-        (revision,) = (each for each in reply.revisions if each.id == revision_id)
-        return str(revision.spec.components["app"].target_version)
+        return {each.id: each.spec.components["app"].target_version for each in reply.revisions}
 
     def _has_done(self, node_id: str, source: str, version: str) -> bool:
         """Returns whether a node has restarted since the job `source` was created, or else has ever run `version`."""
@@ -112,6 +140,10 @@ class RolloutChecker:
     def _require(self, is_true: bool, message: str, response: object) -> None:
         if not is_true:
             raise FalseClaim(f"{message} (at {self._observer})\n{response}")
+
+
+def _get_subtree(domain: str) -> set[str]:
+    return {domain}.union(*(_get_subtree(child) for child in PARENTS if PARENTS[child] == domain))
 
 
 def _count(rollout: rollout_pb2.Rollout, fields: tuple[str, ...]) -> int:

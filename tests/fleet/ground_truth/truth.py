@@ -11,6 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
+PARENTS = {"region": "global", "zone-a": "region", "zone-b": "global", "island": "region"}
+
 
 class NodeState(NamedTuple):
     """The real state of a node at one time."""

@@ -23,13 +23,12 @@ from tests.fleet.applications import Application, Applications
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
 from tests.fleet.ground_truth.claims import ClaimChecker, FalseClaim
 from tests.fleet.ground_truth.rollout_claims import RolloutChecker
-from tests.fleet.ground_truth.truth import Horizon, NodeState, Truth
+from tests.fleet.ground_truth.truth import PARENTS, Horizon, NodeState, Truth
 from tests.fleet.runtime import Host, run_command
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 from tools.lab.channels import open_blocking_channel
 from tools.lab.stubs import Stub
 
-PARENTS = {"region": "global", "zone-a": "region", "zone-b": "global", "island": "region"}
 FIRST_HOMES = {"n1": "zone-a", "n2": "zone-b", "n3": "island", "n4": "region"}
 
 #: The pauses in which a repaired fleet must come to rest. After a long outage, an agent backs off for up to 15 minutes
@@ -365,10 +364,7 @@ class World:
         self._check_nothing_is_unknown()
 
     def finish_rollouts(self) -> None:
-        """Repairs the applications and carries bundles, so that rollouts can complete, and checks their claims.
-
-        The island requests a slot, uses it, and confirms the stable revision, each in one round trip.
-        """
+        """Repairs the applications and carries bundles, so that rollouts can complete, and checks their claims."""
         for application in self._applications.values():
             application.is_healthy = True
         self.resume()
