@@ -14,8 +14,13 @@ from tests.fleet.sites import Sites
 
 __all__ = ["fleet", "sites"]
 
+pytestmark = pytest.mark.usefixtures("confinement")
+
 DAY_S = 86_400
 QUARTER_DAYS, TRANSIT_DAYS, JUMP_DAYS = 92, 7, 2
+
+#: How long the fleet runs after each jump of the clock.
+RENEWAL_TIME_S = 10
 
 #: Enough for the waves of two nodes.
 ROLLOUT_TIME_S = 120
@@ -25,7 +30,8 @@ def pass_days(fleet: Fleet, days: int) -> None:
     """Moves the clock in jumps. After each jump, the fleet has time to reconnect and renew its certificates."""
     for remaining_days in range(days, 0, -JUMP_DAYS):
         fleet.clock.block(seconds=min(remaining_days, JUMP_DAYS) * DAY_S)
-        fleet.advance(seconds=RECONNECT_TIME_S)
+        fleet.advance(seconds=RENEWAL_TIME_S)
+    fleet.advance(seconds=RECONNECT_TIME_S)
 
 
 def carry(fleet: Fleet, sender: Controller, receiver: Controller, issuer: Controller) -> None:
@@ -68,3 +74,22 @@ def test_a_site_gets_a_release_every_quarter_for_a_year(fleet: Fleet, sites: Sit
     assert [daemon.versions for daemon in daemons] == [versions, versions]
     island.issue_admin_certificate()
     assert island.node_ids("mode = LIVE AND health = OK") == ["i1", "i2"]
+
+
+@pytest.mark.timeout(900)
+def test_a_site_that_lets_no_media_out_gets_releases_for_a_year(fleet: Fleet, sites: Sites) -> None:
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    daemon = sites.add_node("i1", island)
+
+    for version in ("2.0", "3.0", "4.0", "5.0"):
+        pass_days(fleet, QUARTER_DAYS - TRANSIT_DAYS)
+        root.issue_admin_certificate()
+        sites.publish(version)
+        sites.push(version, {"soakTime": "10s"})
+        sites.wait(ROLLOUT_TIME_S)
+        assert not root.ctl("get attention -o json").json.get("items")
+
+        carry(fleet, root, island, issuer=island)
+        assert daemon.version == version
+        assert not island.ctl("get attention -o json").json.get("items")
