@@ -15,6 +15,9 @@ _RESTART_PHRASES = {
     plan_pb2.RESTART_ACTION_RESTART: "restarts",
     plan_pb2.RESTART_ACTION_RELOAD: "reloads",
     plan_pb2.RESTART_ACTION_NONE: "keeps running",
+    plan_pb2.RESTART_ACTION_INSTALL: "is installed",
+    plan_pb2.RESTART_ACTION_REMOVE: "is removed",
+    plan_pb2.RESTART_ACTION_PURGE: "is removed with its data",
 }
 
 
@@ -24,7 +27,8 @@ def describe_restart(restart: plan_pb2.PlannedRestart) -> str:
     nodes = ", ".join(restart.nodes)
     if omitted_count := restart.node_count - len(restart.nodes):
         nodes += f" and {omitted_count} more"
-    text = f"{restart.component} {phrase} on {format_count(restart.node_count, 'node')}: {nodes}"
+    component = restart.component or "the agent"
+    text = f"{component} {phrase} on {format_count(restart.node_count, 'node')}: {nodes}"
     return f"{text} ({restart.reason})" if restart.reason else text
 
 

@@ -26,13 +26,14 @@ from controller.features.policies.sampling import MAX_EXAMPLE_NODES
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.resolution import resolve_node_release
+from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.config_files import describe_file_drift, get_node_labels, has_templates
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
 from federation.events.aspects import NODE_SPEC
 from federation.state.state import FederationState
 from souverix.internal.v1.assignment_pb2 import StepComponent
-from souverix.settings.applications import REMOVALS
+from souverix.settings.applications import PURGED, REMOVALS
 from souverix.templates.rendering import run_sandbox
 from souverix.trust.documents import struct_to_document
 from souverix.trust.secret_values import has_secrets
@@ -57,6 +58,10 @@ class _Outcome(NamedTuple):
 
 
 _RESTART: Final = _Outcome(plan_pb2.RESTART_ACTION_RESTART)
+_INSTALL: Final = _Outcome(plan_pb2.RESTART_ACTION_INSTALL)
+_REMOVE: Final = _Outcome(plan_pb2.RESTART_ACTION_REMOVE)
+_PURGE: Final = _Outcome(plan_pb2.RESTART_ACTION_PURGE)
+_NO_REPORT: Final = _Outcome(reason="no state has been reported yet")
 _NOT_COMPARED: Final = _Outcome(reason="the files were not compared within the preview's limits")
 _NO_PAYLOAD: Final = _Outcome(reason="this controller does not have the release archive")
 _NO_CONFIGURATION: Final = _Outcome(
@@ -106,13 +111,11 @@ class RestartPlan:
 
     def add(self, node: AssignedNode, update: NodeUpdate, rows: Rows) -> None:
         """Adds the update of `node`, which represents all nodes in `rows`."""
-        if self._observed_domains:
-            rows = rows[~self._columns.in_domains(self._observed_domains, rows)]
+        rows = self._exclude_observed(rows)
         for component in update.components if len(rows) else ():
             name, spec = component.name, update.specs[component.name]
             current = node.report.get_component_state(name)
-            is_installed = bool(current.version or current.config_hash)
-            if not is_installed or current.is_unmanaged or spec.updater in REMOVALS:
+            if not _is_installed(current) or current.is_unmanaged or spec.updater in REMOVALS:
                 continue
             keeps_release = node.is_running(StepComponent(name=name, version=component.version))
             is_templated = current.HasField("files") or has_templates(spec.configuration)
@@ -122,6 +125,21 @@ class RestartPlan:
                 self._count(name, _NO_CONFIGURATION, rows)
             else:
                 self._queue(node, current, spec.configuration, rows)
+
+    def add_installations(self, node: AssignedNode, update: NodeUpdate, rows: Rows) -> None:
+        """Adds the installations and removals of an update, which `add` omits."""
+        rows, actual = self._exclude_observed(rows), node.report.actual
+        for component in update.components:
+            name, updater = component.name, component.updater
+            current = node.report.get_component_state(name)
+            if updater and find_application_blocker(actual, name, updater):
+                continue
+            if not actual.ByteSize():
+                self._count(name, _NO_REPORT, rows)
+            elif updater in REMOVALS:
+                self._count(name, _PURGE if updater == PURGED else _REMOVE, rows)
+            elif (updater or not node.report.is_missing(name)) and not _is_installed(current):
+                self._count(name, _INSTALL, rows)
 
     async def predict(self, find_payload: FindPayload) -> list[plan_pb2.PlannedRestart]:
         """Compares the rendered files of the added updates, and returns the nodes by component and action."""
@@ -139,6 +157,12 @@ class RestartPlan:
         for archive, changes in changes_by_archive.items():
             await self._compare(archive, changes, deadline_s)
         return [self._restarts[key] for key in sorted(self._restarts)]
+
+    def _exclude_observed(self, rows: Rows) -> Rows:
+        if not self._observed_domains:
+            return rows
+        managed_rows: Rows = rows[~self._columns.in_domains(self._observed_domains, rows)]
+        return managed_rows
 
     def _queue(
         self,
@@ -212,6 +236,10 @@ class RestartPlan:
 
     def _get_ids(self, rows: Rows) -> list[str]:
         return [node_id.decode() for node_id in self._columns.ids.column(rows).tolist()]
+
+
+def _is_installed(component: node_pb2.ComponentState) -> bool:
+    return bool(component.version or component.config_hash)
 
 
 def _run_comparison(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from google.protobuf.struct_pb2 import Struct
 
@@ -23,6 +23,7 @@ class NodeUpdate:
 
     `can_read` returns whether the caller may read a domain. If the update also changes the artifacts, the node's own
     supply policy has the new ones, and `previous_supply_policy` has those that `before` was delivered with.
+    `redelivered` names the components that are delivered even if their spec does not change, as in a retry.
     """
 
     def __init__(
@@ -32,6 +33,7 @@ class NodeUpdate:
         after: EffectiveState,
         can_read: Callable[[str], bool],
         previous_supply_policy: AdmissionPolicy | None = None,
+        redelivered: Collection[str] = (),
     ) -> None:
         self._node, self._can_read, self._supply_policy = (
             node,
@@ -49,7 +51,7 @@ class NodeUpdate:
         self._changed_names = sorted(
             name
             for name, spec in self._after.components.items()
-            if self._before.components.get(name) != spec
+            if self._before.components.get(name) != spec or name in redelivered
         )
         expected_components = node.expected_components(self._after, self._changed_names)
         #: The specs that the node would receive, by component.

@@ -9,10 +9,14 @@ from typing import Final, NamedTuple
 from controller.fleet.audit.entries import UNAUDITED_ASPECTS
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.revisions.history import HISTORY_COLLECTIONS, get_policy_for_key
+from controller.fleet.revisions.sites import find_site
 from controller.fleet.rollouts.jobs import job_for_key
+from controller.fleet.rollouts.runs import RUN_COLLECTIONS
 from federation.events.aspects import EXISTENCE
 from federation.events.codec import EventDecoder, stream_from_message
 from federation.events.identifiers import Key, Lane
+from federation.rules.authority import AuthorityTable
+from federation.state.state import FederationState
 from federation.writes.run_verification import try_decode_run
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
@@ -54,6 +58,10 @@ class Resource(NamedTuple):
         """The name that the API uses."""
         return audit_resource_name(self.domain, self.subject)
 
+    def get_reader(self, tree: AuthorityTable, domain: str) -> str:
+        """Returns the topmost domain in the subtree of `domain` that takes part in the resource's rollouts."""
+        return self.domain if tree.is_within(self.domain, domain) else domain
+
 
 def find_resource(domain: str, subject: str) -> Resource:
     """Returns the resource that a subject belongs to: for example, a revision's policy or a delivery's command."""
@@ -65,6 +73,25 @@ def find_resource(domain: str, subject: str) -> Resource:
     if subject.startswith("commands/"):
         return Resource(domain, "/".join(subject.split("/")[:2]))
     return Resource(domain, subject)
+
+
+def find_relinked(before: FederationState, after: FederationState, domain: str) -> set[Resource]:
+    """Returns the policies and jobs whose rollouts in `domain` change because of its new ancestors or sync modes.
+
+    For example, a site whose link is no longer manual starts the revisions that were withheld from it.
+    """
+    owners = (
+        owner
+        for owner in after.authority.get_path(domain) or ()
+        if not before.authority.is_within(domain, owner)
+        or find_site(before.authority, owner, domain) != find_site(after.authority, owner, domain)
+    )
+    return {
+        Resource(owner, subject)
+        for owner in owners
+        for collection in RUN_COLLECTIONS
+        for subject in after.iter_subjects(owner, collection)
+    }
 
 
 class ExportedResources:

@@ -15,9 +15,10 @@ from controller.fleet.revisions.history import (
     with_snapshot,
 )
 from controller.fleet.revisions.marks import Marks
-from controller.fleet.rollouts.jobs import read_job
+from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.state_view import exists
 from controller.fleet.supply.admission_policy import recorded_verdict
+from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.resources import KINDS, Resource
 from federation.events.aspects import (
     ARTIFACT,
@@ -57,7 +58,8 @@ class ResourceDiff:
     def __init__(
         self, before: FederationState, after: FederationState, domain: str, resource: Resource
     ) -> None:
-        self._before, self._after, self._domain, self._resource = before, after, domain, resource
+        self._before, self._after, self._resource = before, after, resource
+        self._reader = resource.get_reader(after.authority, domain)
         self._old_values = before.table.peek(*resource)
         self._new_values = after.table.peek(*resource)
         self._existed, self._exists = _is_present(before, resource), _is_present(after, resource)
@@ -68,7 +70,9 @@ class ResourceDiff:
         authors = {*principals, *self._iter_authors()} - {""}
         users = {author for author in authors if not author.startswith(_MACHINES)}
         conflicts = list(self._iter_conflicts())
-        if kind == controller_pb2.BUNDLE_CHANGE_KIND_OTHER and not (users or conflicts):
+        # The exporter chooses the principals, so they alone must not decide that a change is hidden.
+        is_edited = users or conflicts or self._has_new_editable_value()
+        if kind == controller_pb2.BUNDLE_CHANGE_KIND_OTHER and not is_edited:
             return None
         fields = list(self._iter_fields())
         if self._existed == self._exists and not (fields or conflicts):
@@ -94,6 +98,12 @@ class ResourceDiff:
             return controller_pb2.BUNDLE_OPERATION_CREATE
         return controller_pb2.BUNDLE_OPERATION_DELETE
 
+    def _has_new_editable_value(self) -> bool:
+        return any(
+            aspect.options.HasField("write") and siblings != self._old_values.get(aspect)
+            for aspect, siblings in self._new_values.items()
+        )
+
     def _iter_authors(self) -> Iterator[str]:
         """Yields the authors of the values and revisions that take effect, even those from an earlier bundle."""
         for aspect, siblings in self._new_values.items():
@@ -102,6 +112,14 @@ class ResourceDiff:
             old, new = (history.target for history in self._read_histories())
             if new is not None and new.id != id_or_empty(old):
                 yield new.record.author
+        elif self._resource.collection == "jobs":
+            old_job, job = self._read_jobs()
+            if old_job and job and old_job.is_withheld and not job.is_withheld:
+                yield job.author
+
+    def _read_jobs(self) -> Iterator[Job | None]:
+        for state in (self._before, self._after):
+            yield read_job(state, self._resource.name, self._reader)
 
     def _read_histories(self) -> Iterator[PolicyHistory]:
         for state in (self._before, self._after):
@@ -158,18 +176,27 @@ class ResourceDiff:
                 yield f"rollout{path}", old_value, new_value
 
     def _diff_job_rollout(self) -> Iterator[Change]:
-        old, new = (
-            job.marks if (job := read_job(state, self._resource.name, self._reader)) else None
-            for state in (self._before, self._after)
+        old, new = self._read_jobs()
+        if new is None:
+            return
+        yield from _diff_stops(old.marks if old else None, new.marks)
+        old_approver, new_approver = (
+            job.marks.approval.approver if job and job.marks.approval else "" for job in (old, new)
         )
-        yield from _diff_stops(old, new)
-        if new is not None:
-            old_approver, new_approver = (
-                marks.approval.approver if marks and marks.approval else "" for marks in (old, new)
-            )
-            yield from _diff_text("rollout.approver", old_approver, new_approver)
-            old_retries = old.retries if old else 0
-            yield from _diff_text("rollout.retries", str(old_retries), str(new.retries))
+        yield from _diff_text("rollout.approver", old_approver, new_approver)
+        old_retries = old.marks.retries if old else 0
+        yield from _diff_text("rollout.retries", str(old_retries), str(new.marks.retries))
+        was_withheld = old is not None and old.is_withheld
+        if new.is_withheld and not was_withheld:
+            yield "rollout.state", "", "withheld"
+        elif was_withheld and not new.is_withheld:
+            if new.has_expired(wall_clock_ms()):
+                yield "rollout.state", "withheld", "expired"
+                return
+            yield "rollout.state", "withheld", "released"
+            # The job itself was listed in an earlier review, which may be weeks ago.
+            yield from changes_between("rollout.action", None, new.spec.action)
+            yield from _diff_text("rollout.node_filter", "", new.spec.node_filter)
 
     def _diff_verification(self) -> Iterator[Change]:
         old, new = (
@@ -179,12 +206,6 @@ class ResourceDiff:
             )
         )
         yield from _diff_text("verification", old, new if self._exists else old)
-
-    @property
-    def _reader(self) -> str:
-        """The domain from which a rollout is viewed: the importing domain, or the owner if that is a descendant."""
-        owner = self._resource.domain
-        return owner if self._after.authority.is_within(owner, self._domain) else self._domain
 
     def _iter_conflicts(self) -> Iterator[controller_pb2.BundleConflict]:
         """Yields the conflicts between an imported write and a write that the controller already has."""

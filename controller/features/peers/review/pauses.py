@@ -16,7 +16,7 @@ from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.runs import DomainRun, runs_in
 from controller.fleet.state_view import StateView
-from controller.sync.bundle.resources import Resource, find_resource
+from controller.sync.bundle.resources import Resource, find_relinked, find_resource
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.v1 import controller_pb2, rollout_pb2
@@ -44,9 +44,7 @@ class ImportPauses:
             find_resource(key.domain, key.subject) for key in applied_commit.non_node_keys()
         }
         if applied_commit.authority_changed:
-            # The domain may inherit other policies now, or its link may no longer be manual.
-            runs = runs_in(self._after, self._domain)
-            resources.update(Resource(run.owner, run.subject) for run in runs if not run.is_job)
+            resources |= find_relinked(self._before, self._after, self._domain)
         for resource in sorted(resources):
             if resource.collection == "policies":
                 self._add_policy(resource)

@@ -21,7 +21,7 @@ from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.replica.replica import Replica
 from controller.sync.bundle.dry_run import MAX_RETAINED_SUBJECTS, DryRun
-from controller.sync.bundle.resources import Resource, find_resource
+from controller.sync.bundle.resources import Resource, find_relinked, find_resource
 from federation.events.aspects import ARTIFACT, REVOCATION
 from souverix.formatting import format_count
 from souverix.payloads.files import is_digest
@@ -99,6 +99,8 @@ class ImportReview:
     async def _group_changes(self) -> dict[Resource, set[str]]:
         """Returns the changed resources whose values were retained, with the principals that wrote them."""
         principals_by_resource: defaultdict[Resource, set[str]] = defaultdict(set)
+        for resource in find_relinked(self._before, self._after, self._domain):
+            principals_by_resource[resource] = set()
         for index, (subject, principals) in enumerate(self._dry_run.changed.items()):
             if not index % SUBJECTS_PER_SLICE:
                 await asyncio.sleep(0)

@@ -9,13 +9,14 @@ from collections.abc import Collection
 from functools import cache, partial
 from typing import Final
 
+from controller.features.peers.review.actions import predict_action_restarts
 from controller.features.policies.effects import MAX_READING_S, MAX_THOROUGH_SAMPLES, MAX_WARNINGS
 from controller.features.policies.restarts import FindPayload, RestartPlan
 from controller.features.policies.risks import NodeUpdate
 from controller.features.policies.sampling import NodeSampler
 from controller.features.rollouts.plan import list_observed_domains
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.desired.effective import EffectiveState, get_policies_at_revisions
+from controller.fleet.desired.effective import get_policies_at_revisions
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.twin.node import find_node
@@ -23,10 +24,13 @@ from controller.replica.replica import Replica
 from controller.sync.bundle.resources import Resource
 from federation.state.state import FederationState
 from souverix.formatting import format_count
-from souverix.v1 import controller_pb2
+from souverix.v1 import controller_pb2, plan_pb2
+
+#: The collections that can unblock the rollout of an unchanged policy, with a missing release or the end of a freeze.
+_GATE_COLLECTIONS: Final = frozenset({"artifacts", "releases", "domains", "exceptions"})
 
 #: The collections that a node's spec depends on.
-_SPEC_COLLECTIONS: Final = frozenset({"policies", "artifacts", "releases", "domains", "nodes"})
+_SPEC_COLLECTIONS: Final = _GATE_COLLECTIONS | {"policies", "nodes"}
 
 #: Maximum number of entries in `ImportPreview.restarts`.
 MAX_RESTARTS: Final = 200
@@ -48,22 +52,36 @@ async def predict_restarts(
         find_payload: Finds the release archives whose templates must be compared.
         preview: The preview to extend.
     """
-    if _SPEC_COLLECTIONS.isdisjoint(resource.collection for resource in changed):
-        return
+    restarts: list[plan_pb2.PlannedRestart] = []
+    if not _SPEC_COLLECTIONS.isdisjoint(resource.collection for resource in changed):
+        restarts, warnings = await _predict_updates(replica, after, changed, find_payload)
+        preview.warnings.extend(warnings)
+    restarts += await predict_action_restarts(replica, after, changed)
+    preview.restarts.extend(restarts[:MAX_RESTARTS])
+    if len(restarts) > MAX_RESTARTS:
+        preview.warnings.append("further components would restart, but are not listed")
+
+
+async def _predict_updates(
+    replica: Replica,
+    after: FederationState,
+    changed: Collection[Resource],
+    find_payload: FindPayload,
+) -> tuple[list[plan_pb2.PlannedRestart], list[str]]:
+    """Returns the restarts that follow from changes to the nodes' specs, and warnings about those changes."""
     before, nodes, domain = replica.state, replica.nodes, replica.config.controller.domain
     policies = [resource for resource in changed if resource.collection == "policies"]
     histories = [read_policy_history(after, policy.domain, policy.id) for policy in policies]
     await nodes.catch_up()
-    changed_ids = [resource.id for resource in changed if resource.collection == "nodes"]
+    changed_ids = {resource.id for resource in changed if resource.collection == "nodes"}
     sampler = NodeSampler(before, nodes, domain, changed_ids)
     revisions = get_policies_at_revisions(
         (history, revision) for history in histories for revision in history.revisions
     )
     groups = await sampler.sample_groups(revisions, MAX_THOROUGH_SAMPLES)
 
-    # A new release can unblock the rollout of a policy that did not change.
-    has_releases = any(resource.collection == "artifacts" for resource in changed)
-    names = None if has_releases else {policy.name for policy in policies}
+    unblocks_rollouts = any(resource.collection in _GATE_COLLECTIONS for resource in changed)
+    names = {policy.name for policy in policies}
     get_before, get_after = (cache(partial(Assignments, state)) for state in (before, after))
     observed_domains = list_observed_domains(after, domain)
     plan = RestartPlan(after, nodes.columns, MAX_THOROUGH_SAMPLES, observed_domains)
@@ -80,39 +98,43 @@ async def predict_restarts(
             continue
         old_node = get_before(old.placement.domain).read_node(subject)
         node = get_after(new.placement.domain).read_node(subject)
+        # A node with new tags can be selected by a policy that did not change.
+        has_all_policies = unblocks_rollouts or subject.partition("/")[2] in changed_ids
+        targets = _find_targets(node, node.assignments.staged if has_all_policies else names)
+        pins = {name: node.pinned_revision(name) for name in node.assignments.staged} | targets
         update = NodeUpdate(
             node,
             old_node.effective,
-            _merge_targets(node, names),
+            node.assignments.merge(node.declaration, pins),
             lambda _: True,  # Warnings name only the releases that the node inherits.
             previous_supply_policy=old_node.assignments.supply_policy,
+            redelivered={
+                component.name
+                for name, revision in targets.items()
+                for component in node.find_components_to_update(name, revision)
+            },
         )
         plan.add(node, update, rows)
+        plan.add_installations(node, update, rows)
         warnings.update(dict.fromkeys(update.warnings(), len(rows)))
 
-    restarts = await plan.predict(find_payload)
-    preview.restarts.extend(restarts[:MAX_RESTARTS])
-    for warning, count in warnings.most_common(MAX_WARNINGS):
-        preview.warnings.append(f"{format_count(count, 'node')}: {warning}")
+    lines = [
+        f"{format_count(count, 'node')}: {warning}"
+        for warning, count in warnings.most_common(MAX_WARNINGS)
+    ]
     if (omitted_count := len(warnings) - MAX_WARNINGS) > 0:
-        preview.warnings.append(f"{format_count(omitted_count, 'more warning')} omitted")
-    if len(restarts) > MAX_RESTARTS:
-        preview.warnings.append("further components would restart, but are not listed")
+        lines.append(f"{format_count(omitted_count, 'more warning')} omitted")
     if unexamined_count:
-        nodes_text = format_count(unexamined_count, "unexamined node")
-        preview.warnings.append(f"{nodes_text} may also restart")
+        lines.append(f"{format_count(unexamined_count, 'unexamined node')} may also restart")
+    return await plan.predict(find_payload), lines
 
 
-def _merge_targets(node: AssignedNode, policies: Collection[str] | None) -> EffectiveState:
-    """Returns a node's state once the rollouts of `policies`, or of all policies if None, have reached it."""
-    pins = {}
-    for name, history in node.assignments.staged.items():
-        pins[name] = node.pinned_revision(name)
-        pinned = node.assignments.revision(name, pins[name])
-        if (policies is not None and name not in policies) or (
-            pinned and history.is_ahead_of_target(pinned)
-        ):
-            continue
-        if target := find_site_revision(history).revision:
-            pins[name] = target.id
-    return node.assignments.merge(node.declaration, pins)
+def _find_targets(node: AssignedNode, policies: Collection[str]) -> dict[str, str]:
+    """Returns the revision to which each of `policies` would move a node, omitting the policies that would not."""
+    return {
+        name: target.id
+        for name, history in node.assignments.staged.items()
+        if name in policies
+        and not node.holds_target(name)
+        and (target := find_site_revision(history).revision)
+    }
