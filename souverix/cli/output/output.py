@@ -40,6 +40,7 @@ _UNSAFE_IN_JSON = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u
 _SETTING_PATTERN = re.compile(
     "`(server|principal|tls|cert|key|ca|token_file|server_name|timeout|current|request_id|limit)(?:_s)?`"
 )
+_CONTINUATION = "    | "
 
 Cell = str | Text
 
@@ -214,6 +215,20 @@ class Output:
         cells = [part if isinstance(part, Text) else styled(part) for part in parts]
         self._text.print(Text("  ").join(cells), soft_wrap=True)
         self._text.file.flush()
+
+    def wrapped_line(self, *parts: Cell) -> None:
+        """Like `line`, but on a terminal, continues a long line in marked rows. Uses stderr with JSON or YAML output.
+
+        Use it for untrusted text, which could otherwise be padded until it wraps, and then pass for a line of its own.
+        """
+        console = self._text if self.is_table else self.stderr
+        text = Text("  ").join(part if isinstance(part, Text) else styled(part) for part in parts)
+        columns = shutil.get_terminal_size().columns
+        if console.is_terminal and text.cell_len > columns:
+            rows = text.wrap(console, max(columns - len(_CONTINUATION), 2), overflow="fold")
+            text = Text(f"\n{_CONTINUATION}").join(rows)
+        console.print(text, soft_wrap=True)
+        console.file.flush()
 
     def note(self, text: str, style: str = "dim") -> None:
         """Prints a note to stderr, rewriting client settings such as `server_name` as options (--server-name)."""

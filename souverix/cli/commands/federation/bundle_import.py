@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import click
@@ -16,7 +16,7 @@ from souverix.cli.bundles import (
     read_header,
 )
 from souverix.cli.commands.federation.bundle_review import format_pauses, format_preview
-from souverix.cli.output.output import Cell, as_document
+from souverix.cli.output.output import Cell, as_document, escape_unprintable
 from souverix.cli.results import enum_cell
 from souverix.cli.session import Session
 from souverix.client.errors import ApiError, ClientError
@@ -43,7 +43,7 @@ class BundleImport:
         """Prints what the import would do."""
         results, preview = self._preview()
         if self._output.is_table:
-            self._print_preview(results, preview, self._output.line)
+            self._print_preview(results, preview)
         else:
             documents = [as_document(result) for result in results.values()]
             self._output.document({"results": documents, "preview": as_document(preview)})
@@ -61,13 +61,21 @@ class BundleImport:
             return
         # A file that is blocked now can only be unblocked by a valid one.
         if any(each.outcome == controller_pb2.IMPORT_OUTCOME_VALID for each in results.values()):
-            self._print_preview(results, preview, self._print_for_user)
+            self._print_preview(results, preview)
             self._warn_about_missing_volumes(results)
             click.confirm("Import these changes?", abort=True, err=True)
 
     def run(self) -> None:
         """Imports the files, and prints each result."""
         results: _Results = {}
+        try:
+            self._import_files(results)
+        finally:
+            if results:
+                self._print_pauses(results, "is paused")
+        self._check_complete(results)
+
+    def _import_files(self, results: _Results) -> None:
         pending_paths = list(self._bundle.files)
         while pending_paths:
             for path in pending_paths:
@@ -86,7 +94,6 @@ class BundleImport:
                     self._show_result(path, results[path])
                 break
             pending_paths = blocked_paths
-        self._check_complete(results)
 
     def _preview(self) -> tuple[_Results, controller_pb2.ImportPreview]:
         """Previews all files together, in the order in which `run` would succeed in importing them."""
@@ -119,20 +126,22 @@ class BundleImport:
         self, paths: Sequence[Path], *, check_only: bool
     ) -> Iterator[controller_pb2.ImportBundleResponse]:
         """Uploads files in one call. Yields each file's result, and with `check_only` also the preview."""
+        names = [escape_unprintable(path.name) for path in paths]
         with self._output.progress() as progress:
             task = progress.add_task("sending", total=None)
 
             def iter_requests() -> Iterator[controller_pb2.ImportBundleRequest]:
                 for index, path in enumerate(paths):
                     size_bytes = path.stat().st_size
-                    progress.update(task, description=f"sending {path.name}", total=size_bytes)
-                    yield controller_pb2.ImportBundleRequest(
-                        size_bytes=size_bytes,
-                        check_only=check_only,
-                        pause_rollouts=self._pause_rollouts,
-                        next_volume=index > 0,
-                    )
+                    progress.update(task, description=f"sending {names[index]}", total=size_bytes)
                     with path.open("rb") as file:
+                        yield controller_pb2.ImportBundleRequest(
+                            data=file.read(CHUNK_BYTES),
+                            size_bytes=size_bytes,
+                            check_only=check_only,
+                            pause_rollouts=self._pause_rollouts,
+                            next_volume=index > 0,
+                        )
                         while data := file.read(CHUNK_BYTES):
                             yield controller_pb2.ImportBundleRequest(data=data)
                             progress.update(task, completed=file.tell())
@@ -140,10 +149,10 @@ class BundleImport:
             response_count = 0
             for response in self._session.connection.stream(iter_requests):
                 if response.HasField("progress"):
-                    report, path = response.progress, paths[response_count]
+                    report, name = response.progress, names[response_count]
                     progress.update(
                         task,
-                        description=f"{enum_field_name(report, 'phase').lower()} {path.name}",
+                        description=f"{enum_field_name(report, 'phase').lower()} {name}",
                         completed=report.done,
                         total=report.total or None,
                     )
@@ -157,19 +166,8 @@ class BundleImport:
             "it is safe to run the command again",
         )
 
-    def _print_for_user(self, *parts: Cell) -> None:
-        """Prints a line that the user must see, but that must not get into JSON or YAML output."""
-        if self._output.is_table:
-            self._output.line(*parts)
-        else:
-            self._output.note("  ".join(map(str, parts)), "")
-
-    def _print_preview(
-        self,
-        results: _Results,
-        preview: controller_pb2.ImportPreview,
-        print_line: Callable[..., None],
-    ) -> None:
+    def _print_preview(self, results: _Results, preview: controller_pb2.ImportPreview) -> None:
+        print_line = self._output.wrapped_line
         for path, result in results.items():
             print_line(*self._describe_result(path, result, "to apply"))
         payloads = {
@@ -179,8 +177,13 @@ class BundleImport:
         }
         for (digest, size_bytes), kind in payloads.items():
             print_line(f"{kind} {digest}, {decimal(size_bytes)}")
-        for line in (*format_preview(preview), *format_pauses(results.values(), "would be paused")):
+        for line in format_preview(preview):
             print_line(line)
+        self._print_pauses(results, "would be paused")
+
+    def _print_pauses(self, results: _Results, phrase: str) -> None:
+        for line in format_pauses(results.values(), phrase) if self._pause_rollouts else ():
+            self._output.wrapped_line(line)
 
     def _show_result(self, path: Path, result: controller_pb2.ImportResult) -> None:
         if not self._output.is_table:
@@ -192,8 +195,6 @@ class BundleImport:
             self._output.note(
                 f"{_get_payload_kind(result, payload.digest)} {payload.digest}: {stored}"
             )
-        for line in format_pauses([result], "is paused"):
-            self._output.line(line)
 
     def _describe_result(
         self, path: Path, result: controller_pb2.ImportResult, verb: str

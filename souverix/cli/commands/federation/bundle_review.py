@@ -19,6 +19,8 @@ _NOUNS = {
     "jobs": ("job", "jobs"),
     "bindings": ("role binding", "role bindings"),
     "revocations": ("revocation", "revocations"),
+    "domains": ("domain", "domains"),
+    "releases": ("version claim", "version claims"),
     "nodes": ("node", "nodes"),
 }
 
@@ -34,7 +36,8 @@ def format_preview(preview: controller_pb2.ImportPreview) -> Iterator[str]:
         yield from _format_change(change)
     for revision in preview.revisions:
         yield describe_revision(revision, "this site")
-    yield from map(describe_restart, preview.restarts)
+    # No line may start with text from the bundle, such as a component name, because it could imitate another line.
+    yield from (f"nodes: {describe_restart(restart)}" for restart in preview.restarts)
     if preview.unlisted:
         yield f"also changed: {', '.join(map(_format_resource_count, preview.unlisted))}"
     if preview.unrelated_count:
@@ -44,7 +47,10 @@ def format_preview(preview: controller_pb2.ImportPreview) -> Iterator[str]:
 
 def format_pauses(results: Collection[controller_pb2.ImportResult], phrase: str) -> Iterator[str]:
     """Yields a line for each rollout that `--pause-rollouts` pauses, and for each change that it cannot hold back."""
-    for name in sorted({name for result in results for name in result.paused_rollouts}):
+    paused_names = sorted({name for result in results for name in result.paused_rollouts})
+    if not paused_names:
+        yield f"no rollout {phrase} by this import; to pause a running one, use `rollout pause`"
+    for name in paused_names:
         yield f"the rollout of {_format_name(name)} {phrase}; continue it with `rollout resume`"
     for name in sorted({name for result in results for name in result.unpaused_changes}):
         yield (
@@ -79,8 +85,10 @@ def _format_resource_count(resources: controller_pb2.ResourceCount) -> str:
 
 def _format_name(name: str) -> str:
     """Formats a resource name with its kind, as in "policy global/sip"."""
-    nouns = _NOUNS.get(name.split("/")[::2][-1])
-    return f"{nouns[0]} {short_name(name)}" if nouns else name
+    match name.split("/"):
+        case ["domains", _, collection, _] | [collection, _] if collection in _NOUNS:
+            return f"{_NOUNS[collection][0]} {short_name(name)}"
+    return f"resource {name}"
 
 
 def _format_change(change: controller_pb2.BundleChange) -> Iterator[str]:
@@ -88,7 +96,7 @@ def _format_change(change: controller_pb2.BundleChange) -> Iterator[str]:
     participle = _PARTICIPLES.get(change.operation, "changed")
     yield f"{_format_name(change.name)} {participle} by {', '.join(change.authors) or 'unknown'}"
     if change.HasField("release"):
-        yield f"  {_describe_release(change.release)}"
+        yield f"  content: {_describe_release(change.release)}"
     for field in change.fields:
         old_value = "" if is_new else f"{field.old_value or '(none)'} -> "
         yield f"  {field.field}: {old_value}{field.new_value or '(none)'}"
