@@ -8,11 +8,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
 from starlette.requests import Request
 
+from controller.features.peers import bundles
 from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
 from souverix.console.authentication import KeyAuthenticator
@@ -159,6 +161,25 @@ def test_a_bundle_with_several_volumes_makes_a_round_trip(
     assert "local" in policies(root, "island")
 
 
+def test_a_new_site_imports_its_first_bundle(fleet: Fleet, open_console: OpenConsole) -> None:
+    island = fleet.add_air_gapped_controller("island")
+    fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")
+    fleet.advance(seconds=5)
+    browser = open_console(island)
+
+    assert "/domains/island/bundles" in browser.get("/").text
+    assert "Upload and review" in browser.get("/domains/island/bundles").text
+    review = browser.upload(*fleet.root.export_bundle(island))
+
+    assert "Paused at this site: sip" in text_of(browser.confirm(review, {"pause-rollouts": "yes"}))
+    node = fleet.add_node("i1", island)
+    fleet.advance(seconds=30)
+    assert "PAUSED" in island.ctl("rollout status global/sip").out
+    island.ctl("rollout resume global/sip")
+    fleet.advance(seconds=30)
+    assert config_of(node) == {"port": 1}
+
+
 def test_the_export_warns_about_a_missing_payload(
     fleet: Fleet, island: Controller, open_console: OpenConsole, tmp_path: Path
 ) -> None:
@@ -191,13 +212,16 @@ def test_invalid_files_are_explained_and_change_nothing(
     corrupt.write_bytes(content[:-10] + bytes([content[-10] ^ 1]) + content[-9:])
     other.write_text("not a bundle")
     fleet.advance(seconds=2)
-    before, browser = stream_heads(island, "global"), open_console(island)
+    browser = open_console(island)
+    island.admin = fleet.root.admin  # May read the root's streams.
+    before = stream_heads(island, "global")
 
     for files, message in (
         ([foreign], "was exported for"),
         ([expired], "bundle expired at"),
         ([other], "no bundle header"),
         ([valid, corrupt], "corrupt.svxb could not be reviewed"),
+        ([corrupt, valid], "corrupt.svxb could not be reviewed"),
     ):
         review = browser.upload(*files)
         assert message in text_of(review)
@@ -205,6 +229,14 @@ def test_invalid_files_are_explained_and_change_nothing(
         assert "<b>" not in review.text
         browser.confirm(review)
         assert stream_heads(island, "global") == before
+
+
+def test_a_controller_without_space_is_explained(
+    fleet: Fleet, island: Controller, open_console: OpenConsole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bundle = fleet.root.export_bundle(island)
+    monkeypatch.setattr(bundles, "shutil", Mock(disk_usage=lambda _: Mock(free=0)))
+    assert "enough disk space" in open_console(island).upload(*bundle).text
 
 
 def test_old_and_foreign_files_on_the_same_drive_are_skipped(
@@ -257,6 +289,24 @@ def test_a_bundle_is_imported_with_rollouts_paused(
 
     assert "Paused at this site: sip" in text_of(result)
     assert config_of(node) == {"level": 1}
+    [rollout] = re.findall(r'Paused at this site: <a href="([^"]+)"', result.text)
+    assert "Resume" in text_of(browser.get(rollout))
+
+
+def test_an_operator_can_import_but_not_pause(
+    fleet: Fleet, island: Controller, open_console: OpenConsole
+) -> None:
+    operator = fleet.add_user("olga", "operator")
+    fleet.root.send_bundle(island)
+    fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")
+    browser = open_console(island, operator)
+
+    review = browser.upload(*fleet.root.export_bundle(island))
+    assert "requires the domain admin role" in review.text
+    browser.confirm(review, {"pause-rollouts": "yes"})
+    assert policies(island, "global") == {}
+
+    assert "changes were imported" in browser.confirm(review).text
 
 
 def test_a_transfer_needs_its_session_and_the_form_token(

@@ -24,7 +24,6 @@ from controller.features.peers.review.preview import ImportReview
 from controller.features.peers.review.revisions import list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.revisions.marks import RolloutId
 from controller.replica.blobs import BlobStore
 from controller.replica.node_rules import get_current_freshness
@@ -169,7 +168,6 @@ class BundleMethods(ServicePart):
                     volumes = task.result()
                 finally:
                     await cancel_and_wait(task)
-                revisions = self._list_revisions(options.peer)
                 yield build_progress()
                 for volume_number, path in enumerate(volumes, 1):
                     size = (await asyncio.to_thread(path.stat)).st_size
@@ -196,15 +194,9 @@ class BundleMethods(ServicePart):
                     images=options.payloads.images,
                     feed_packs=options.payloads.feed_packs,
                     resources=exporter.resources.summarize(),
-                    revisions=revisions,
+                    revisions=list_delivered_revisions(exporter.histories),
                 )
                 yield controller_pb2.ExportBundleResponse(summary=summary)
-
-    def _list_revisions(self, peer: BundlePeer) -> list[controller_pb2.DeliveredRevision]:
-        """Returns the revision of each policy that a peer gets, if the peer is a child."""
-        if peer.is_parent or peer is AUDITOR_PEER:
-            return []
-        return list_delivered_revisions(histories_on_path(self._state, peer.domain))
 
     async def import_bundle(
         self, request_iterator: AsyncIterator[controller_pb2.ImportBundleRequest], caller: Caller
@@ -218,14 +210,19 @@ class BundleMethods(ServicePart):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             chunks = aiter(request_iterator)
             first_chunk = await anext(chunks, controller_pb2.ImportBundleRequest())
-            upload = _Upload(first_chunk, chunks, self._directory)
+            upload = _Upload(first_chunk, chunks)
             if upload.pause_rollouts:
                 action = f"{_IMPORT_METHOD} with pause_rollouts"
                 self._replica.authorizer.require(
                     Role.DOMAIN_ADMIN, action, caller, self._own_domain
                 )
             dry_run = None
-            while upload.has_volume:
+            while (header := upload.next_chunk) is not None:
+                await asyncio.to_thread(_check_disk_space, self._directory, header.size_bytes)
+                if not header.data:
+                    yield controller_pb2.ImportBundleResponse(
+                        progress={"phase": controller_pb2.IMPORT_PHASE_RECEIVING}
+                    )
                 with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:
                     await upload.receive_volume(file)
                     if upload.check_only:
@@ -233,7 +230,7 @@ class BundleMethods(ServicePart):
                     responses = self._import_volume(
                         Path(file.name), caller, dry_run, pause_rollouts=upload.pause_rollouts
                     )
-                    async with upload.finish_on_rejection(), contextlib.aclosing(responses):
+                    async with contextlib.aclosing(responses):
                         async for response in responses:
                             yield response
             if dry_run is not None:
@@ -570,23 +567,16 @@ class _Upload:
         self,
         first: controller_pb2.ImportBundleRequest,
         chunks: AsyncIterator[controller_pb2.ImportBundleRequest],
-        directory: Path,
     ) -> None:
         self.check_only, self.pause_rollouts = first.check_only, first.pause_rollouts
-        self._next_chunk: controller_pb2.ImportBundleRequest | None = first
-        self._chunks, self._directory = chunks, directory
-
-    @property
-    def has_volume(self) -> bool:
-        """Whether another volume follows."""
-        return self._next_chunk is not None
+        #: The first chunk of the next volume, or None if no volume follows.
+        self.next_chunk: controller_pb2.ImportBundleRequest | None = first
+        self._chunks = chunks
 
     async def receive_volume(self, file: IO[bytes]) -> None:
         """Writes the next volume to `file`. Raises `InvalidField`, `ServiceError` or `OSError`."""
-        chunk, size_bytes = self._next_chunk, 0
+        chunk, size_bytes = self.next_chunk, 0
         while chunk is not None:
-            if chunk.size_bytes:
-                await asyncio.to_thread(_check_disk_space, self._directory, chunk.size_bytes)
             size_bytes += len(chunk.data)
             if size_bytes > MAX_VOLUME_BYTES:
                 raise ServiceError(
@@ -596,22 +586,12 @@ class _Upload:
                     "again with a smaller volume size",
                 )
             await asyncio.to_thread(file.write, chunk.data)
-            chunk = self._next_chunk = await anext(self._chunks, None)
+            chunk = self.next_chunk = await anext(self._chunks, None)
             if chunk is not None:
                 self._check_options(chunk)
                 if chunk.next_volume:
                     break
         await asyncio.to_thread(file.flush)
-
-    @contextlib.asynccontextmanager
-    async def finish_on_rejection(self) -> AsyncGenerator[None, None]:
-        """Discards the remaining volumes if the block rejects one. A client that is still sending may miss errors."""
-        try:
-            yield
-        except (InvalidBundle, ServiceError):
-            while self._next_chunk is not None:
-                self._next_chunk = await anext(self._chunks, None)
-            raise
 
     def _check_options(self, chunk: controller_pb2.ImportBundleRequest) -> None:
         """Rejects options that arrive too late, because ignoring them would change more than the caller intends."""

@@ -11,12 +11,13 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from controller.fleet.revisions.history import PolicyHistory, histories_on_path
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.bundle.payloads import PayloadSelection
-from controller.sync.bundle.peers import BundlePeer
+from controller.sync.bundle.peers import AUDITOR_PEER, BundlePeer
 from controller.sync.bundle.resources import ExportedResources
 from controller.sync.bundle.sboms import SbomSelection
 from controller.sync.content.blobs import get_referenced_chunks
@@ -76,6 +77,8 @@ class BundleExporter:
         self.payload_bytes = 0
         #: The resources that the events written so far change.
         self.resources = ExportedResources()
+        #: For a child: its policies as of the last exported event. They can change while the volumes are written.
+        self.histories: list[PolicyHistory] = []
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -103,7 +106,8 @@ class BundleExporter:
 
         Raises `LogError`, `OSError`, `PayloadError` and `InvalidBundle` (too large).
         """
-        if self._options.peer.is_parent:
+        peer = self._options.peer
+        if peer.is_parent:
             domain, parent = self.manifest.exporter_domain, self.manifest.audience
             search = read_grant(self._replica.state, domain, parent)
             self._writer.put_grant(await search_log(self._replica, search))
@@ -113,8 +117,10 @@ class BundleExporter:
             await self._put_payload(payload.digest)
         await self._put_sboms()
         selection = BundleSelection(
-            self._replica.state, self._options.peer.scope.is_sent, self._options.peer_positions
+            self._replica.state, peer.scope.is_sent, self._options.peer_positions
         )
+        if not (peer.is_parent or peer is AUDITOR_PEER):
+            self.histories = histories_on_path(self._replica.state, peer.domain)
         # Selected runs are compressed and written while the next part of the log is read.
         write_task = asyncio.create_task(self._write([]))
         try:

@@ -30,14 +30,14 @@ from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages.domains import get_site
 from souverix.console.view import PageView
 from souverix.v1 import controller_pb2
+from souverix.v1.audit_pb2 import AuditChange
 
 #: How long a page waits for a running transfer, so that a small bundle needs no progress page.
 WAIT_S = 1.0
 
 _EXPORT_METHOD = "ControllerService/ExportBundle"
 _IMPORT_METHOD = "ControllerService/ImportBundle"
-#: A method that requires the domain-admin role, as an import with paused rollouts does.
-_DOMAIN_ADMIN_METHOD = "AccessService/CreateRoleBinding"
+_PAUSE_METHOD = "RolloutService/ControlRollout"
 
 
 class UserConsole(Protocol):
@@ -147,7 +147,7 @@ async def _upload(request: BundleRequest) -> Response:
         token, first_file = await _read_first_field(parts)
         request.check_token({"token": token})
         await request.check_access(_IMPORT_METHOD)
-        may_pause = not await get_denial_reason(console.client, _DOMAIN_ADMIN_METHOD, "")
+        may_pause = not await get_denial_reason(console.client, _PAUSE_METHOD, "")
         upload = Import(console.client, may_pause=may_pause)
         try:
             console.transfers.add(request.session_key, upload)
@@ -186,9 +186,20 @@ async def _show_transfer(request: BundleRequest) -> PageView:
         "describe_missing_payloads": describe_missing_payloads,
         "describe_payloads": describe_payloads,
         "describe_restart": describe_restart,
+        "split_fields": _split_fields,
     }
     template = "bundle-progress" if transfer.is_running else transfer.template
     return PageView(template, transfer.title, values, site.home_domain)
+
+
+def _split_fields(
+    change: controller_pb2.BundleChange,
+) -> tuple[list[AuditChange], list[AuditChange]]:
+    """Returns the edited fields, and the fields that describe the local rollout."""
+    return (
+        [each for each in change.fields if not each.field.startswith("rollout.")],
+        [each for each in change.fields if each.field.startswith("rollout.")],
+    )
 
 
 async def _get_progress(request: BundleRequest) -> Response:

@@ -174,7 +174,7 @@ class Import(Transfer):
         self, files: Sequence[SpooledFile], *, check_only: bool, pause_rollouts: bool
     ) -> AsyncGenerator[controller_pb2.ImportBundleResponse, None]:
         """Sends files in one call. Yields each file's result, and with `check_only` also the preview."""
-        result_count, has_result = 0, asyncio.Semaphore(0)
+        result_count, is_ready = 0, [asyncio.Event() for _ in files]
 
         async def iter_requests() -> AsyncIterator[controller_pb2.ImportBundleRequest]:
             for index, file in enumerate(files):
@@ -184,10 +184,8 @@ class Import(Transfer):
                     pause_rollouts=pause_rollouts,
                     next_volume=index > 0,
                 )
-                if index:
-                    # The controller now checks the previous file. If it rejects that file during a write, grpc.aio can
-                    # report an internal error instead of the reason.
-                    await has_result.acquire()
+                # If the controller fails the call during a write, grpc.aio can replace the error with INTERNAL.
+                await is_ready[index].wait()
                 sent_bytes = 0
                 async for chunk in self.spool.iter_chunks(file):
                     yield controller_pb2.ImportBundleRequest(data=chunk)
@@ -197,13 +195,15 @@ class Import(Transfer):
         try:
             async with aclosing(self._client.stream(iter_requests)) as replies:
                 async for reply in replies:
-                    if reply.HasField("progress"):
+                    if reply.progress.phase == controller_pb2.IMPORT_PHASE_RECEIVING:
+                        is_ready[result_count].set()
+                    elif reply.HasField("progress"):
                         progress, file = reply.progress, files[result_count]
                         phase = enum_label(progress, "phase").capitalize()
                         self._report(f"{phase} {file.name}", progress.done, progress.total)
                     else:
                         result_count += 1
-                        has_result.release()
                         yield reply
         finally:
-            has_result.release()  # After a failure, gRPC's task must not wait for a result forever.
+            for event in is_ready:  # After a failure, gRPC's sending task must not wait forever.
+                event.set()

@@ -1,7 +1,7 @@
-"""Parses a file upload while it arrives.
+"""Adapts the callbacks of python-multipart's streaming parser to an asynchronous iterator.
 
-Starlette's parser stores every file before it returns any field, so it cannot check the CSRF token or a size limit
-first.
+`Request.form` stores every file in /tmp, which is often in memory, before it returns any field. The console must check
+the CSRF token and the free space first, and store the files on disk.
 """
 
 from __future__ import annotations

@@ -39,7 +39,10 @@ async def show_domain(
     site = await get_site(client)
     name, as_of_time = path.get("domain", site.home_domain), parse_time(query.get("at", ""))
     if not name:
-        return PageView("empty", "No domain", {})
+        if await get_denial_reason(client, "ControllerService/ImportBundle", ""):
+            return PageView("empty", "No domain", {})
+        # This user would see the controller's own domain if the controller knew it.
+        return PageView("first-sync", "Waiting for the first sync", {"site": site})
     request = domain_pb2.ListDomainsRequest(
         domain=name, view=domain_pb2.DOMAIN_VIEW_SUMMARY, as_of_time=as_of_time, page_size=1
     )

@@ -9,10 +9,9 @@ from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Page, expect
 
 from tests.process.console.consoles import showing
-from tests.process.console.windows import opened
+from tests.process.console.windows import BARRIERS, opened
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP
-from tests.release.console.test_every_page import BARRIERS
 from tests.small_disk import MIB
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -47,18 +46,18 @@ def export(page: Page, directory: Path) -> list[Path]:
 
 
 def upload(page: Page, paths: list[Path]) -> None:
-    open_bundles(page)
     page.get_by_label("Bundle files").set_input_files(paths)
     page.get_by_role("button", name="Upload and review").click()
 
 
-def confirm(page: Page) -> None:
-    page.get_by_role("button", name="Import", exact=True).click()
+def confirm(page: Page, button: str = "Import") -> None:
+    page.get_by_role("button", name=button, exact=True).click()
     expect(page.get_by_role("status")).to_contain_text("changes were imported")
+    check_accessibility(page)
 
 
 def test_a_release_is_exported_reviewed_and_imported(browser: Browser, tmp_path: Path) -> None:
-    plans = [TOP, DomainPlan("island", "global", log="sqlite", air_gapped=True)]
+    plans = [TOP, DomainPlan("island", "global", log="sqlite", sync_mode="manual", air_gapped=True)]
     payload, corrupt = tmp_path / "gateway.bin", tmp_path / "corrupt.svxb"
     payload.write_bytes(random.Random(1).randbytes(20 * MIB))
     with LocalFederation(tmp_path / "federation", plans) as federation:
@@ -81,16 +80,22 @@ def test_a_release_is_exported_reviewed_and_imported(browser: Browser, tmp_path:
             assert others
 
             corrupt.write_bytes(first.read_bytes()[:-1])
+            check_accessibility(at_island)
+            at_island.get_by_role("link", name="Import a bundle").click()
             upload(at_island, [corrupt, *others])
             expect(at_island.locator("main .alert")).to_contain_text("truncated")
+            check_accessibility(at_island)
 
+            at_island.get_by_role("button", name="Close").click()
             upload(at_island, [first, *others])
             expect(at_island.get_by_role("row", name="gateway 7.1").first).to_be_visible()
             check_accessibility(at_island)
-            confirm(at_island)
+            confirm(at_island, "Import with rollouts paused")
+            expect(at_island.get_by_text("Paused at this site: release")).to_be_visible()
             assert "release" in island("get", "policies", "--domain", "global").out
 
             island("create", "policy", "island/local", "--config", "gateway:port=1", "--yes")
+            open_bundles(at_root)
             upload(at_root, export(at_island, tmp_path))
             expect(at_root.get_by_role("row", name="policy local").first).to_be_visible()
             confirm(at_root)

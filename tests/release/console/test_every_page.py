@@ -25,7 +25,7 @@ from tests.process.console.stage import (
     TOP,
     Stage,
 )
-from tests.process.console.windows import opened
+from tests.process.console.windows import BARRIERS, opened
 from tests.release.console.crawl import Document, crawl, samples
 from tests.release.console.figures import MESSAGES, Figures, agrees
 from tools.lab.browser import PHONE, WIDE
@@ -60,13 +60,6 @@ COUNT = re.compile(
 )
 
 SCREENS: dict[Literal["light", "dark"], ViewportSize] = {"light": WIDE, "dark": PHONE}
-
-#: Returns what keeps people out of a page. All that axe reports would take long to leave the browser.
-BARRIERS = """async () => {
-  const {violations} = await axe.run({resultTypes: ["violations"]});
-  const found = violations.map((each) => `${each.help}: ${each.nodes[0].html}`);
-  return document.documentElement.scrollWidth > innerWidth ? [...found, "wider than the screen"] : found;
-}"""
 
 pytestmark = pytest.mark.timeout(600)
 
