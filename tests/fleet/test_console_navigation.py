@@ -92,6 +92,7 @@ def test_a_zone_user_sees_only_the_policies_that_the_zone_inherits(tree: Fleet) 
     assert link.findall(admin_page) == [("global", "baseline"), ("global", "core")]
     assert link.findall(user_page) == [("global", "baseline")]
     assert console_page(tree, "/domains/global/policies/baseline", user=user).is_success
+    assert not console_page(tree, "/domains/global/policies/core", user=user).is_success
 
 
 def test_granting_access_leads_to_a_working_user_token(fleet: Fleet) -> None:

@@ -237,6 +237,9 @@ async def _list_unreachable_domains(
     client: AsyncClient, domain: str, *, subtree: bool
 ) -> list[Any]:
     """Returns the unreachable domains, omitting any whose parent is also unreachable."""
+    # A user can read an inherited policy without having access to its domain.
+    if await get_denial_reason(client, "DomainService/GetDomain", domain):
+        return []
     request = domain_pb2.ListDomainsRequest(domain=domain, include_subtree=subtree)
     candidates = (
         candidate
