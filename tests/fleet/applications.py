@@ -16,8 +16,10 @@ import pytest
 
 from souverix.node.clock import wait_for_any
 from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.updates import applications
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service_settings
+from souverix.node.updates.pin_files import pins_file_path
 from souverix.node.updates.updater import CallResult
 from tests.components import APP
 from tests.fleet.fleet import Settings
@@ -90,9 +92,14 @@ async def _run_updater_service(settings_file: Path, state_dir: Path, stop: async
     directory.create()
     with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        components = [
-            Component(name, settings, state_dir, state_dir)
-            for name, settings in read_service_settings(settings_file).components.items()
-        ]
+        service_settings = read_service_settings(settings_file)
+        components = {
+            name: Component(name, settings, state_dir, state_dir)
+            for name, settings in service_settings.components.items()
+        }
+        added = applications.Applications(
+            service_settings, state_dir, state_dir, pins_file_path(settings_file)
+        )
         while not stop.is_set():
-            await wait_for_any(stop, timeout_s=min(component.step() for component in components))
+            added.refresh(components)
+            await wait_for_any(stop, timeout_s=min(each.step() for each in components.values()))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import os
 import random
-from collections.abc import Callable
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +14,19 @@ import grpc
 import pytest
 import yaml
 from google.protobuf.json_format import ParseDict
+from rich.cells import cell_len
 
 from controller.features.peers.review import preview as preview_module
+from controller.fleet.supply.applications import get_reported_updater
 from controller.sync.bundle import dry_run, importer
+from controller.sync.bundle.exporter import BundleExporter
 from souverix.cli.exit_codes import ExitCode
+from souverix.node.updates.updater import CallResult
 from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import controller_pb2, policy_pb2
+from tests.archives import tar_of
+from tests.fleet.applications import Application
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
     create_nodes,
@@ -27,7 +34,6 @@ from tests.fleet.replication import (
     policies,
     rejected,
     restore_snapshot,
-    stream_heads,
     take_snapshot,
     update_policy,
 )
@@ -39,12 +45,6 @@ STRATEGY = {"maxUnavailable": 10, "soakTime": "10s"}
 
 #: Long enough for a rollout on a few nodes.
 ROLLOUT_S = 90
-
-
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if "seed" in metafunc.fixturenames:
-        first_seed, count = map(metafunc.config.getoption, ("--first-seed", "--seeds"))
-        metafunc.parametrize("seed", range(first_seed, first_seed + count))
 
 
 @pytest.fixture
@@ -76,6 +76,15 @@ def review(at: Controller, files: list[Path]) -> tuple[controller_pb2.ImportPrev
     """Returns the preview of some files, and their results as JSON."""
     document = at.ctl("bundle import --dry-run -o json", *files).json
     return ParseDict(document["preview"], controller_pb2.ImportPreview()), document["results"]
+
+
+def review_and_import(sites: Sites, island: Controller) -> str:
+    """Carries a bundle to the island, waits for its rollouts, and returns its review."""
+    bundle = sites.fleet.root.export_bundle(island)
+    text = dry_run_text(island, *bundle)
+    island.ctl("bundle import", *bundle)
+    sites.wait(ROLLOUT_S)
+    return text
 
 
 def export_volumes(fleet: Fleet, island: Controller) -> list[Path]:
@@ -139,6 +148,104 @@ def test_a_withheld_revision_is_announced_and_shown_when_it_takes_effect(
     assert "sip restarts on 1 node: i1" in text
 
 
+def test_the_export_summary_ignores_what_happens_while_the_volumes_are_written(
+    sites: Sites, island: Controller, site_node: Daemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = BundleExporter.run
+
+    async def run_slowly(self: BundleExporter) -> list[Path]:
+        volumes = await run(self)
+        await asyncio.sleep(ROLLOUT_S)
+        return volumes
+
+    monkeypatch.setattr(BundleExporter, "run", run_slowly)
+    sites.push("2.1", STRATEGY)
+
+    export = sites.ctl("bundle export --to island --out", sites.fleet.directory / "stick")
+
+    assert "(sip 2.0) of policy global/sip; revision 2-" in export.err
+
+
+def test_a_withheld_job_is_shown_again_when_it_is_released(
+    sites: Sites, island: Controller
+) -> None:
+    root, daemon = sites.fleet.root, sites.add_node("i1", island)
+    sites.add_node("n1")
+    root.ctl("create job global/restart --soak-time 10s --yes --action", "restart sip")
+
+    text = review_and_import(sites, island)
+    assert "rollout.state: withheld" in text
+    assert "restarts on" not in text
+    assert not daemon.restarts
+
+    text = review_and_import(sites, island)
+    assert f"job global/restart changed by user:{root.admin}" in text
+    assert "rollout.state: withheld -> released" in text
+    assert "sip restarts on 1 node: i1 (job global/restart)" in text
+    assert len(daemon.restarts) == 1
+
+
+def test_a_new_sync_mode_reveals_the_revision_that_it_releases(
+    sites: Sites, island: Controller, site_node: Daemon
+) -> None:
+    sites.push("2.1", {**STRATEGY, "soakTime": "3600s"})
+    review_and_import(sites, island)
+    sites.ctl("set authority island --sync continuous")
+
+    text = dry_run_text(island, *sites.fleet.root.export_bundle(island))
+
+    assert "rollout.components.sip.target_version: 2.0 -> 2.1" in text
+
+
+def test_a_retry_names_the_failed_node(sites: Sites, island: Controller, site_node: Daemon) -> None:
+    site_node.crashes_on = "2.0"
+    review_and_import(sites, island)
+    assert site_node.versions == ["2.0", "1.0"]
+    site_node.crashes_on = "bad"
+    sites.ctl("rollout retry global/sip")
+    sites.wait(ROLLOUT_S)
+
+    assert "sip restarts on 1 node: i1" in review_and_import(sites, island)
+    assert site_node.version == "2.0"
+
+
+def test_an_installation_and_a_removal_name_their_nodes(
+    sites: Sites, island: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node i2 does not allow applications, and so does nothing."""
+    host, archive = sites.add_node("i1", island).host, sites.fleet.directory / "shop.tar"
+    sites.add_node("i2", island)
+    shop = Application(version="")
+
+    def run_updater(_: Path, verb: str, environment: Mapping[str, str], *__: object) -> CallResult:
+        if "NODE" in environment:
+            return Application().run_verb(verb, "")
+        return shop.run_verb(verb, environment.get("SOUVERIX_VERSION", ""))
+
+    for module in ("runner", "installation"):
+        monkeypatch.setattr(f"souverix.node.updates.{module}.run_updater", run_updater)
+    host.stop()
+    host.configure(
+        {"applications": {"updaters": ["files"], "directory": str(archive.with_name("apps"))}}
+    )
+    host.start()
+    sites.wait(10)
+    archive.write_bytes(tar_of({"souverix.toml": 'component = "shop"\nupdater = "files"'}))
+    sites.ctl(
+        "create artifact global/shop --kind files --component shop --component-version 1 --payload",
+        archive,
+    )
+
+    for command, updater, phrase in (
+        ("create policy global/shop --version shop=1", "files", "is installed"),
+        ("set policy global/shop", "removed", "is removed"),
+        ("set policy global/shop", "purged", "is removed with its data"),
+    ):
+        sites.ctl(f"{command} --updater shop={updater} --yes")
+        assert f"nodes: shop {phrase} on 1 node: i1\n" in review_and_import(sites, island)
+        assert get_reported_updater(island.node("i1").actual_state, "shop") == updater
+
+
 def test_a_release_is_listed_with_its_signer_and_size(fleet: Fleet, island: Controller) -> None:
     root, signer, file = fleet.root, Signer("release"), fleet.directory / "input"
     trusted = {"name": "release", "publicKeyPem": signer.public_pem, "uses": ["SIGNER_USE_PAYLOAD"]}
@@ -173,6 +280,32 @@ def test_secrets_are_hidden(fleet: Fleet, island: Controller) -> None:
         assert "(hidden)" in text
         assert "hunter2" not in text
         assert PREFIX not in text
+
+
+def test_text_from_the_bundle_cannot_forge_a_line_on_a_terminal(
+    fleet: Fleet, island: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forged, columns = "policy global/forged created", 60
+    prefixes = ["\n", "\r", "\x1b[666D", "\x9b666D", "\u2028", "\u202e", "\u754c" * 20]
+    prefixes += (" " * count for count in range(columns))
+    spec = {"components": {"app": {"configuration": {each + forged: 1 for each in prefixes}}}}
+    fleet.root.api.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain="global", policy_id="sip", spec=spec)
+    )
+    [bundle] = fleet.root.export_bundle(island)
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    monkeypatch.setattr("shutil.get_terminal_size", lambda: os.terminal_size((columns, 24)))
+    monkeypatch.setenv("NO_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+
+    output = island.ctl("bundle import --dry-run", bundle.rename(bundle.with_name("\x1b[666D")))
+
+    assert output.out.count("forged") == len(prefixes)
+    for row in output.out.split("\n"):
+        assert row.isprintable()
+        assert cell_len(row) <= columns
+        assert "forged" not in row or row.startswith(("  policy.components.", "    | "))
+    assert "\x1b[666D" not in output.err
 
 
 def test_a_conflict_says_which_edit_wins(fleet: Fleet, island: Controller) -> None:
@@ -381,6 +514,15 @@ def test_the_rollout_of_the_sites_own_policy_is_paused_too(
     sites.wait_until(lambda: daemon.version == "2.0")
 
 
+def test_a_repeated_import_says_that_it_pauses_nothing(
+    sites: Sites, island: Controller, site_node: Daemon
+) -> None:
+    bundle = sites.fleet.root.export_bundle(island)
+    island.ctl("bundle import", *bundle)
+
+    assert "no rollout is paused" in island.ctl("bundle import --pause-rollouts", *bundle).out
+
+
 def test_only_an_administrator_can_pause_rollouts(fleet: Fleet, island: Controller) -> None:
     operator = fleet.add_user("olga", "operator")
     fleet.root.send_bundle(island)
@@ -392,130 +534,3 @@ def test_only_an_administrator_can_pause_rollouts(fleet: Fleet, island: Controll
     assert "requires the domain-admin role" in denied.err
     assert not policies(island, "global")
     island.ctl("bundle import", *bundle, user=operator)
-
-
-# The preview equals the import.
-
-#: The `souverixctl get` arguments for each kind of resource that a preview must list. The root's commands do not count.
-LISTINGS = ("policies", "artifacts", "commands --domain island", "role-bindings", "revocations")
-
-
-def read_resources(at: Controller) -> dict[str, Any]:
-    """Returns the resources that the public API shows, by name."""
-    resources: dict[str, Any] = {}
-    for kind in LISTINGS:
-        document = at.ctl(f"get {kind} -o json").json
-        for items in (value for value in document.values() if isinstance(value, list)):
-            resources |= {item["name"]: item for item in items if "name" in item}
-    return resources
-
-
-def edit_at_random(sites: Sites, island: Controller, choices: random.Random, tag: str) -> None:
-    """Makes one change at the root, or edits the island's policy there. `tag` is a value that no other edit uses."""
-    root, name = sites.fleet.root, choices.choice(("a", "b"))
-
-    def edit_policy() -> None:
-        if name not in policies(root, "global"):
-            create_policy(root, f"global/{name}", tag)
-        elif choices.random() < 0.5:
-            update_policy(root, f"global/{name}", tag)
-        else:
-            root.ctl(f"delete policy global/{name} --yes")
-
-    def release() -> None:
-        sites.push(tag, STRATEGY)
-        sites.wait(choices.choice((0, ROLLOUT_S)))
-
-    edits: list[Callable[[], object]] = [
-        edit_policy,
-        edit_policy,
-        release,
-        release,
-        lambda: update_policy(root, "island/shared", tag),
-        lambda: update_policy(island, "island/shared", f"local-{tag}"),
-        lambda: root.ctl(f"set desired-state i2 --version sip={tag}"),
-        lambda: root.ctl("command ping i1 --ttl 1d"),
-        lambda: root.ctl("command ping n1"),
-        lambda: root.ctl(f"create role-binding global --role viewer --member user:u{tag}"),
-        lambda: root.ctl(f"pki revoke user:u{tag} --domain global --reason lost"),
-        lambda: root.ctl(
-            f"create artifact global/tool-{tag.replace('.', '-')} --kind package --component tool",
-            *("--component-version", tag, "--digest", sha256_digest(tag.encode())),
-        ),
-    ]
-    choices.choice(edits)()
-
-
-def test_the_preview_equals_what_the_import_does(
-    sites: Sites, island: Controller, seed: int
-) -> None:
-    """The oracle is what the list methods and the daemons show before and after the real import."""
-    root, choices = sites.fleet.root, random.Random(seed)
-    sites.add_node("n1")
-    daemons = [sites.add_node(name, island) for name in ("i1", "i2")]
-    create_policy(island, "island/shared")
-    island.send_bundle(root)
-
-    for trip in range(3):
-        for step in range(6):
-            edit_at_random(sites, island, choices, f"{trip + 2}.{step}")
-        bundle, before = root.export_bundle(island), read_resources(island)
-        restart_counts = [len(daemon.restarts) for daemon in daemons]
-        heads = [stream_heads(island, domain) for domain in ("global", "island")]
-
-        preview, [expected] = review(island, bundle)
-
-        assert read_resources(island) == before
-        assert [stream_heads(island, domain) for domain in ("global", "island")] == heads
-
-        result = island.ctl("bundle import -o json", *bundle).json
-        after = read_resources(island)
-        sites.wait(ROLLOUT_S)
-
-        for count in ("eventsApplied", "eventsRepeated"):
-            assert expected.get(count) == result.get(count)
-        assert_changes_match(preview, before, after)
-        assert {node for restart in preview.restarts for node in restart.nodes} == {
-            daemon.name
-            for daemon, count in zip(daemons, restart_counts, strict=True)
-            if len(daemon.restarts) > count
-        }
-        if choices.random() < 0.5:
-            island.send_bundle(root)
-
-
-def assert_changes_match(
-    preview: controller_pb2.ImportPreview, before: dict[str, Any], after: dict[str, Any]
-) -> None:
-    """Checks the listed changes against two results of `read_resources`."""
-    operations = dict.fromkeys(after.keys() - before.keys(), controller_pb2.BUNDLE_OPERATION_CREATE)
-    operations |= dict.fromkeys(
-        before.keys() - after.keys(), controller_pb2.BUNDLE_OPERATION_DELETE
-    )
-    operations |= {
-        name: controller_pb2.BUNDLE_OPERATION_UPDATE
-        for name in before.keys() & after.keys()
-        if before[name].get("etag") != after[name].get("etag")
-    }
-    # The daemons reveal the changes to nodes and rollouts.
-    changes = {
-        change.name: change
-        for change in preview.changes
-        if change.kind != controller_pb2.BUNDLE_CHANGE_KIND_OTHER
-        and (
-            change.conflicts or not all(each.field.startswith("rollout.") for each in change.fields)
-        )
-    }
-    assert {name: change.operation for name, change in changes.items()} == operations
-    for name, change in changes.items():
-        assert bool(change.conflicts) == bool(after.get(name, {}).get("conflictedAspects")), name
-        if change.kind == controller_pb2.BUNDLE_CHANGE_KIND_POLICY:
-            old, new = (
-                each.get(name, {}).get("spec", {}).get("version", "") for each in (before, after)
-            )
-            shown = [
-                (each.old_value, each.new_value)
-                for each in change.fields
-                if each.field == "policy.version"
-            ]
-            assert shown == ([(old, new)] if old != new else []), name

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Mapping
+
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.state.scratch import ScratchState
@@ -35,6 +38,18 @@ def describe(state: FederationState) -> object:
     )
 
 
+def dump(value: object) -> object:
+    """Returns everything that is reachable from a value, so that new fields of the state are checked as well."""
+    if isinstance(value, Mapping):
+        return [(key, dump(item)) for key, item in value.items()]
+    if isinstance(value, list | tuple | deque):
+        return [dump(item) for item in value]
+    if type(value).__module__.startswith("federation.") and not isinstance(value, str | int):
+        names = getattr(value, "__slots__", None) or vars(value)
+        return {name: dump(getattr(value, name, None)) for name in names}
+    return repr(value)
+
+
 def test_commits_change_only_the_scratch_state() -> None:
     root = root_controller()
     region = controller_below(root, "region-control", "region")
@@ -46,13 +61,13 @@ def test_commits_change_only_the_scratch_state() -> None:
     root.expel("other-control")
     base, first_offset = region.replayed(), len(region.commits)
     region.receive_from(root)
-    before, scratch = describe(base), ScratchState(base)
+    before, scratch = dump(base), ScratchState(base)
 
     for commit in region.commits[first_offset:]:
         scratch.apply(commit.offset, commit)
 
-    assert describe(scratch) == describe(region.state) != before
-    assert describe(base) == before
+    assert dump(base) == before
+    assert describe(scratch) == describe(region.state) != describe(base)
 
 
 def test_a_discarded_subject_has_its_real_values_again() -> None:
