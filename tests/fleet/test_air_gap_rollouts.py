@@ -12,6 +12,7 @@ import pytest
 from souverix.v1 import policy_pb2, rollout_pb2
 from tests.fleet.fleet import Controller
 from tests.fleet.sites import RESTART_S, Daemon, Sites
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 SOAK_S = 10
 STRATEGY = {"maxUnavailable": 10, "soakTime": f"{SOAK_S}s"}
@@ -306,7 +307,7 @@ def test_a_site_gets_the_stable_revision_if_a_newer_one_for_sites_only_was_abort
 
 
 def test_a_site_starts_no_revision_from_a_partly_imported_bundle(
-    sites: Sites, island: Controller
+    sites: Sites, island: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first volume promotes 2.0, and only the second says that 2.1 has replaced it."""
     root, noise = sites.fleet.root, Random(1)
@@ -323,8 +324,9 @@ def test_a_site_starts_no_revision_from_a_partly_imported_bundle(
     first_volume, *other_volumes = root.export_bundle(island, "--volume-size", "4MiB")
 
     island.ctl("bundle import", first_volume)
-    island.stop()
-    island.start()
+    share_logs_between_replicas(monkeypatch)
+    with fail_over_to_standby(island):
+        sites.wait(1)
     sites.wait(60)
     assert not remote.restarts
     assert "only partly imported" in island.ctl("rollout status global/sip").out

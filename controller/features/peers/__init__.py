@@ -50,6 +50,7 @@ def install(host: Host) -> None:
     )
     host.before_serving(lambda: asyncio.to_thread(bundles.ledger.load))
     replica.get_bundle_history = bundles.ledger.peer
+    replica.load_bundle_history = bundles.handover.try_load
     host.run_on_leader(bundles.handover)
     changes = PendingChanges(replica, links, bundles.handover, bundles.get_peer_positions)
     controllers = ControllerService(

@@ -242,12 +242,16 @@ class BundleMethods(ServicePart):
     ) -> AsyncGenerator[controller_pb2.ImportBundleResponse, None]:
         """Imports an uploaded volume into the log or into `dry_run`. Yields the progress, and then the result."""
         importer, check_only = self._create_importer(dry_run), dry_run is not None
-        if not pause_rollouts:
-            work = importer.run(path)
-        elif dry_run is None:
-            work = importer.run(path, partial(self._pause_rollouts, path, caller))
-        else:
+
+        async def before_applying(result: controller_pb2.ImportResult) -> None:
+            await self.handover.store(result.exporter)
+            if pause_rollouts:
+                await self._pause_rollouts(path, caller, result)
+
+        if dry_run is not None and pause_rollouts:
             work = self._preview_pauses(importer, dry_run, path)
+        else:
+            work = importer.run(path, before_applying)
         task = asyncio.create_task(work)
         try:
             while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL_S))[0]:

@@ -92,6 +92,8 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     async def run(self, journal: Journal) -> None:
         """Runs the reconciler and listens for node read model changes until cancelled."""
+        if parent := self.replica.config.parent:
+            await self.replica.load_bundle_history(parent.controller)
         with self.replica.nodes.listen(self._on_rows_changed):
             await super().run(journal)
 

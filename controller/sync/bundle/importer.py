@@ -224,13 +224,13 @@ class BundleImporter:
                 self.phase, self.bytes_processed = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
                 await self._payloads.ensure_space(result.payloads)
+                if peer.is_parent and checker.new_events:
+                    await asyncio.to_thread(self._ledger.record_import_start, manifest)
                 if before_applying is not None and peer.is_parent:
                     await before_applying(result)
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
-                if peer.is_parent and checker.new_events:
-                    await asyncio.to_thread(self._ledger.record_import_start, manifest)
                 await self._apply(reader, contents, scope, checker, result)
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]

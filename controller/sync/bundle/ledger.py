@@ -45,6 +45,9 @@ _IMPORT_FIELDS = FieldMask(
     ]
 )
 
+#: The fields about an unfinished import. Only the last leader knows their current values.
+_PROGRESS_FIELDS = FieldMask(paths=["partial_import_counter", "imported_volumes"])
+
 
 class BundleLedger:
     """A replica's bundle ledger, stored in a small file in `directory`.
@@ -134,12 +137,12 @@ class BundleLedger:
         """Returns the part of a peer's entry that `merge` uses."""
         summary = bundle_pb2.LedgerPeer(controller=controller)
         if (peer := self.peer(controller)) is not None:
-            _EXPORT_FIELDS.MergeMessage(peer, summary)
-            _IMPORT_FIELDS.MergeMessage(peer, summary)
+            for fields in (_EXPORT_FIELDS, _IMPORT_FIELDS, _PROGRESS_FIELDS):
+                fields.MergeMessage(peer, summary)
         return summary
 
     def merge(self, other: bundle_pb2.LedgerPeer) -> None:
-        """Adopts the last export and the last import from another replica's entry, if they are newer."""
+        """Adopts the last export and the last import of the last leader if they are newer, and its import progress."""
         peer = self._get_or_create_peer(other.controller)
         exports = [(each.exported_incarnation, each.exported_counter) for each in (other, peer)]
         imports = [(each.imported_incarnation, each.imported_counter) for each in (other, peer)]
@@ -150,7 +153,8 @@ class BundleLedger:
                 )
                 if fields is _IMPORT_FIELDS:
                     del peer.stored_payloads[:]  # The peer may have deleted them since.
-                self._save()
+        _PROGRESS_FIELDS.MergeMessage(other, peer, replace_repeated_field=True)
+        self._save()
 
     def record_import(
         self,
