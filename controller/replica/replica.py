@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from controller.auth.authorizer import Authorizer
@@ -169,10 +169,8 @@ class Replica:
         self.continuity = ContinuityGuard(config, log, self.state)
         #: When a leader was last known to record the state of its nodes, in milliseconds since the epoch; 0 if unknown.
         self.nodes_observed_ms = 0
-        #: Returns the record of the bundles exchanged with a peer, without blocking. Set by the peers feature.
+        #: Returns the record of the bundles exchanged with a peer, without blocking. Set by the host.
         self.get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None
-        #: Adds what earlier leaders have recorded about a peer to that record. Set by the peers feature.
-        self.load_bundle_history: Callable[[str], Awaitable[object]] = lambda _: asyncio.sleep(0)
         self._observed_since_ms = 0
         self._is_leader_stalled = False
         #: Tracks how far this replica may lag behind the log.

@@ -34,6 +34,9 @@ from controller.rpc.calls import RejectionAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, ServicePart
 from controller.scheduling.tasks import cancel_and_wait, get_task_error
+from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
+from controller.sync.bundle.ledger_handover import LedgerHandover
+from controller.sync.bundle.pending_changes import PendingChanges
 from controller.sync.bundle.required_content import find_rollback_payloads
 from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.content.replicated_payloads import ReplicatedPayloads
@@ -117,6 +120,13 @@ class Host:
         self.payloads, self.payload_rights, self.carry = _create_payload_components(
             replica, links, self.blobs
         )
+
+        ledger = BundleLedger(config.controller.data_dir / BUNDLES_DIRECTORY)
+        self.before_serving(lambda: asyncio.to_thread(ledger.load))
+        replica.get_bundle_history = ledger.peer
+        #: Holds the record of the bundles exchanged with each peer.
+        self.ledger_handover = LedgerHandover(replica, ledger)
+        self.pending_changes = PendingChanges(replica, links, self.ledger_handover)
 
         self.node_links = NodeLinkService(replica, self.blobs, authenticator)
         self.relay_links = RelayLinkService(self.node_links.link_manager)

@@ -192,7 +192,7 @@ def test_a_command_outlives_the_trip_only_at_the_site(fleet: Fleet, island: Cont
 
 @pytest.mark.usefixtures("island")
 def test_the_default_deadline_of_a_job_allows_for_the_trip(fleet: Fleet) -> None:
-    spec = {"action": {"ping": {}}}
+    spec: dict[str, object] = {"action": {"ping": {}}}
     request = job_pb2.CreateJobRequest(domain="global", job_id="ping", spec=spec)
 
     job = fleet.root.api.CreateJob(request).job

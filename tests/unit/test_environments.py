@@ -27,11 +27,8 @@ TELEMETRY = "opentelemetry"
 #: One of them depends on it.
 BY_TELEMETRY = {"prometheus-client"}
 
-#: Starlette imports the first when a form is sent. Python has the second from 3.14 on.
-NOT_IMPORTED_HERE = {
-    "python-multipart",
-    *(["backports-zstd"] if sys.version_info >= (3, 14) else []),
-}
+#: The standard library includes zstd from Python 3.14 on.
+NOT_IMPORTED_HERE = {"backports-zstd"} if sys.version_info >= (3, 14) else set()
 
 
 def package_of(module: str) -> str:

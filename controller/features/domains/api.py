@@ -231,7 +231,7 @@ class DomainMethods(ServicePart):
         peers: Callable[[], Sequence[PeerView]],
         lags: LagRecorder,
         counts: NodeCountRecorder,
-        pending_changes: Callable[[], PendingChanges] | None = None,
+        pending_changes: PendingChanges | None = None,
     ) -> None:
         super().__init__(replica)
         self._pending_changes = pending_changes
@@ -496,7 +496,7 @@ class DomainMethods(ServicePart):
             async for domain in iter_in_slices(domains)
             if (air_gap := freshness.find_air_gap_or_uplink(domain)) is not None
         }
-        return {hop.domain: await self._pending_changes().count(hop) for hop in hops}
+        return {hop.domain: await self._pending_changes.count(hop) for hop in hops}
 
 
 def _require_own_controller(spec: domain_pb2.DomainSpec, controller: str) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.peers.api import ControllerService
 from controller.features.peers.bootstrap import Bootstrap
@@ -22,7 +20,6 @@ from controller.replica.recovery import StreamRecovery
 from controller.replica.tree_position import PositionRecorder
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY
-from controller.sync.bundle.pending_changes import PendingChanges
 from controller.sync.dialer import ParentDialer
 from controller.sync.service import SyncService
 from federation.sync.grants import Grant
@@ -46,15 +43,23 @@ def install(host: Host) -> None:
     directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
     key = load_bundle_key(host.config.trust.bundle_key)
     bundles = BundleMethods(
-        replica, links, host.blobs, host.payloads, host.find_payload, directory, key
+        replica,
+        links,
+        host.blobs,
+        host.payloads,
+        host.find_payload,
+        host.ledger_handover,
+        directory,
+        key,
     )
-    host.before_serving(lambda: asyncio.to_thread(bundles.ledger.load))
-    replica.get_bundle_history = bundles.ledger.peer
-    replica.load_bundle_history = bundles.handover.try_load
-    host.run_on_leader(bundles.handover)
-    changes = PendingChanges(replica, links, bundles.handover, bundles.get_peer_positions)
+    host.run_on_leader(host.ledger_handover)
     controllers = ControllerService(
-        replica, links, bundles.ledger, changes, host.payloads, lambda: len(host.node_links.links)
+        replica,
+        links,
+        bundles.ledger,
+        host.pending_changes,
+        host.payloads,
+        lambda: len(host.node_links.links),
     )
     controller_list = ControllerList(replica, links, lambda: host.get(LagRecorder).measure())
     host.serve(

@@ -59,8 +59,7 @@ class ControllerService(ServicePart):
         self._links = links
         self._payloads = payloads
         self._ledger = ledger
-        #: Counts the changes that have yet to cross an air gap.
-        self.changes = changes
+        self._changes = changes
         self._connected_nodes = connected_nodes
 
     async def list_peers(
@@ -225,7 +224,7 @@ class ControllerService(ServicePart):
                 continue
             if air_gap := freshness.find_air_gap(tree.find_domain_served_by(view.controller) or ""):
                 peer.air_gap.CopyFrom(build_air_gap_message(air_gap, tree))
-                peer.air_gap.MergeFrom(await self.changes.count(air_gap.hop))
+                peer.air_gap.MergeFrom(await self._changes.count(air_gap.hop))
         return peers
 
     def _to_peer_message(self, view: PeerView) -> controller_pb2.Peer:

@@ -36,7 +36,6 @@ from controller.scheduling.tasks import cancel_and_wait, open_in_thread, run_uni
 from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter
-from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.ledger_handover import LedgerHandover
 from controller.sync.bundle.payloads import (
     ALL,
@@ -52,6 +51,7 @@ from controller.sync.bundle.peers import (
     reject_indirect_descendant,
     resolve_peer_id,
 )
+from controller.sync.bundle.pending_changes import get_peer_positions
 from controller.sync.bundle.required_content import (
     find_content_by_digest,
     find_required_content,
@@ -62,7 +62,6 @@ from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.links import Links
 from controller.sync.pending_grants import admit_command
 from federation.errors import InvalidField, InvalidWrite, SigningKeyNotActive
-from federation.events.identifiers import StreamId
 from federation.state.data_policy import PAYLOADS, restricting_domain
 from federation.sync.grants import GrantRejected
 from federation.sync.link_scope import LinkScope
@@ -109,6 +108,7 @@ class BundleMethods(ServicePart):
         blobs: BlobStore,
         payloads: Payloads,
         find_payload: FindPayload,
+        handover: LedgerHandover,
         directory: Path,
         private_key: X25519PrivateKey | None,
     ) -> None:
@@ -120,8 +120,8 @@ class BundleMethods(ServicePart):
         self._directory = directory
         self._private_key = private_key
         #: The record of bundles exchanged with each peer.
-        self.ledger = BundleLedger(directory)
-        self.handover = LedgerHandover(replica, self.ledger)
+        self.ledger = handover.ledger
+        self._handover = handover
         #: Allow only one export and one import at a time, because each can use a whole CPU core and fill the disk.
         self._export_lock = asyncio.Lock()
         self._import_lock = asyncio.Lock()
@@ -183,7 +183,7 @@ class BundleMethods(ServicePart):
                             yield controller_pb2.ExportBundleResponse(data=data)
                 if not request.for_auditors:
                     await asyncio.to_thread(self.ledger.record_export, manifest)
-                    await self.handover.store(manifest.audience)
+                    await self._handover.store(manifest.audience)
                 summary = controller_pb2.ExportSummary(
                     set_id=manifest.set_id,
                     events=exporter.events,
@@ -244,7 +244,7 @@ class BundleMethods(ServicePart):
         importer, check_only = self._create_importer(dry_run), dry_run is not None
 
         async def before_applying(result: controller_pb2.ImportResult) -> None:
-            await self.handover.store(result.exporter)
+            await self._handover.store(result.exporter)
             if pause_rollouts:
                 await self._pause_rollouts(path, caller, result)
 
@@ -270,7 +270,7 @@ class BundleMethods(ServicePart):
             if importer.import_result is not None and not check_only:
                 with partial_write("the import"):
                     await run_uninterrupted(self._audit_import(caller, importer.import_result))
-                await run_uninterrupted(self.handover.store(importer.import_result.exporter))
+                await run_uninterrupted(self._handover.store(importer.import_result.exporter))
         if not check_only:
             await self._import_feeds(result.exporter, importer.feed_packs)
         yield controller_pb2.ImportBundleResponse(result=result)
@@ -412,7 +412,9 @@ class BundleMethods(ServicePart):
             AUDITOR_PEER if request.for_auditors else get_bundle_peer(config, self._state, audience)
         )
         peer_positions = (
-            {} if request.full or request.for_auditors else self.get_peer_positions(peer.controller)
+            {}
+            if request.full or request.for_auditors
+            else get_peer_positions(self._state, self._links, self.ledger, peer.controller)
         )
         payloads, sboms = await self._choose_payloads(request, peer), SbomSelection()
         if isinstance(peer.scope, LinkScope):
@@ -510,14 +512,6 @@ class BundleMethods(ServicePart):
             owners = await authorizer.owners_within(peer.domain, digest)
             selection.owners.extend(ContentClaim(domain, digest) for domain in owners)
         return selection
-
-    def get_peer_positions(self, controller: str) -> dict[StreamId, int]:
-        """Returns the last sequence number of each stream that a peer has acknowledged, by bundle or sync session."""
-        peer_positions = self.ledger.acknowledged_positions(controller, self._replica.state)
-        incarnation = self.ledger.get_peer_incarnation(controller)
-        for stream, sequence in self._links.acknowledged_by(controller, incarnation).items():
-            peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
-        return peer_positions
 
     async def _audit_import(self, caller: Caller, result: controller_pb2.ImportResult) -> None:
         """Audits the import of a valid volume, even if the import was interrupted."""

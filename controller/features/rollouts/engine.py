@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -417,7 +417,8 @@ class Engine:
 
         def write_marks(draft: marks.MarksDraft | ClearanceDraft | None) -> None:
             if draft is not None:
-                proposal.write(*draft[0], draft[1], principal=principal, unconfirmed=unconfirmed)
+                key: Key[Any] = draft[0]
+                proposal.write(*key, draft[1], principal=principal, unconfirmed=unconfirmed)
 
         if rollout.id is not None:
             if stop := update.stop:

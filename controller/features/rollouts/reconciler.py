@@ -33,6 +33,7 @@ from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileRes
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.bundle.ledger_handover import LedgerHandover
 from controller.sync.links import Links
 from federation.events import aspects
 from federation.events.identifiers import Key, Origin
@@ -79,8 +80,9 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
     commit_interval_s = 0.5
     needs_recovery = True
 
-    def __init__(self, replica: Replica, links: Links) -> None:
+    def __init__(self, replica: Replica, links: Links, handover: LedgerHandover) -> None:
         super().__init__(replica)
+        self._handover = handover
         self._engine = Engine(self.state, self.controller_id, replica.nodes)
         self._unreachable_children: dict[str, list[str]] = {}
         #: The domain and assignment outline of each node whose steps can be advanced by a report.
@@ -93,7 +95,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
     async def run(self, journal: Journal) -> None:
         """Runs the reconciler and listens for node read model changes until cancelled."""
         if parent := self.replica.config.parent:
-            await self.replica.load_bundle_history(parent.controller)
+            await self._handover.try_load(parent.controller)
         with self.replica.nodes.listen(self._on_rows_changed):
             await super().run(journal)
 
@@ -186,7 +188,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     def _has_partial_import(self) -> bool:
         parent = self.replica.config.parent
-        history = self.replica.get_bundle_history(parent.controller) if parent else None
+        history = self._handover.ledger.peer(parent.controller) if parent else None
         return history is not None and history.partial_import_counter > 0
 
     async def _load_child_histories(self, run: DomainRun) -> None:

@@ -93,7 +93,9 @@ class RolloutReports(ServicePart):
             # A site's own rollout that has completed needs no newer data.
             has_site_completed = status.complete and freshness.is_air_gapped(run.domain)
             if has_site_completed:
-                connected_domains -= set(filter(freshness.is_air_gapped, subtree))
+                connected_domains -= {
+                    domain for domain in subtree if freshness.is_air_gapped(domain)
+                }
             stale_reasons = freshness.explain_unreachable(
                 [domain for domain in subtree if domain in connected_domains]
             )

@@ -27,7 +27,7 @@ class LedgerHandover:
 
     def __init__(self, replica: Replica, ledger: BundleLedger) -> None:
         self._replica = replica
-        self._ledger = ledger
+        self.ledger = ledger
         #: By peer, the fencing token of the term in which its record was loaded.
         self._loaded_tokens: dict[str, int] = {}
 
@@ -55,7 +55,7 @@ class LedgerHandover:
         name = _get_record_name(peer)
         try:
             leadership = await self._load(peer)
-            entry = self._ledger.summarize(peer)
+            entry = self.ledger.summarize(peer)
             await self._replica.log.put_record(leadership, name, entry.SerializeToString())
         except (JournalClosed, LogError) as error:
             _log.warning(
@@ -68,7 +68,7 @@ class LedgerHandover:
         if self._loaded_tokens.get(peer) != token:
             if record := await self._replica.log.get_record(_get_record_name(peer)):
                 entry = bundle_pb2.LedgerPeer.FromString(record)
-                await asyncio.to_thread(self._ledger.merge, entry)
+                await asyncio.to_thread(self.ledger.merge, entry)
             self._loaded_tokens[peer] = token
         return Leadership(token)
 

@@ -9,7 +9,7 @@ The count is derived from the current state, so its cost does not grow with the 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator
 from itertools import chain, product
 from typing import Final, NamedTuple
 
@@ -19,6 +19,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.ledger_handover import LedgerHandover
 from controller.sync.links import Links
 from federation.events.aspects import DECLARED
@@ -53,20 +54,23 @@ class _Change(NamedTuple):
     request: tuple[str, str | int]
 
 
-class PendingChanges:
-    """Counts pending changes. `get_peer_positions` returns the stream positions that a peer has acknowledged."""
+def get_peer_positions(
+    state: FederationState, links: Links, ledger: BundleLedger, peer: str
+) -> dict[StreamId, int]:
+    """Returns the last sequence number of each stream that a peer has acknowledged, by bundle or sync session."""
+    positions = ledger.acknowledged_positions(peer, state)
+    for stream, sequence in links.acknowledged_by(peer, ledger.get_peer_incarnation(peer)).items():
+        positions[stream] = max(sequence, positions.get(stream, 0))
+    return positions
 
-    def __init__(
-        self,
-        replica: Replica,
-        links: Links,
-        handover: LedgerHandover,
-        get_peer_positions: Callable[[str], Mapping[StreamId, int]],
-    ) -> None:
+
+class PendingChanges:
+    """Counts the pending changes of a replica's air gaps."""
+
+    def __init__(self, replica: Replica, links: Links, handover: LedgerHandover) -> None:
         self._replica = replica
         self._links = links
         self._handover = handover
-        self._get_peer_positions = get_peer_positions
         #: By domain and collection: the result of `_get_version`, and the changes at that version.
         self._cache: dict[tuple[str, str], tuple[object, list[_Change]]] = {}
 
@@ -79,7 +83,7 @@ class PendingChanges:
         # A restore reuses offsets, and may have lost the record of a later export.
         is_restored = max(history.exported_incarnation, 1) != self._replica.incarnation
         forgotten_ms = self._get_forgotten_session_ms(hop, history)
-        waiting, exported = set(), set()
+        waiting, exported = set[object](), set[object]()
         async for change in self._iter_unconfirmed(hop):
             is_exported = change.offset < history.exported_counter
             if is_restored or (not is_exported and change.commit_ms <= forgotten_ms):
@@ -107,7 +111,8 @@ class PendingChanges:
     async def _iter_unconfirmed(self, hop: Hop) -> AsyncIterator[_Change]:
         """Yields the changes from this side of a link that concern the far side, unless it has acknowledged them."""
         state = self._replica.state
-        tree, positions = state.authority, self._get_peer_positions(hop.far)
+        tree = state.authority
+        positions = get_peer_positions(state, self._links, self._handover.ledger, hop.far)
         is_site = self._replica.config.controller.domain == hop.domain
         ancestors = () if is_site else (tree.get_path(hop.domain) or ())[:-1]
         subtree = tree.list_subtree(hop.domain)

@@ -63,7 +63,7 @@ class BundleRequest(NamedTuple):
         return self.console.transfers.get(self.session_key, self.http.path_params["id"], kind)
 
     def check_token(self, form: Mapping[str, object]) -> None:
-        """Rejects a form without the CSRF token."""
+        """Raises `ApiError` if a form lacks the CSRF token."""
         if not self.console.has_valid_token(form):
             raise _denied("The form has expired. Reload its page, and try again.")
 
@@ -74,7 +74,7 @@ class BundleRequest(NamedTuple):
         return {name: str(value).strip() for name, value in form.items()}
 
     async def check_access(self, method: str) -> None:
-        """Rejects a user who may not call `method`, where the controller has no chance to do so in time."""
+        """Raises `ApiError` if the user may not call `method`. Use it before work that precedes the call."""
         if denial := await get_denial_reason(self.console.client, method, ""):
             raise _denied(denial)
 

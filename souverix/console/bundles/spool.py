@@ -60,7 +60,7 @@ class Spool:
         self._lock = threading.Lock()
 
     def start_file(self, name: str) -> None:
-        """Adds an empty file, to which `append` writes from now on."""
+        """Adds an empty file, to which `append` writes from now on. Raises `ClientError` if there are too many."""
         if len(self.files) >= MAX_FILES:
             raise ClientError(f"the console handles at most {MAX_FILES:,} files", _USE_THE_CLI)
         self.files.append(SpooledFile(name, self.size_bytes))

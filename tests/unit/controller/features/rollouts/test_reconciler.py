@@ -145,7 +145,8 @@ async def test_queued_draft_writes_nothing_after_an_authority_transfer(
     await add_nodes(controller, "n1")
     with patch.object(Engine, "write", return_value=None):
         await start(controller)
-        draft = await RolloutReconciler(replica, Links()).reconcile(run)
+        reconciler = RolloutReconciler(replica, Links(), controller.host.ledger_handover)
+        draft = await reconciler.reconcile(run)
     assert callable(draft)
     with patch.object(replica.state.authority, "is_master_of_record", return_value=False):
         await replica.journal().submit(draft)
