@@ -169,7 +169,7 @@ class Replica:
         self.continuity = ContinuityGuard(config, log, self.state)
         #: When a leader was last known to record the state of its nodes, in milliseconds since the epoch; 0 if unknown.
         self.nodes_observed_ms = 0
-        #: Returns the record of the bundles exchanged with a peer, without blocking. Set by the host.
+        #: Returns the record of the bundles exchanged with a peer, without blocking.
         self.get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None
         self._observed_since_ms = 0
         self._is_leader_stalled = False
@@ -294,6 +294,10 @@ class Replica:
     def set_release_review(self, review: ReleaseReview) -> None:
         """Installs the vulnerability check that writes and plans run on releases."""
         self.release_review = review
+
+    def set_bundle_history(self, lookup: Callable[[str], bundle_pb2.LedgerPeer | None]) -> None:
+        """Installs the lookup of a peer's bundle ledger entry, which dates the data from across an air gap."""
+        self.get_bundle_history = lookup
 
     def run_on_leader(self, task: LeaderTask, *, needs_signing_key: bool = True) -> None:
         """Registers a task that runs while this replica is the leader, and is cancelled when it steps down.

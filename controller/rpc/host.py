@@ -123,7 +123,7 @@ class Host:
 
         ledger = BundleLedger(config.controller.data_dir / BUNDLES_DIRECTORY)
         self.before_serving(lambda: asyncio.to_thread(ledger.load))
-        replica.get_bundle_history = ledger.peer
+        replica.set_bundle_history(ledger.peer)
         #: Holds the record of the bundles exchanged with each peer.
         self.ledger_handover = LedgerHandover(replica, ledger)
         self.pending_changes = PendingChanges(replica, links, self.ledger_handover)
