@@ -24,7 +24,9 @@ from controller.auth.scope import ScopeRule, affected_domains, find_listed_node_
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
 from controller.fleet.commands.messages import get_command_subject, list_command_ids
+from controller.fleet.revisions.sites import find_site, list_connected_subtree
 from controller.fleet.state_view import get_subject_domains
+from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.fields import resolve_field
 from controller.readmodel.node_summary import BACKLOG
 from controller.replica.log_freshness import ReplicaStale
@@ -32,7 +34,7 @@ from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.scopes import is_historical_request
 from federation.state.state import FederationState
-from souverix.v1 import domain_pb2
+from souverix.v1 import domain_pb2, job_pb2, rollout_pb2
 
 #: Request metadata key that requires an up-to-date read. The only valid value is "current".
 READ_MODE_METADATA = "souverix-read"
@@ -79,6 +81,12 @@ POLICY_DERIVED_FIELDS: Final = frozenset(
     {"*", "drift", "effective_desired_state", "governing_policy", "pending_updates", "supply_chain"}
     | {"trust.trust_score", "trust.reasons", "trust.key_storage", "trust.steps"}
 )
+
+#: Reads that an air-gapped site answers from its own run of an inherited rollout.
+_SITE_RUN_READS: Final = (rollout_pb2.GetRolloutRequest, rollout_pb2.ExplainRolloutRequest)
+
+#: Reads of a rollout's state, which counts only connected nodes, and stays in TAIL until the sites have reported.
+_CONNECTED_READS: Final = (rollout_pb2.GetRolloutRequest, job_pb2.GetJobRequest)
 
 _FIELD_PATH_PATTERN = re.compile(r"[a-z_]+(?:\.[a-z_]+)*")
 
@@ -143,6 +151,7 @@ class ReadFreshnessChecker:
             domains = affected_domains(scope, request, replica.state, own_domain)
         else:
             domains = requested_domains(scope, request, replica.state, own_domain, can_read)
+        domains = self._narrow_to_own_site(request, domains, can_read)
         unreachable = freshness.unreachable_domains(sorted(domains))
         if not unreachable:
             return None
@@ -154,6 +163,19 @@ class ReadFreshnessChecker:
         elif all(map(freshness.explain_stall, unreachable)):
             cause = StalenessCause.STALL
         return min(unreachable.values()), cause, sorted(unreachable)
+
+    def _narrow_to_own_site(
+        self, request: Any, domains: set[str], can_read: DomainVisibility
+    ) -> set[str]:
+        """Replaces a rollout's domain with this controller's air-gapped site, if the read returns the site's run."""
+        if not isinstance(request, _SITE_RUN_READS):
+            return domains
+        tree, own_domain = self._replica.state.authority, self._replica.config.controller.domain
+        sites = {domain: find_site(tree, domain, own_domain) for domain in domains}
+        return {
+            site if site and any(map(can_read, tree.list_subtree(site))) else domain
+            for domain, site in sites.items()
+        }
 
     async def _require_current(
         self,
@@ -202,8 +224,14 @@ class ReadFreshnessChecker:
             # The request's domain has not been authorized, and an error would reveal that it is unreachable.
             domain = getattr(request, "domain", "")
             domains = {domain if domain and can_read(domain) else own_domain}
+        domains = self._narrow_to_own_site(request, domains, can_read)
         if inputs.descendants and not _omits_summary(request):
-            subtrees = map(state.authority.list_subtree, domains)
+            subtrees = (
+                list_connected_subtree(state.authority, domain)
+                if isinstance(request, _CONNECTED_READS)
+                else state.authority.list_subtree(domain)
+                for domain in domains
+            )
             domains |= set(filter(can_read, set().union(*subtrees)))
         if inputs.command_targets:
             domains |= {
@@ -233,8 +261,8 @@ class ReadFreshnessChecker:
             raise _build_stale_read_error(
                 "NOT_CURRENT",
                 unreachable,
-                f"data from {_abbreviate(unreachable)} may be stale because a sync link is down; query "
-                "the domain's own controller, or allow stale reads",
+                f"data from {_abbreviate(unreachable)} may be stale {_explain_staleness(freshness, unreachable)}; "
+                "query the domain's own controller, or allow stale reads",
             )
         ancestors = sorted(
             freshness.unreachable_domains(
@@ -246,7 +274,7 @@ class ReadFreshnessChecker:
                 "POLICIES_NOT_CURRENT",
                 ancestors,
                 f"the response depends on policies from {_abbreviate(ancestors)}, which may be stale "
-                "because a sync link is down; use read_mask or view to select only fields that do "
+                f"{_explain_staleness(freshness, ancestors)}; use read_mask or view to select only fields that do "
                 "not depend on policies, or allow stale reads",
             )
 
@@ -264,6 +292,12 @@ class ReadFreshnessChecker:
 
 def _build_stale_read_error(reason: str, domains: list[str], message: str) -> ServiceError:
     return ServiceError(grpc.StatusCode.UNAVAILABLE, reason, message, {"domain": domains[0]})
+
+
+def _explain_staleness(freshness: Freshness, domains: list[str]) -> str:
+    if all(map(freshness.is_air_gapped, domains)):
+        return "because of an air gap"
+    return "because a sync link is down"
 
 
 def _abbreviate(domains: list[str]) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import policy_pb2, rollout_pb2
 from tests.fleet.fleet import Controller
 from tests.fleet.sites import RESTART_S, Daemon, Sites
@@ -198,6 +199,67 @@ def test_a_failure_on_a_stable_revision_stops_only_the_site_and_is_reported(
     assert "last known to be blocked in air-gapped island" in sites.ctl("get rollouts").out
     (item,) = root.attention("ROLLOUT_BLOCKED")
     assert (item.domain, "1 node failed" in item.cause) == ("island", True)
+
+
+def test_a_pipeline_can_wait_for_a_rollout_on_both_sides(sites: Sites, island: Controller) -> None:
+    root, wait = sites.fleet.root, "wait rollout global/sip --wait-timeout 1s --for"
+    sites.add_node("n1")
+    sites.add_node("i1", island)
+    release(sites, "2.0")
+    sites.ctl(f"create job global/restart --soak-time {SOAK_S}s --yes --action", "restart sip")
+    sites.wait(60)
+    root.ctl(wait, "state=TAIL")
+    root.ctl("wait job global/restart --wait-timeout 1s --for rollout.state=TAIL")
+
+    carry(sites, root, island, ROLLOUT_S)
+    island.ctl(wait, "state=COMPLETED")
+    status = island.ctl("rollout status global/sip -o json")
+    assert "stale" not in status.err
+    assert "unreachableSinceTime" not in status.json["rollout"]
+
+    carry(sites, island, root)
+    root.ctl(wait, "state=COMPLETED")
+    share = root.ctl("rollout status global/sip --in island --current", code=ExitCode.UNAVAILABLE)
+    assert "may be stale because of an air gap" in share.err
+
+
+def test_a_site_that_waits_for_a_bundle_is_not_described_as_a_fault(
+    sites: Sites, island: Controller
+) -> None:
+    sites.add_node("n1")
+    sites.add_node("i1", island)
+    release(sites, "2.0")
+    carry(sites, sites.fleet.root, island, ROLLOUT_S)
+    carry(sites, island, sites.fleet.root)
+    plan = sites.ctl("set policy global/sip --version sip=3.0 --dry-run").out
+    assert "warning: island is air-gapped" not in plan
+
+    release(sites, "3.0")
+    status = sites.ctl("rollout status global/sip -o json").json
+    assert [node["reason"] for node in status["nodes"]] == ["no result yet from air-gapped island"]
+    assert [each["domain"] for each in status["domains"]] == ["global"]
+    assert "sync manual  1 node connected" in island.ctl("federation status").out
+
+
+def test_one_return_bundle_shows_a_good_and_a_bad_release(sites: Sites, island: Controller) -> None:
+    root = sites.fleet.root
+    sites.add_node("n1")
+    sites.add_node("i1", island).crashes_on = "3.0"
+    for version in ("2.0", "3.0"):
+        release(sites, version)
+        carry(sites, root, island, ROLLOUT_S)
+    review = root.ctl("bundle import --dry-run", *island.export_bundle(root)).out
+    assert "rollout records" in review
+    assert "1 policy" not in review
+
+    carry(sites, island, root)
+    status = sites.ctl("rollout status global/sip").out
+    assert re.search(r"LAST PASSED.*\nisland +2-\w+ +PAUSED +\w+ +0/1 +1-\w+", status), status
+
+    island.ctl("rollout abort global/sip")
+    assert "paused" not in island.ctl("rollout status global/sip").out
+    release(sites, "3.1")
+    assert "no final result yet from air-gapped island" in sites.ctl("get rollouts").out
 
 
 def test_a_job_runs_in_a_site_after_the_connected_nodes(sites: Sites, island: Controller) -> None:

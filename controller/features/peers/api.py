@@ -158,7 +158,9 @@ class ControllerService(ServicePart):
                     batch_size=strategy.batch_events,
                 )
             )
-            status.sync.frequency.FromMilliseconds(int(strategy.frequency_s * 1000))
+            # A manual link has no default frequency.
+            if strategy.configured_frequency_s or strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
+                status.sync.frequency.FromMilliseconds(int(strategy.frequency_s * 1000))
         return status
 
     async def sync_now(

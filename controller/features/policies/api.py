@@ -287,7 +287,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                 await compare_vulnerabilities(review, effects.releases)
             )
 
-        reply.warnings.extend(coverage_warnings(self._replica, domain))
+        reply.warnings.extend(coverage_warnings(self._replica, domain, reply.plan))
         return reply
 
     async def _get_visible(self, name: str, caller: Caller) -> policy_pb2.Policy:

@@ -24,7 +24,7 @@ from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.revisions.history import (
     HISTORY_COLLECTIONS,
 )
-from controller.fleet.revisions.sites import list_connected_subtree
+from controller.fleet.revisions.sites import find_site, list_connected_subtree
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import exists
@@ -206,7 +206,8 @@ def _get_status_with_freshness(
     status = build_rollout_status(
         state, run, is_unreachable=bool(freshness.unexpectedly_unreachable([run.domain]))
     )
-    if status is not None and (since_ms := freshness.unreachable_domains([run.owner, run.domain])):
+    lead = find_site(state.authority, run.owner, run.domain) or run.owner
+    if status is not None and (since_ms := freshness.unreachable_domains([lead, run.domain])):
         status.unreachable_since_time.FromMilliseconds(min(since_ms.values()))
     return status
 

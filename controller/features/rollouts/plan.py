@@ -148,7 +148,7 @@ def site_warnings(plan: RolloutPlan) -> Iterator[str]:
     if plan.sites and plan.domains:
         yield (
             f"the change is withheld from air-gapped {format_name_list(site.domain for site in plan.sites)} until it "
-            "has passed all waves in the connected domains; export their bundles after that"
+            "has passed all waves in the connected domains; export the bundles after that"
         )
 
 
@@ -184,10 +184,15 @@ def describe_observe_only(state_view: StateView, owner: str) -> str:
     return ""
 
 
-def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
+def coverage_warnings(replica: Replica, owner: str, plan: RolloutPlan) -> Iterator[str]:
     """Yields warnings if this replica's view of the nodes in the subtree of `owner` may be stale or incomplete."""
     freshness, tree = get_current_freshness(replica), replica.state.authority
-    yield from freshness.explain_unreachable(tree.list_subtree(owner))
+    # The plan already names its sites.
+    in_sites = (domain for site in plan.sites for domain in tree.list_subtree(site.domain))
+    planned = set(filter(freshness.is_air_gapped, in_sites))
+    yield from freshness.explain_unreachable(
+        [domain for domain in tree.list_subtree(owner) if domain not in planned]
+    )
     if (outdated_subjects := replica.nodes.outdated_subjects()) is None or outdated_subjects:
         yield "this controller is still indexing some nodes"
     if not tree.is_within(owner, freshness.own_domain):

@@ -116,7 +116,14 @@ class RolloutReports(ServicePart):
                     take_node_snapshot(self._replica, freshness, [name]), groups=groups
                 )
                 domain_reports.append(
-                    _DomainReport(state, rollout, selection, groups, name in unreachable)
+                    _DomainReport(
+                        state,
+                        rollout,
+                        selection,
+                        groups,
+                        name in unreachable,
+                        freshness.is_air_gapped(name),
+                    )
                 )
                 await asyncio.sleep(0)
         if not domain_reports:
@@ -179,6 +186,7 @@ class _DomainReport(NamedTuple):
     selection: RolloutSelection
     groups: GroupIndex
     is_unreachable: bool
+    is_air_gapped: bool
 
     def count_remaining_nodes(self) -> int:
         """Returns how many of the domain's own nodes are not known to have finished their update."""
@@ -195,6 +203,9 @@ class _DomainReport(NamedTuple):
             state.authority.records[run.domain].parent,
         )
         if not (record.holder or self.is_unreachable):
+            return
+        # A site borrows no slots, and its last known usage would pass for the current one.
+        if self.is_air_gapped and self.rollout.site:
             return
         # The parent knows every slot that it has granted, even if the domain has not confirmed it.
         may_continue = self.is_unreachable and outstanding_slots(
@@ -330,6 +341,8 @@ class _DomainReport(NamedTuple):
             reasons += desired_states.check_change(domain, node, snapshot.now_ms).reasons
         if snapshot.column("report_ms", row)[0] == NEVER:
             reasons.append("the node has not reported its state yet")
+        elif self.is_air_gapped:
+            reasons.append(f"no result yet from air-gapped {domain}")
         elif not is_reachable(snapshot, row)[0]:
             reasons.append("the node is not connected, or not in service")
         active_step = find_step_in_progress(read_assignment(self.state, domain, f"nodes/{node}"))

@@ -195,7 +195,11 @@ def _find_site_stops(marks: Marks) -> tuple[RolloutStop, ...]:
 def describe_local_stops(rollout: Rollout) -> str:
     """Describes a rollout's local stops. An ancestor's reason is omitted, because it can be about other domains."""
     descriptions = []
-    for stop in rollout.local_stops:
+    stops = rollout.local_stops
+    aborted_domains = {stop.domain for stop in stops if stop.abort}
+    for stop in stops:
+        if not stop.abort and stop.domain in aborted_domains:
+            continue
         text = f"{'aborted' if stop.abort else 'paused'} in {stop.domain}"
         if stop.domain == rollout.run.domain:
             text += f" by {stop.principal}" if is_manual(stop) else ""

@@ -456,7 +456,7 @@ def _lead(
             update = update._replace(should_promote=advance_waves(run, rollout))
     run.pending_sites = len(pending_sites)
     if pending_sites and (rollout.is_stable or update.is_for_sites_only):
-        run.reason = describe_pending_sites(pending_sites, sites)
+        run.reason = describe_pending_sites(rollout, pending_sites, sites)
     set_state(run, rollout, tree_view.blocker, tree_view.changed_release)
     has_nodes = any(count_nodes(record.waves, *NODE_STATES) for record in (run, *sites.values()))
     if rollout.job and run.state == ROLLOUT_STATE_COMPLETED and not has_nodes:

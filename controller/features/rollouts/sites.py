@@ -57,9 +57,15 @@ def has_passed_in_a_site(rollout: Rollout, records: Mapping[str, RolloutRun]) ->
     )
 
 
-def describe_pending_sites(pending: Sequence[str], records: Mapping[str, RolloutRun]) -> str:
+def describe_pending_sites(
+    rollout: Rollout, pending: Sequence[str], records: Mapping[str, RolloutRun]
+) -> str:
     """Explains which sites a rollout is waiting for. A site that needs a user is named first."""
-    if stalled := [site for site in pending if records[site].is_stalled]:
+    if stalled := [
+        site
+        for site in pending
+        if records[site].is_stalled and records[site].revision == rollout.revision
+    ]:
         names = summarize_names(stalled, _MAX_NAMED_SITES)
         return f"last known to be blocked in air-gapped {names}: {records[stalled[0]].reason}"
     return f"no final result yet from air-gapped {summarize_names(pending, _MAX_NAMED_SITES)}"
@@ -108,7 +114,16 @@ def build_site_messages(
             )
         if in_site := read_rollout(state, rollout.run._replace(domain=site)):
             message.delivery = _describe_delivery(in_site, record)
+            message.passed_revision = _find_passed_revision(in_site)
         yield message
+
+
+def _find_passed_revision(in_site: Rollout) -> str:
+    """Returns the ID of the newest revision that has passed a site's waves, or an empty string."""
+    for revision in in_site.history.revisions if in_site.history else ():
+        if revision.site_passed_ms is not None:
+            return revision.id
+    return ""
 
 
 def _describe_delivery(in_site: Rollout, record: RolloutRun) -> str:

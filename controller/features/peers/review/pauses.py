@@ -21,7 +21,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.v1 import controller_pb2, rollout_pb2
 
-REASON: Final = "imported with --pause-rollouts"
+REASON: Final = "imported with rollouts paused"
 
 #: Maximum number of names in each list of an `ImportResult`.
 MAX_LISTED: Final = 1000

@@ -18,6 +18,7 @@ from controller.features.peers.review.revisions import list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.rollouts.runs import RUN_COLLECTIONS
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.replica.replica import Replica
 from controller.sync.bundle.dry_run import MAX_RETAINED_SUBJECTS, DryRun
@@ -84,7 +85,7 @@ class ImportReview:
                 continue
             related.append(resource)
             if not await self._try_list(resource, principals):
-                self._unlisted_counts[truncate_value(resource.collection)] += 1
+                self._unlisted_counts[self._get_counted_collection(resource)] += 1
         await self._count_discarded(principals_by_resource.keys())
         preview.changes.sort(key=lambda change: (change.kind, change.name))
         for collection, count in sorted(self._unlisted_counts.most_common(MAX_COLLECTIONS)):
@@ -127,6 +128,15 @@ class ImportReview:
                 f"the bundle changes more than {MAX_RETAINED_SUBJECTS} nodes or commands; the "
                 "remaining ones were counted, but not examined"
             )
+
+    def _get_counted_collection(self, resource: Resource) -> str:
+        """Returns the collection that counts an unlisted resource. A child's report on a rollout is not an edit."""
+        is_report = (
+            resource.collection in RUN_COLLECTIONS
+            and not self._dry_run.is_from_parent
+            and resource not in self._dry_run.changed
+        )
+        return "runs" if is_report else truncate_value(resource.collection)
 
     def _is_related(self, resource: Resource) -> bool:
         """Returns whether a resource can affect this controller's subtree."""

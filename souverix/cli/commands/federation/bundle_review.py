@@ -22,6 +22,10 @@ _NOUNS = {
     "domains": ("domain", "domains"),
     "releases": ("version claim", "version claims"),
     "nodes": ("node", "nodes"),
+    "runs": ("rollout record", "rollout records"),
+    "enrollments": ("enrollment", "enrollments"),
+    "join-tokens": ("token", "tokens"),
+    "controllers": ("controller", "controllers"),
 }
 
 _PARTICIPLES = {
@@ -108,7 +112,7 @@ def _format_change(change: controller_pb2.BundleChange) -> Iterator[str]:
 
 
 def _describe_release(release: controller_pb2.BundleRelease) -> str:
-    size = decimal(release.size_bytes) if release.size_bytes else "no payload"
+    size = decimal(release.size_bytes) if release.size_bytes else "no payload in this bundle"
     state = enum_field_name(release, "verification") if release.verification else "not verified yet"
     signers = f"signed by {', '.join(release.signers)}" if release.signers else "no trusted signer"
     return f"{release.component} {release.version}, {size}, {state}, {signers}"

@@ -52,6 +52,7 @@ SITE_COLUMNS: Columns = {
     "LAST KNOWN STATE": lambda site: enum_cell(site, "state") if site.state else "UNKNOWN",
     "SINCE": lambda site: format_age(site.state_time) if site.state else "",
     "UPDATED": lambda site: _format_progress(site.nodes),
+    "LAST PASSED": "passed_revision",
     "REASON": "reason",
     "NEXT BUNDLE": "delivery",
 }
