@@ -171,6 +171,10 @@ class Replica:
         self.nodes_observed_ms = 0
         #: Returns the record of the bundles exchanged with a peer, without blocking.
         self.get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None
+        #: Cleared while the events of a parent's bundle volume are being committed. Wait for it before acting on nodes,
+        #: because a later commit of the volume can cancel a command or revert an edit.
+        self.import_idle = asyncio.Event()
+        self.import_idle.set()
         self._observed_since_ms = 0
         self._is_leader_stalled = False
         #: Tracks how far this replica may lag behind the log.

@@ -8,6 +8,7 @@ import os
 import random
 from collections.abc import Mapping
 from pathlib import Path
+from itertools import product
 from typing import Any
 
 import grpc
@@ -534,3 +535,35 @@ def test_only_an_administrator_can_pause_rollouts(fleet: Fleet, island: Controll
     assert "requires the domain-admin role" in denied.err
     assert not policies(island, "global")
     island.ctl("bundle import", *bundle, user=operator)
+
+
+def test_nodes_do_not_act_on_changes_that_the_same_volume_withdraws(
+    sites: Sites, island: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, propose = sites.fleet.root, importer.BundleImporter._propose  # noqa: SLF001 wrapped below
+    nodes = [sites.add_node(name, island) for name in ("commanded", "staged", "unstaged")]
+    for node in nodes:
+        island.ctl(f"set node {node.name} --tag {node.name}")
+    island.send_bundle(root)
+    issued = root.ctl("command restart commanded --component sip --yes -o json").json
+    root.ctl("create policy island/a --node-tag staged --version sip=2.0 --max-unavailable 5 --yes")
+    root.ctl("create policy global/b --node-tag unstaged --version sip=2.0 --yes")
+    # The exporter combines a stream's consecutive events into one run, up to a size limit.
+    for domain, number in product(("global", "island"), range(6)):
+        filler = f"app:filler={'x' * 45_000}"
+        root.ctl(f"create policy {domain}/p{number} --node-tag none --yes --config", filler)
+    root.ctl("command cancel", issued["command"]["id"])
+    for policy in ("island/a", "global/b"):
+        root.ctl(f"set policy {policy} --version sip=1.0 --yes")
+    bundle = root.export_bundle(island)
+
+    async def propose_slowly(self: importer.BundleImporter, *arguments: Any) -> Any:
+        await asyncio.sleep(8)
+        return await propose(self, *arguments)
+
+    monkeypatch.setattr(importer, "MAX_PROPOSALS_IN_FLIGHT", 1)
+    monkeypatch.setattr(importer.BundleImporter, "_propose", propose_slowly)
+    island.ctl("bundle import", *bundle)
+    sites.wait(30)
+
+    assert [node.name for node in nodes if node.restarts] == []

@@ -166,8 +166,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if self._engine.has_work(run):
             await self._load_child_histories(run)
             unreachable_children.update(await self._check_links(run.domain))
-            while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110 this only lets other tasks run
+            import_idle = self.replica.import_idle
+            while not (import_idle.is_set() and self._engine.refresh(REFRESH_BATCH_ROWS)):
                 await asyncio.sleep(0)
+                await import_idle.wait()
         origin = Origin(self.controller_id, self.replica.incarnation)
         if has_partial_import := self._has_partial_import():
             self._runs_awaiting_import.add(run)

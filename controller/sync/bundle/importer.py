@@ -231,7 +231,12 @@ class BundleImporter:
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
-                await self._apply(reader, contents, scope, checker, result)
+                if peer.is_parent:
+                    self._replica.import_idle.clear()
+                try:
+                    await self._apply(reader, contents, scope, checker, result)
+                finally:
+                    self._replica.import_idle.set()
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._stat_payloads(manifest))
