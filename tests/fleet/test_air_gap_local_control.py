@@ -362,3 +362,104 @@ def test_a_late_rollback_does_not_install_a_paused_revision(island: Zone) -> Non
     sites.wait(60)
 
     assert island.node.versions == ["2.0", "1.0"]
+
+
+def test_a_pause_during_a_rollback_does_not_change_its_target(zone: Zone) -> None:
+    zone.release("2.0")
+    zone.release("3.0")
+    zone.node.host.stop()
+    zone.sites.wait(60)
+    zone.ctl("rollout abort global/sip")
+    zone.sites.wait(5)
+
+    zone.ctl("rollout pause global/sip")
+    zone.node.host.start()
+    zone.sites.wait(40)
+
+    assert zone.node.versions == ["2.0", "3.0", "2.0"]
+
+
+@pytest.mark.parametrize("scope", ["", "--in zone"])
+def test_a_later_abort_does_not_turn_a_local_pause_into_a_rollback(zone: Zone, scope: str) -> None:
+    sites = zone.sites
+    late_node = sites.add_node("late-node", zone.controller)
+    late_node.host.stop()
+    sites.wait(60)
+    zone.release("2.0")
+    zone.ctl("rollout pause global/sip")
+    late_node.host.start()
+
+    sites.push("2.0", STRATEGY, port=5061)
+    sites.wait(3)
+    sites.ctl(f"rollout abort global/sip {scope}")
+    sites.wait(40)
+
+    assert (zone.node.versions, late_node.versions) == (["2.0"], [])
+
+
+def test_a_replaced_abort_does_not_return_when_the_history_is_pruned(zone: Zone) -> None:
+    zone.release("2.0")
+    zone.ctl("rollout abort global/sip")
+    zone.release("1.0")
+    zone.release("2.0")
+    assert zone.node.versions == ["2.0", "1.0", "2.0"]
+
+    for _ in range(12):
+        zone.sites.ctl("rollout retry global/sip")
+        zone.sites.wait(3)
+    zone.sites.wait(40)
+
+    assert zone.node.versions == ["2.0", "1.0", "2.0"]
+    assert "localStops" not in zone.share
+
+
+def test_an_import_does_not_pause_a_job_that_the_site_has_completed(sites: Sites) -> None:
+    root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    sites.add_node("i1", island)
+    sites.ctl("create job global/bounce --action 'restart sip' --soak-time 10s --yes")
+    sites.wait(5)
+    root.send_bundle(island)
+    sites.wait(60)
+    island.send_bundle(root)
+    sites.wait(5)
+
+    island.ctl("bundle import --pause-rollouts", *root.export_bundle(island))
+
+    assert "COMPLETED" in island.ctl("get rollouts").out
+
+
+def test_the_local_pause_of_a_job_does_not_outlast_the_job(zone: Zone) -> None:
+    sites = zone.sites
+    for name, node in (("completes", zone.root_node), ("expires", zone.node)):
+        node.has_calls = True
+        sites.ctl(f"create job global/{name} --action 'restart sip' --soak-time 10s --ttl 150s -y")
+        sites.wait(40)
+        zone.ctl(f"rollout pause --job global/{name}")
+        sites.wait(10)
+        node.has_calls = False
+        sites.wait(80)
+        if name == "completes":
+            assert "COMPLETED" in sites.ctl("get job global/completes").out
+            zone.ctl("rollout resume --job global/completes")
+    sites.wait(30)
+
+    assert "PAUSED" not in zone.ctl("get rollouts").out
+
+
+def test_a_paused_import_warns_about_a_rollback_that_it_cannot_hold(sites: Sites) -> None:
+    root, island = sites.fleet.root, sites.fleet.add_air_gapped_controller("island")
+    root.send_bundle(island)
+    node = sites.add_node("i1", island)
+    for version in ("1.0", "2.0"):
+        sites.push(version, STRATEGY)
+        sites.wait(5)
+        root.send_bundle(island)
+        sites.wait(40)
+    sites.ctl("rollout abort global/sip")
+
+    text = island.ctl("bundle import --pause-rollouts", *root.export_bundle(island)).out
+    sites.wait(90)
+
+    assert node.versions == ["2.0", "1.0"]
+    assert "policy global/sip takes effect without a pause" in text

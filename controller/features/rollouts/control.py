@@ -47,6 +47,7 @@ from souverix.v1.rollout_pb2 import (
     ROLLOUT_ACTION_APPROVE,
     ROLLOUT_ACTION_OVERRIDE,
     ROLLOUT_ACTION_PAUSE,
+    ROLLOUT_ACTION_RESUME,
     ROLLOUT_ACTION_RETRY,
     ROLLOUT_ACTION_UNDO,
     ROLLOUT_STATE_COMPLETED,
@@ -213,7 +214,9 @@ def _control_share(context: WriteContext, run: DomainRun, request: ControlRollou
     if job := rollout.job:
         _require_controllable(job, request, state_view.wall_ms)
         record = read_run_record(state_view, run, rollout.lead_domain)
-        if record.state == ROLLOUT_STATE_COMPLETED and rollout.matches_record(record):
+        has_completed = record.state == ROLLOUT_STATE_COMPLETED and rollout.matches_record(record)
+        # A job can complete during the pause of a subtree whose nodes had all started it.
+        if has_completed and request.action != ROLLOUT_ACTION_RESUME:
             raise WrongState(
                 f"{job.name} has completed; create a job in {run.domain} to repeat it",
                 subject=job.name,

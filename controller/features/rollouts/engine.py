@@ -53,6 +53,7 @@ from controller.fleet.revisions.sites import (
     list_connected_subtree,
     read_clearance_ms,
 )
+from controller.fleet.rollouts.local_control import draft_end_of_holds
 from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.twin.measurements import NodeChange
@@ -420,6 +421,8 @@ class Engine:
                 key: Key[Any] = draft[0]
                 proposal.write(*key, draft[1], principal=principal, unconfirmed=unconfirmed)
 
+        if not run.is_job:
+            write_marks(draft_end_of_holds(proposal, run))
         if rollout.id is not None:
             if stop := update.stop:
                 write_marks(self._draft_stop(proposal, rollout, stop, now_ms))

@@ -72,7 +72,7 @@ def build_rollout_status(
     if is_unreachable:
         mark_unreachable(record, rollout)
     share = _build_share_status(state_view, rollout, record)
-    if stops := rollout.local_stops:
+    if (stops := rollout.local_stops) and share.state != rollout_pb2.ROLLOUT_STATE_EXPIRED:
         # A local stop takes effect at once, whatever the records say, and also while an edit awaits approval.
         share.state = (
             rollout_pb2.ROLLOUT_STATE_ABORTED

@@ -289,8 +289,17 @@ class PolicyHistory:
 
     @cached_property
     def target(self) -> Revision | None:
-        """The revision to which nodes are moving."""
-        return self.stable if self.offered and self.offered.is_aborted else self.offered
+        """The revision to which nodes are moving.
+
+        After an abort, this is the stable revision, or a newer one that is only paused locally. A pause must not roll
+        back the nodes that already run the paused revision.
+        """
+        if not (self.offered and self.offered.is_aborted):
+            return self.offered
+        return next(
+            (revision for revision in self._eligible_revisions() if revision.has_passed_waves),
+            self.stable,
+        )
 
     @cached_property
     def is_staged(self) -> bool:
@@ -638,7 +647,9 @@ def _find_previous(revisions: Sequence[Revision], start: int, stop: RolloutStop)
     for position, revision in enumerate(revisions[start:], start):
         # A revision without a strategy reaches every node, and is not tracked in run records.
         was_applied = revision.id in stop.applied_revisions or not revision.is_staged
-        is_stopped = revision.id == stop.revision or revision.is_stopped_midway
+        # An abort must not spread to a revision that passed its waves, and was only paused for the remaining nodes.
+        is_kept = stop.abort and revision.has_passed_waves
+        is_stopped = revision.id == stop.revision or (revision.is_stopped_midway and not is_kept)
         if was_applied and revision.is_approved and not (is_stopped or revision.is_aborted):
             return position
     return len(revisions)
@@ -654,6 +665,8 @@ def _iter_held(
     hold = Hold(stop, stop.revision, find_change(base, read_fields(revisions[start].spec)))
     for position in reversed(range(start)):
         revision = revisions[position]
+        if 0 < stop.replaced_generation <= revision.generation:
+            return
         can_be_held = revision.is_staged and not revision.is_deletion
         if can_be_held and hold.retained_fields(read_fields(revision.spec)):
             yield position

@@ -15,7 +15,7 @@ The functions that change marks return a `MarksDraft` for the caller to write.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from controller.fleet.domain_rules import path_to
@@ -175,6 +175,7 @@ def read_local_marks(state_view: StateView, rollout: RolloutId, domain: str) -> 
                 revision=stop.revision[:MAX_REASON_LENGTH],
                 applied_revisions=stop.applied_revisions[:MAX_APPLIED_REVISIONS],
                 is_local=True,
+                replaced_generation=stop.replaced_generation,
             )
             for stop in marks.stops[-MAX_LOCAL_STOPS:]
         )
@@ -243,7 +244,10 @@ def draft_local_stop(
     key = Key(domain, rollout.local_subject, ROLLOUT_MARKS)
     marks = _merge_marks(state_view, key)
     retries = read_local_marks(state_view, rollout, domain).retries
-    is_unfinished = run_record.has_changes or run_record.used or run_record.failures
+    # During a rollback, the record's remaining work is not evidence against the rollback target.
+    is_unfinished = run_record.revision == rollout.revision and (
+        run_record.has_changes or run_record.used or run_record.failures
+    )
     applied_revisions = [
         revision
         for revision in run_record.applied_revisions
@@ -290,6 +294,17 @@ def draft_local_resume(
         resumes=marks.resumes + 1,
         retries=marks.retries + retry,
     )
+
+
+def draft_replaced_stops(
+    state_view: StateView, rollout: RolloutId, domain: str, generations_by_stop: Mapping[int, int]
+) -> MarksDraft:
+    """Drafts a write that sets `RolloutStop.replaced_generation` in some of the local stops of `domain`."""
+    key = Key(domain, rollout.local_subject, ROLLOUT_MARKS)
+    marks = _merge_marks(state_view, key)
+    for stop in marks.stops:
+        stop.replaced_generation = generations_by_stop.get(stop.id, stop.replaced_generation)
+    return key, marks
 
 
 def draft_adoption(state_view: StateView, rollout: RolloutId, domain: str) -> MarksDraft | None:

@@ -5,8 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.fleet.revisions import marks
-from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
-from controller.fleet.revisions.marks import Marks, RolloutId, Writer
+from controller.fleet.revisions.history import (
+    PolicyHistory,
+    Revision,
+    parse_generation,
+    read_policy_history,
+)
+from controller.fleet.revisions.holds import is_manual
+from controller.fleet.revisions.marks import Marks, MarksDraft, RolloutId, Writer
 from controller.fleet.rollouts.controls import stop_locally
 from controller.fleet.rollouts.jobs import Job, read_job
 from controller.fleet.rollouts.runs import DomainRun
@@ -83,6 +89,28 @@ def draft_local_action(
         )
         write(*key, record)
     return "" if isinstance(subject, Job) else subject.id
+
+
+def draft_end_of_holds(state_view: StateView, run: DomainRun) -> MarksDraft | None:
+    """Drafts a record of the revisions that have ended the holds of a domain's local stops, or returns None.
+
+    For example, a zone aborts 2.0, the owner undoes it, and later releases 2.0 again. Without this record, the abort
+    would hold the second release as soon as the undo is pruned from the history.
+    """
+    rollout, generations_by_stop = RolloutId(run.owner, run.id, ""), {}
+    for stop in marks.read_local_marks(state_view, rollout, run.domain).stops:
+        if stop.domain != run.domain or stop.replaced_generation or not is_manual(stop):
+            continue
+        if generations := [
+            revision.generation
+            for revision in read_policy_history(state_view, run.owner, run.id, run.domain).revisions
+            if revision.generation > parse_generation(stop.revision)
+            and not (revision.is_loser or stop in revision.marks.stops)
+        ]:
+            generations_by_stop[stop.id] = min(generations)
+    if not generations_by_stop:
+        return None
+    return marks.draft_replaced_stops(state_view, rollout, run.domain, generations_by_stop)
 
 
 def iter_local_stops(

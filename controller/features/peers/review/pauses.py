@@ -94,7 +94,10 @@ class ImportPauses:
 
     def _add_policy(self, policy: Resource) -> None:
         before, after = (self._read_history(state, policy) for state in (self._before, self._after))
-        if id_or_empty(before.baseline) != id_or_empty(after.baseline):
+        # No pause holds back a rollback, or a revision without a strategy.
+        old_target = after.find(id_or_empty(before.target))
+        is_rolled_back = old_target is not None and old_target.is_aborted
+        if is_rolled_back or id_or_empty(before.baseline) != id_or_empty(after.baseline):
             self._unpaused_names.add(policy.name)
         old, new = (find_site_revision(history).revision for history in (before, after))
         if new is not None and new.is_staged and new.id != id_or_empty(old):
@@ -102,7 +105,15 @@ class ImportPauses:
 
     def _add_job(self, resource: Resource) -> None:
         job = read_job(self._after, resource.name, self._domain)
-        if job is not None and not (job.has_expired(self._now_ms) or job.marks.is_paused):
+        if job is None or job.has_expired(self._now_ms) or job.marks.is_paused:
+            return
+        record = DomainRun(self._domain, *resource).key_in(self._domain).read(self._before)
+        has_completed = (
+            record is not None
+            and record.revision == job.revision
+            and record.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
+        )
+        if not has_completed:
             self._add(job.rollout, resource)
 
     def _add(self, rollout: RolloutId, resource: Resource) -> None:

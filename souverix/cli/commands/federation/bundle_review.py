@@ -59,7 +59,7 @@ def format_pauses(results: Collection[controller_pb2.ImportResult], phrase: str)
     for name in sorted({name for result in results for name in result.unpaused_changes}):
         yield (
             f"warning: {_format_name(name)} takes effect without a pause, because it has no rollout "
-            "strategy or belongs to a subdomain"
+            "strategy, was aborted upstream, or belongs to a subdomain"
         )
 
 

@@ -300,8 +300,8 @@ def _present_local_action(
     present_write(session, reply, summary + (reply.revision and f" (revision {reply.revision})"))
     if outcome == "aborted" and not is_job(share):
         session.output.note(
-            f"nodes return to revision {share.target_revision}"
-            if share.target_revision
+            f"nodes return to revision {share.stable_revision}"
+            if share.stable_revision
             else f"{share.share_domain} has run no earlier revision, so its nodes no longer get the policy"
         )
     elif outcome == "resumed" and is_rollout_stopped(share):
