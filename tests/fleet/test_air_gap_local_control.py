@@ -463,3 +463,17 @@ def test_a_paused_import_warns_about_a_rollback_that_it_cannot_hold(sites: Sites
 
     assert node.versions == ["2.0", "1.0"]
     assert "policy global/sip takes effect without a pause" in text
+
+
+def test_a_site_applies_the_failure_action_of_an_enforced_policy(island: Zone) -> None:
+    sites = island.sites
+    failing_node = sites.add_node("zz-node", island.controller)
+    failing_node.crashes_on = "2.0"
+    sites.ctl("set policy global/sip --version sip=2.0 --enforced --on-failure abort --yes")
+    sites.wait_until(lambda: sites.get_state() == "TAIL", timeout_s=120, step_s=5)
+
+    sites.fleet.root.send_bundle(island.controller)
+    sites.wait(150)
+
+    assert island.node.versions == ["2.0", "1.0"]
+    assert island.share["state"] == "ROLLOUT_STATE_ABORTED"

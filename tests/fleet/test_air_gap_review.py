@@ -7,8 +7,8 @@ import base64
 import os
 import random
 from collections.abc import Mapping
-from pathlib import Path
 from itertools import product
+from pathlib import Path
 from typing import Any
 
 import grpc

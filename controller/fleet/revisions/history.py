@@ -189,10 +189,12 @@ class Revision:
     def is_aborted(self) -> bool:
         """Whether the revision was aborted.
 
-        The owner's abort of a stable revision only pauses it, and so does a local abort of an enforced revision.
+        The owner's abort of a stable revision only pauses it, and so does a user's local abort of an enforced revision.
         """
         return any(
-            not self.spec.enforced if stop.is_local else self.stable_ms is None
+            not (self.spec.enforced and is_manual(stop))
+            if stop.is_local
+            else self.stable_ms is None
             for stop in self.marks.stops
             if stop.abort
         )
