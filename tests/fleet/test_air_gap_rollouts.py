@@ -258,6 +258,9 @@ def test_one_return_bundle_shows_a_good_and_a_bad_release(sites: Sites, island: 
 
     island.ctl("rollout abort global/sip")
     assert "paused" not in island.ctl("rollout status global/sip").out
+    carry(sites, island, root)
+    plan = sites.ctl("set policy global/sip --version sip=3.1 --dry-run").out
+    assert "island (1 node) gets revision 1-" in plan
     release(sites, "3.1")
     assert "no final result yet from air-gapped island" in sites.ctl("get rollouts").out
 
@@ -391,7 +394,7 @@ def test_a_site_starts_no_revision_from_a_partly_imported_bundle(
         sites.wait(1)
     sites.wait(60)
     assert not remote.restarts
-    assert "only partly imported" in island.ctl("rollout status global/sip").out
+    assert "waiting until all volumes" in island.ctl("rollout status global/sip").out
 
     island.ctl("bundle import", *other_volumes)
     sites.wait(40)

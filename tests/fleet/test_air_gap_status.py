@@ -117,7 +117,9 @@ def test_last_known_values_are_labelled_and_not_counted_as_live(
         assert 'class="alert"' not in console_page(fleet, f"/{path}").text
         assert "air-gapped" in page_text(fleet, f"/{path}").lower()
     assert "No unplanned outages" in page_text(fleet, "/domains/global/outages")
-    assert "This is not an outage" in page_text(fleet, "/domains/island/outages")
+    outages_page = page_text(fleet, "/domains/island/outages")
+    assert "This is not an outage" in outages_page
+    assert "outage is ongoing" not in outages_page
     assert "air-gapped" in page_text(fleet, "/domains/global/graph")
     assert "air-gapped" in page_text(fleet, "/domains/global/policies")
 

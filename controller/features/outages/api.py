@@ -174,7 +174,8 @@ class OutageService(ServicePart):
             sorted(other_domains)
         )
         if period.end_ms == NEVER:
-            yield f"the outage is ongoing, so changes made at {far_end} or on its side of the link may be missing"
+            cause = "the link is between syncs" if period.is_planned else "the outage is ongoing"
+            yield f"{cause}, so changes made at {far_end} or on its side of the link may be missing"
         elif stale_domains := {
             domain for domain, since_ms in disconnected_since.items() if since_ms < period.end_ms
         }:

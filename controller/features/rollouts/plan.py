@@ -14,6 +14,7 @@ from controller.fleet.domain_rules import find_observe_only_domains
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.sites import list_connected_subtree, list_sites
 from controller.fleet.rollouts.exceptions import get_restrictions
+from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.rollouts.strategy import disruption_budget, get_step_limits
 from controller.fleet.state_view import StateView
 from controller.readmodel.filter import build_rollout_filter, reads_inventory
@@ -129,8 +130,9 @@ def _plan_sites(
                     "gets the job with a bundle that is exported after it has passed all waves"
                 )
         elif is_withheld:
-            stable = read_policy_history(state, owner, source_id).stable
-            current = f"revision {stable.id}" if stable and not stable.is_paused else "no revision"
+            history = read_policy_history(state, owner, source_id, site)
+            revision = find_site_revision(history).revision
+            current = f"revision {revision.id}" if revision else "no revision"
             delivery = f"gets {current} until this change is stable"
         else:
             delivery = "gets this change with its next bundle"

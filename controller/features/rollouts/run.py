@@ -67,7 +67,7 @@ MAX_EXAMPLES: Final = 3
 
 #: A bundle replays weeks of history, so its remainder can pause or replace the revision that a site sees first.
 _PARTIAL_IMPORT: Final = (
-    "the latest bundle is only partly imported; import all of its volumes, or a newer bundle"
+    "waiting until all volumes of the latest bundle, or a newer bundle, are imported"
 )
 
 _HOLDER_REPLACED: Final = (
