@@ -123,7 +123,7 @@ class Clock:
         self._skipped_ns += round(seconds * 1e9)
         # After 194 days, a float cannot resolve a nanosecond, and the loop would spin on a timer that is exactly due.
         resolution_s = max(1e-9, math.ulp(time.monotonic()))
-        self._loop._clock_resolution = resolution_s  # type: ignore[attr-defined]  # noqa: SLF001
+        self._loop._clock_resolution = resolution_s  # noqa: SLF001
 
     async def advance(self, *, seconds: float) -> None:
         """Lets time pass. Timers fire in their order, and what each one starts is done before the next one fires."""

@@ -477,3 +477,15 @@ def test_a_site_applies_the_failure_action_of_an_enforced_policy(island: Zone) -
 
     assert island.node.versions == ["2.0", "1.0"]
     assert island.share["state"] == "ROLLOUT_STATE_ABORTED"
+
+
+def test_a_rollout_without_a_canary_names_the_zone_that_aborted_it(sites: Sites) -> None:
+    zone = sites.fleet.add_controller("zone")
+    sites.add_node("zone-node", zone).has_calls = True
+    sites.push("2.0", STRATEGY)
+    sites.wait(5)
+
+    sites.ctl("rollout abort global/sip --in zone")
+    sites.wait(15)
+
+    assert "zone aborted it locally" in sites.ctl("get rollouts").out

@@ -272,6 +272,12 @@ def test_a_release_is_listed_with_its_signer_and_size(fleet: Fleet, island: Cont
     assert "sip 2.0, 2.0 kB, VERIFIED, signed by release" in text
     assert "supply_policy.signers[0].name" in text
 
+    # The signer is named again when a later bundle installs the release.
+    root.send_bundle(island)
+    root.ctl("create policy global/sip --version sip=2.0 --yes")
+    text = dry_run_text(island, *root.export_bundle(island))
+    assert "sip 2.0, 2.0 kB, VERIFIED, signed by release" in text
+
 
 def test_secrets_are_hidden(fleet: Fleet, island: Controller) -> None:
     fleet.root.ctl("create policy global/db --secret app:password=- --yes", stdin="hunter2-hunter2")

@@ -133,7 +133,7 @@ def test_a_revision_is_withheld_while_an_offline_connected_node_has_not_tested_i
     assert remote.versions == ["2.0"]
 
 
-@pytest.mark.parametrize("action", ["pause", "undo"])
+@pytest.mark.parametrize("action", ["rollout pause", "rollout undo --yes", "delete policy --yes"])
 def test_a_site_does_not_start_a_stable_revision_that_is_paused_or_being_undone(
     sites: Sites, island: Controller, action: str
 ) -> None:
@@ -143,7 +143,10 @@ def test_a_site_does_not_start_a_stable_revision_that_is_paused_or_being_undone(
     remote = sites.add_node("i1", island)
     release(sites, "2.0")
     connected.has_calls = True
-    sites.ctl("rollout pause global/sip" if action == "pause" else "rollout undo global/sip --yes")
+    if action.startswith("delete"):
+        # The deletion uncovers another version, so it needs a step that the node can postpone.
+        sites.ctl("create policy global/base --version sip=1.0 --priority=-1 --yes")
+    sites.ctl(action, "global/sip")
     sites.wait(5)
 
     carry(sites, sites.fleet.root, island, 60)
@@ -421,3 +424,21 @@ def test_a_plan_names_a_site_that_cannot_run_a_rollout_on_its_own(
     plan = sites.ctl("create policy global/sip --version sip=2.0 --wave 10% --dry-run").out
 
     assert "air-gapped island is not its own master-of-record" in plan
+
+
+def test_a_restored_site_gets_the_next_release(sites: Sites, island: Controller) -> None:
+    root, remote = sites.fleet.root, sites.add_node("i1", island)
+    sites.add_node("n1")
+    backup = island.back_up()
+    release(sites, "2.0")
+    carry(sites, root, island, 50)
+    carry(sites, island, root)
+    release(sites, "3.0")
+
+    island.restore(backup)
+    root.send_bundle(island, "--full")
+    sites.wait_until(lambda: remote.version == "3.0", ROLLOUT_S)
+    sites.wait(40)
+    carry(sites, island, root)
+
+    assert (remote.versions, sites.get_state()) == (["2.0", "3.0"], "COMPLETED")

@@ -18,8 +18,13 @@ from controller.features.rollouts.rollout import (
     read_rollout,
     read_run_record,
 )
-from controller.features.rollouts.run import mark_unreachable
-from controller.features.rollouts.states import AWAITING_USER, RolloutConditions, derive_state
+from controller.features.rollouts.run import MAX_EXAMPLES, mark_unreachable
+from controller.features.rollouts.states import (
+    AWAITING_USER,
+    UPDATING,
+    RolloutConditions,
+    derive_state,
+)
 from controller.features.rollouts.verdict import describe_exceeded_failure_limit
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.revisions.history import Revision
@@ -27,7 +32,7 @@ from controller.fleet.rollouts.exceptions import MAX_LISTED, list_exceptions
 from controller.fleet.rollouts.local_control import iter_local_stops
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS, DomainRun
 from controller.fleet.rollouts.strategy import disruption_budget
-from controller.fleet.state_view import StateView, get_authority_table
+from controller.fleet.state_view import StateView, get_authority_table, summarize_names
 from controller.rpc.inheritance import remove_filters
 from federation.errors import InvalidField
 from federation.events.identifiers import is_valid_id
@@ -106,6 +111,9 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
         )
     if rollout.matches_record(owner_record) and owner_record.state == status.state:
         status.state_time.CopyFrom(owner_record.state_time)
+    aborted_domains = sorted({stop.domain for stop in status.local_stops if stop.abort})
+    if aborted_domains and owner_record.is_stalled and status.state in UPDATING:
+        status.reason += f"; {summarize_names(aborted_domains, MAX_EXAMPLES)} aborted it locally, and will not report"
     # An unstaged policy has no run records that would count the nodes that are held back.
     is_declared = rollout.history is not None and rollout.history.spec is not None
     if (

@@ -503,7 +503,7 @@ def _build_history(state_view: StateView, owner: str, policy: str, domain: str) 
 
 
 def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
-    """Pauses a site's target while a withheld revision is taking the policy back to earlier content.
+    """Pauses a site's target while a withheld revision deletes the policy or restores earlier content.
 
     Contents are compared, so that a revert in Git counts like `rollout undo`.
     """
@@ -518,7 +518,7 @@ def _pause_undone_target(history: PolicyHistory) -> PolicyHistory:
         for revision in revisions[:position]
         if revision.is_approved and not (revision.is_aborted or revision.is_loser)
     )
-    if not is_undone:
+    if not (is_undone or withheld.is_deletion):
         return history
     pause = RolloutStop(
         reason=f"revision {target.id} is being undone",

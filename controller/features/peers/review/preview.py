@@ -9,17 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from controller.features.peers.review.changes import ResourceDiff, read_verdict
 from controller.features.peers.review.restarts import predict_restarts
-from controller.features.peers.review.revisions import list_delivered_revisions
+from controller.features.peers.review.revisions import MAX_VERSIONS, list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.changes import truncate_value
-from controller.fleet.revisions.history import read_policy_history
+from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
+from controller.fleet.rollouts.gates import find_site_revision
 from controller.fleet.rollouts.runs import RUN_COLLECTIONS
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
+from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.replica import Replica
 from controller.sync.bundle.dry_run import MAX_RETAINED_SUBJECTS, DryRun
 from controller.sync.bundle.resources import Resource, find_relinked, find_resource
@@ -93,7 +95,7 @@ class ImportReview:
         preview.warnings.extend(self._iter_warnings())
         # A child cannot change what this controller's nodes run, and its own nodes have acted already.
         if self._dry_run.is_from_parent:
-            self._add_revisions(related)
+            await self._add_revisions(related)
             await predict_restarts(self._replica, self._after, related, self._find_payload, preview)
         return preview
 
@@ -204,15 +206,35 @@ class ImportReview:
             stored_bytes = (await self._payloads.stat(digest)).stored_bytes
             release.size_bytes += max(stored_bytes, self._dry_run.stored_bytes.get(digest, 0))
 
-    def _add_revisions(self, resources: Iterable[Resource]) -> None:
-        histories = (
-            read_policy_history(self._after, resource.domain, resource.id, self._domain)
+    async def _add_revisions(self, resources: Iterable[Resource]) -> None:
+        histories = {
+            resource.name: read_policy_history(
+                self._after, resource.domain, resource.id, self._domain
+            )
             for resource in resources
             if resource.collection == "policies"
             and self._after.authority.is_within(self._domain, resource.domain)
-        )
-        staged = (each for each in histories if each.is_staged or each.awaits_approval)
-        self._preview.revisions.extend(list_delivered_revisions(staged))
+        }
+        index = ReleaseIndex(self._after)
+        listed_names = {change.name for change in self._preview.changes}
+        for delivered in list_delivered_revisions(histories.values()):
+            history = histories[delivered.policy]
+            artifacts = self._iter_new_artifacts(index, history, delivered.revision)
+            unlisted = (artifact for artifact in artifacts if artifact.name not in listed_names)
+            for artifact in islice(unlisted, MAX_VERSIONS):
+                await self._describe_release(artifact, delivered.earlier_releases.add())
+            if history.is_staged or history.awaits_approval or delivered.earlier_releases:
+                self._preview.revisions.append(delivered)
+
+    def _iter_new_artifacts(
+        self, index: ReleaseIndex, history: PolicyHistory, revision_id: str
+    ) -> Iterator[Resource]:
+        """Yields the artifacts of the versions that a revision declares, and that the domain does not get already."""
+        before = read_policy_history(self._before, history.owner, history.policy, self._domain)
+        old_versions = _get_versions(find_site_revision(before).revision)
+        for component, version in sorted(_get_versions(history.find(revision_id)) - old_versions):
+            for artifact in index.artifacts(self._domain, version, component):
+                yield Resource(artifact.claim.domain, artifact.subject)
 
     def _iter_warnings(self) -> Iterator[str]:
         if self._after.validity.needs_rebuild:
@@ -230,6 +252,11 @@ class ImportReview:
                 f"the import stores {format_count(waiting_count, 'event')} that cannot be applied "
                 "yet; their changes are not listed"
             )
+
+
+def _get_versions(revision: Revision | None) -> set[tuple[str, str]]:
+    components = revision.spec.components.items() if revision else ()
+    return {(name, spec.target_version) for name, spec in components if spec.target_version}
 
 
 def _get_rank(item: tuple[Resource, set[str]]) -> tuple[bool, Resource]:
