@@ -60,6 +60,7 @@ NEXT_STEPS = {
     "redundancy group blocked": NextStepLink("View nodes", "nodes"),
     "redundancy group split": NextStepLink("View nodes", "nodes"),
     "policy degraded": NextStepLink("View rollout", "rollouts/{id}"),
+    "enforced policy paused": NextStepLink("View rollout", "rollouts/{id}"),
     "secret restored": _REVISIONS,
     "zone patch obsolete": NextStepLink("View policy", "policies/{id}"),
     "enrollment pending": NextStepLink("Review", "enrollments"),

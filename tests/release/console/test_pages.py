@@ -191,6 +191,7 @@ def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: St
         "conflict open": call(conflict_pb2.ListConflictsRequest(domain=HARBOUR)).conflicts[0].name,
         "rollout blocked": "jobs/recalibrate",
         "policy degraded": "policies/clocks",
+        "enforced policy paused": "policies/clocks",
         "secret restored": "policies/clocks",
         "zone patch obsolete": "policies/clocks",
     }
