@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.revisions.marks import RolloutId, read_local_marks
 from federation.state.name_collisions import is_hidden_by_collision
@@ -168,6 +169,11 @@ class AirGaps:
         self._rollouts.settle()
         self._release(LAST_VALUE)
         self._rollouts.settle()
+        # The pause of the first revision holds all later ones, because they retain its version.
+        current = read_policy_history(self._rollouts.replica().state, *POLICY).current
+        if current is not None and current.holds:
+            self._users.control(POLICY, "resume")
+            self._rollouts.settle()
         connected = (node for node in self._nodes if not self._is_in_site(node.domain))
         _require_last_value(connected, "while the sites are away")
         self._deliver_downstream(self._rollouts.settle)
