@@ -95,7 +95,7 @@ def write_off(run: RolloutRun, parent: RolloutRun | None, children: Sequence[Rol
 
 
 def reclaim_from_sites(run: RolloutRun, sites: Container[str]) -> None:
-    """Takes back the slots of the children that have become air-gapped sites, whose steps now use their own budget.
+    """Reclaims the slots of the children that have become air-gapped sites, whose steps now use their own budget.
 
     The counters are kept, so that a site can continue from them if it is connected again.
     """

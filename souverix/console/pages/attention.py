@@ -112,6 +112,7 @@ _GROUP_STEPS = {
     "conflict open": NextStepLink("Resolve", "conflicts"),
     "rollout blocked": NextStepLink("View rollouts", "rollouts"),
     "policy degraded": _POLICIES,
+    "enforced policy paused": _POLICIES,
     "secret restored": _POLICIES,
     "zone patch obsolete": _POLICIES,
     "writes not moved": _AUDIT,
