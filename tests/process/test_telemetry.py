@@ -175,7 +175,7 @@ def test_log_lines_include_the_trace_id(told: Told) -> None:
 
 def test_metrics_reach_the_receiver(told: Told) -> None:
     # Nobody is refused here, nothing fails, and there are no other receivers.
-    # There are no backups, no feeds, and no periodic links.
+    # There are no backups, no feeds, and no periodic or manual links.
     absent = {
         catalogue.ATTENTION_ITEMS.name,
         catalogue.BACKUP_AGE.name,
@@ -184,6 +184,7 @@ def test_metrics_reach_the_receiver(told: Told) -> None:
         catalogue.VULNERABILITY_UNKNOWN_NODES.name,
         catalogue.RECEIVER_DELAY.name,
         catalogue.RPC_REJECTIONS.name,
+        catalogue.SYNC_AIR_GAPPED.name,
         catalogue.SYNC_NEXT.name,
         catalogue.RECONCILE_ERRORS.name,
     }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import ClassVar, NamedTuple, TypeVar
 
@@ -29,7 +28,7 @@ class Progress(NamedTuple):
     total: int = 0
 
 
-class Transfer(ABC):
+class Transfer:
     """The files of one export or import, and the RPCs that produce or consume them."""
 
     #: The template that shows the transfer while it is not running.
@@ -48,14 +47,14 @@ class Transfer(ABC):
         self._task: asyncio.Task[None] | None = None
 
     @property
-    @abstractmethod
     def title(self) -> str:
         """The page title."""
+        raise NotImplementedError
 
     @property
-    @abstractmethod
     def status(self) -> str:
         """A few words on the state, for the list of transfers."""
+        raise NotImplementedError
 
     @property
     def is_running(self) -> bool:
