@@ -202,7 +202,7 @@ async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet)
     for at in ("region", "global"):
         report = await fleet.report(at)
         assert decided(report) & {"carried", "left"} == {"carried"}
-        assert "is ongoing" in report.gaps[0]
+        assert "is between syncs" in report.gaps[0]
 
 
 async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitted(
