@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import hashlib
+import io
 import os
 import re
 import shutil
@@ -63,6 +64,10 @@ async def run_disk_io(call: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.shield(future)
     except asyncio.CancelledError:
         await asyncio.wait({future})
+        # The caller never receives the result, so it cannot close a file that `call` has opened.
+        result: object = None if future.cancelled() or future.exception() else future.result()
+        if isinstance(result, io.IOBase | PartialFile):
+            result.close()
         raise
 
 
