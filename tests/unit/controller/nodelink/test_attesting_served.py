@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 from google.protobuf.duration_pb2 import Duration
 
+from controller.fleet.attestation.challenges import CHALLENGE_TTL_S
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.codec import ASPECTS
@@ -215,8 +216,12 @@ async def test_a_node_that_does_not_answer_is_unknown(directory: Directory) -> N
         agent = ScriptedAgent(served)
         await agent.greet()
         nonce = await challenge_to(agent)
+        # Without a heartbeat, the link would time out together with the challenge.
+        await served.clock.advance(seconds=CHALLENGE_TTL_S / 2)
+        await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
         await until(lambda: state_of(served) == UNKNOWN)
         assert recorded(served).reason == "NO_ANSWER"
+        await served.clock.advance(seconds=3)
         await agent.say(attestation=said_by(agent, nonce))
         await until(lambda: refusals(served))
         assert [each.reason for each in refusals(served)] == ["LATE"]

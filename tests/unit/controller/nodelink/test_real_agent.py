@@ -46,7 +46,7 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
         chunks = get_inventory_chunk_digests(fact(served, "inventory"))
         assert chunks
         assert await served.host.node_links.link_manager.blobs.missing(chunks) == []
-        await until(lambda: fact(served, "link_state").mode == LIVE)
+        await until(lambda: (link := fact(served, "link_state")) and link.mode == LIVE)
 
         ping = await issue(served, NODE, semantics=AT_MOST_ONCE)
         assert (await reached(served, ping.name, SUCCEEDED, NODE)).attempts == 1
