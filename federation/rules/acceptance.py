@@ -1,9 +1,9 @@
 """Decides whether a received run of events can be applied.
 
-A run is applied once this controller has applied its three prerequisites: the signing key, the writer's grant, and the
-authority terms that its events refer to. Until then the run is PENDING. If no record that is still replicating could
-make the run valid, it is QUARANTINED. In both cases the run is stored unapplied and rechecked whenever control records
-change.
+A run is applied once this controller has applied its prerequisites: the signing key, the writer's grant, and the
+authority terms of any authority records and key grants in it. Until then the run is PENDING. If no record that is still
+replicating could make the run valid, it is QUARANTINED. In both cases the run is stored unapplied and rechecked
+whenever control records change.
 
 The checks use stream positions and never arrival times, so the result does not depend on the order of delivery.
 """
@@ -44,6 +44,9 @@ BATCH_DECISION_ASPECTS = frozenset(
     if aspect.options.core.writer == aspect_pb2.WRITER_ABOVE_CONTROLLER
 )
 
+#: Aspects that wait for their authority term. Other writes do not wait, because a restore or revocation may have
+#: removed the term for good. They rank lowest until it arrives (`AuthorityTable.rank_term`).
+TERM_BOUND_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})
 
 #: Reasons that leave a run pending. Any other reason quarantines it.
 PENDING_REASONS = frozenset(
@@ -168,8 +171,8 @@ def check_event(
 ) -> str:
     """Checks one event in a valid run. Returns a rejection reason, or an empty string if the event can be applied.
 
-    The event's authority term must be known, and its writer must be permitted to write the aspect. `seal` is the seal
-    of the enclosing run.
+    The writer must be permitted to write the aspect, and `TERM_BOUND_ASPECTS` need a known authority term. `seal` is
+    the seal of the enclosing run.
     """
     reason = ""
     if write.aspect in GRANTING_ASPECTS:
@@ -180,9 +183,12 @@ def check_event(
         reason = _check_succession(stream, write, seal, keys)
     elif write.aspect == ROOT_SUCCESSION:
         reason = _check_root_succession(stream, write.body(), keys, table)
-    if not reason and not table.is_term_known(stream.domain, write.term):
+    if reason or table.is_term_known(stream.domain, write.term):
+        return reason
+    # Nobody can repeat a lost transfer in a retired domain.
+    if write.aspect in TERM_BOUND_ASPECTS and stream.domain not in table.retired:
         return "TERM_UNKNOWN"
-    return reason
+    return "DOMAIN_UNKNOWN" if table.get_path(stream.domain) is None else ""
 
 
 def check_granting_write(

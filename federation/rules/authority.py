@@ -234,11 +234,14 @@ class AuthorityTable:
 
         A write made during the current master-of-record's tenure is promoted to the current term if it came from the
         master-of-record, or from another controller under last-write-wins. All other writes keep their original term,
-        including writes by a competing master-of-record.
+        including writes by a competing master-of-record. An unknown term ranks lowest, so that a writer gains nothing
+        by inventing one.
         """
         record = self.get_record(domain)
         if record is None:
             return write.term
+        if not self.is_term_known(domain, write.term):
+            return ()
         is_by_master_of_record = (
             not write.unconfirmed and write.origin.controller == record.master_of_record
         )

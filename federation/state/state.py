@@ -452,7 +452,8 @@ class FederationState:
             self.conflicts.record_resolution(key, write, siblings, self._is_applied)
         if write.request_id:
             self.requests.add(stream, write, applied_commit.offset)
-        if write.aspect in ACCUMULATING_ASPECTS:
+        # A superseded authority record still makes its term known, which affects the rank of other writes.
+        if write.aspect in ACCUMULATING_ASPECTS or write.aspect == AUTHORITY:
             self._apply_control_record(stream, key, write, applied_commit)
 
     def _report_late_write(self, key: Key, write: Write, applied_commit: AppliedCommit) -> None:
@@ -498,6 +499,7 @@ class FederationState:
                 applied_commit.keys.append(placement)
             return
         if aspect == AUTHORITY:
+            self.authority.observe_term(write.body())
             self._update_authority(key, applied_commit)
         elif aspect == RETIREMENT:
             # A retired controller only loses its uplink. It still treats its own domain as active.
@@ -537,8 +539,6 @@ class FederationState:
             self.evidence.discard(decision_stream(body), body.chain_hash)
 
     def _update_authority(self, key: Key, applied_commit: AppliedCommit) -> None:
-        for write in self.siblings(key):
-            self.authority.observe_term(write.body())
         winner = self.winner(key)
         if winner is None:
             return

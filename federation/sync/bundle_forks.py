@@ -1,7 +1,7 @@
-"""Fork repair for a restored parent whose children sync only by bundle.
+"""Fork repair between controllers that sync only by bundle.
 
-The parent runs the same comparison as in a session (`federation.sync.fork_search`), but answers the queries from the
-child's bundle. If the child must truncate a stream, the parent says so in its next bundle manifest.
+The importer runs the same comparison as in a session (`federation.sync.fork_search`), but answers the queries from the
+peer's bundle. If a child must truncate a stream, the parent says so in its next bundle manifest.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from bisect import bisect_left
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 from typing import Any
+
+from google.protobuf.message import DecodeError
 
 from federation.events.chain import PRUNED_EVENT, extend_chain, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
@@ -25,8 +27,10 @@ from federation.sync.fork_search import (
     has_position,
     plan_parent_truncations,
     resolves_forks,
+    third_party_revocation,
 )
 from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
 from federation.writes.receipt import trim_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.internal.v1.bundle_pb2 import RejectedVersion
@@ -37,7 +41,7 @@ MAX_FORK_BYTES = 8 * 1024 * 1024
 
 @dataclass(slots=True)
 class _StreamFork:
-    """The child's fork of a stream: its event runs after `base`, the last position that both logs share."""
+    """The peer's fork of a stream: its event runs after `base`, the last position that both logs share."""
 
     base: PeerPosition
     runs: list[event_pb2.Run] = field(default_factory=list)
@@ -53,31 +57,40 @@ class _StreamFork:
         if index == len(self.runs):
             return False
         run = self.runs[index]
-        if point.sequence == run.seal.sequence:
+        if point.sequence == run.seal.sequence and point.chain_hash:
             return point.chain_hash == run.seal.chain_hash
         previous_hash = self.runs[index - 1].seal.chain_hash if index else self.base.chain_hash
         events = run.events[: point.sequence - run.first_sequence + 1]
-        return (
-            PRUNED_EVENT not in events and extend_chain(previous_hash, events) == point.chain_hash
-        )
+        if point.chain_hash and PRUNED_EVENT not in events:
+            return extend_chain(previous_hash, events) == point.chain_hash
+        # As in `has_position`, timestamps replace the hashes that pruning has made unavailable.
+        try:
+            return point.stamp <= (
+                event_pb2.Event.FromString(run.events[-1]).stamp or run.removed_stamp
+            )
+        except DecodeError:
+            return False
 
 
-class ChildForkDetector:
-    """Compares one volume of a child's bundle with the local log.
+class BundleForkDetector:
+    """Compares one volume of a peer's bundle with the local log.
 
     Call `start`, then `add_run` for every run, and finally `compare`.
     """
 
     def __init__(self, scope: LinkScope, incarnation: int) -> None:
-        #: The stream forks that the child must drop. Their events must not be imported.
+        #: The stream forks that the peer, a child, must drop.
         self.rejected: dict[StreamId, RejectedVersion] = {}
         self._scope = scope
         self._state = scope.state
         self._incarnation = incarnation
-        #: The positions that the child reports in this controller's streams, but that are not in the local log.
+        self._peer_is_parent = scope.peer_role is PeerRole.PARENT
+        #: The peer's positions that are not in the local log, in the streams whose forks this controller resolves.
         self._heads: dict[StreamId, PeerPosition] = {}
-        #: The child's fork of each stream, or None if the volume's events do not connect to the local log.
+        #: The peer's fork of each stream, or None if the volume's events do not connect to the local log.
         self._versions: dict[StreamId, _StreamFork | None] = {}
+        #: The streams in which the volume contradicts the local log.
+        self._mismatched: set[StreamId] = set()
 
     def start(
         self,
@@ -90,24 +103,48 @@ class ChildForkDetector:
         for position in positions:
             stream = stream_from_message(position.stream)
             head = build_peer_position(stream, position)
-            is_local_decision = resolves_forks(state, stream, scope.peer, peer_is_parent=False)
-            if not (is_local_decision and scope.is_shared(stream.domain)) or (
+            is_local_decision = resolves_forks(
+                state, stream, scope.peer, peer_is_parent=self._peer_is_parent
+            ) or third_party_revocation(state, stream, scope.peer)
+            # After a rollback, this controller may not know a domain in which it has written.
+            is_in_scope = scope.is_unambiguous if self._peer_is_parent else scope.is_shared
+            if not (is_local_decision and is_in_scope(stream.domain)) or (
                 yield from has_position(state, head)
             ):
                 continue
             if head.chain_hash in rejected_ends:
                 self._reject(head, rejected_ends[head.chain_hash])
-            elif stream.origin.controller == state.controller:
-                self._heads[stream] = head
             else:
-                # A child's bundles do not include an ancestor's streams, so forward the local truncations instead.
-                for truncation in state.validity.truncations.get(stream, ()):
-                    if truncation.last_sequence < head.sequence <= truncation.dropped_sequence:
-                        self._reject(head, truncation.last_sequence)
+                self._heads[stream] = head
 
-    def covers(self, stream: StreamId) -> bool:
-        """Returns whether fork repair handles this stream, so that a hash mismatch in it must not fail the import."""
-        return stream in self.rejected or self._versions.get(stream) is not None
+    @property
+    def lost_incarnation(self) -> int:
+        """The highest unfinished incarnation of this controller that the parent's manifest shows to be rolled back.
+
+        It is 0 if there is none, and for a child's manifest, because a child must present the signed events.
+        """
+        incarnations = (
+            stream.origin.incarnation for stream in self._heads if self._is_current(stream)
+        )
+        return max(incarnations, default=0) if self._peer_is_parent else 0
+
+    def _is_current(self, stream: StreamId) -> bool:
+        controller, incarnation = stream.origin
+        return controller == self._state.controller and incarnation >= self._incarnation
+
+    def record_mismatch(self, stream: StreamId) -> None:
+        """Records that a run of the volume contradicts the local copy of its stream."""
+        self._mismatched.add(stream)
+
+    @property
+    def skipped(self) -> set[StreamId]:
+        """The streams whose events must not be imported, because the peer has the wrong fork."""
+        return {*self.rejected, *filter(self._state.limit, self._mismatched)}
+
+    @property
+    def unresolved(self) -> list[StreamId]:
+        """The forked streams that the peer must repair before its bundle can be imported."""
+        return sorted(self._mismatched - self.skipped)
 
     def add_run(self, run: event_pb2.Run) -> LogQuery[None]:
         """Processes the next run of the volume."""
@@ -124,6 +161,8 @@ class ChildForkDetector:
         fork = self._versions[stream]
         if fork is None or fork.size_bytes >= MAX_FORK_BYTES:
             return
+        if fork.runs and self._peer_is_parent and fork.base.sequence >= state.received(stream):
+            return  # The parent is only ahead, so there is nothing to repair.
         end = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
         # A stream can be truncated only where a run ends in this log.
         stream_state = state.streams.get(stream)
@@ -140,7 +179,7 @@ class ChildForkDetector:
     def compare(self) -> Generator[int | event_pb2.Run, Any, ForkResult]:
         """Finds the forks between the bundle and the local log, and decides which side must truncate.
 
-        Raises `PeerError` if the child's events cannot be verified.
+        Raises `PeerError` if the peer's events cannot be verified.
         """
         forks = {stream: fork for stream, fork in self._versions.items() if fork and fork.runs}
         ends = [
@@ -148,7 +187,11 @@ class ChildForkDetector:
             for stream, fork in forks.items()
         ]
         search = compare(
-            self._state, self._incarnation, self._scope.peer, ends, peer_is_parent=False
+            self._state,
+            self._incarnation,
+            self._scope.peer,
+            ends,
+            peer_is_parent=self._peer_is_parent,
         )
         reply: Any = None
         try:
@@ -169,11 +212,18 @@ class ChildForkDetector:
     @property
     def needs_full_bundle(self) -> bool:
         """Whether the manifest indicates a rollback or fork, but the volume is missing the events that prove it."""
+        if self._peer_is_parent:
+            return any(
+                fork is None
+                and (
+                    stream in self._mismatched or stream.origin.controller == self._state.controller
+                )
+                for stream, fork in self._versions.items()
+            )
         return any(
-            stream.origin.incarnation >= self._incarnation
-            or head.sequence <= self._state.received(stream)
+            self._is_current(stream) or head.sequence <= self._state.received(stream)
             for stream, head in self._heads.items()
-            if stream not in self.rejected
+            if stream not in self.rejected and self._state.limit(stream) is None
         )
 
     def _reject(self, head: PeerPosition, last_sequence: int) -> None:
@@ -188,7 +238,7 @@ class ChildForkDetector:
 def _answer_find_fork(
     forks: dict[StreamId, _StreamFork], query: sync_pb2.FindFork
 ) -> sync_pb2.ForkFound:
-    """Answers a fork search query on the child's behalf, using the events in its bundle."""
+    """Answers a fork search query on the peer's behalf, using the events in its bundle."""
     response = sync_pb2.ForkFound()
     for entry in query.streams:
         fork = forks[stream_from_message(entry.stream)]
@@ -203,7 +253,7 @@ def _answer_find_fork(
 def _answer_show_run(
     forks: dict[StreamId, _StreamFork], query: sync_pb2.ShowRun
 ) -> sync_pb2.RunShown:
-    """Returns the requested event run from the child's bundle."""
+    """Returns the requested event run from the peer's bundle."""
     fork, after_sequence = forks[stream_from_message(query.after.stream)], query.after.sequence
     return sync_pb2.RunShown(
         run=trim_run(fork.runs[fork.find_index(after_sequence + 1)], after_sequence)

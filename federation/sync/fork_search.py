@@ -353,10 +353,9 @@ def compare(
             continue
         is_own = stream.origin.controller == state.controller
         was_dropped = truncations.has_dropped(stream, chain_hash)
-        # If the child is only ahead, normal sync recovers this controller's own events. Events from other writers must
-        # be fetched here.
-        must_fetch = sequence > received[stream] and (was_dropped or not is_own)
-        if not (is_fork or must_fetch):
+        # If the child is only ahead, normal sync recovers the events, unless they may belong to a dropped fork.
+        may_be_dropped = was_dropped or (not is_own and stream in truncations)
+        if not (is_fork or (sequence > received[stream] and may_be_dropped)):
             continue
         if (
             was_dropped

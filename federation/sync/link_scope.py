@@ -3,7 +3,8 @@
 - The child sends all streams in its subtree.
 - The parent sends the streams of the child's ancestors and subtree, but never those of a sibling. It sends audit
   streams only if they were written in the child's subtree.
-- A controller's events are also sent back towards that controller, in case it has lost them.
+- A controller's events are also sent back towards that controller, in case a restore has lost them. A child therefore
+  returns the events of any ancestor that its parent lacks.
 
 There are three exceptions:
 
@@ -102,7 +103,9 @@ class LinkScope:
         if stream.origin.controller == self.peer:
             return self.is_shared(stream.domain)
         if self.peer_role is PeerRole.PARENT:
-            return self.table.is_within(stream.domain, self.own_domain) and not (
+            if not self.table.is_within(stream.domain, self.own_domain):
+                return stream.domain in self.ancestors and self._is_writer_on_path(stream)
+            return not (
                 stream.lane is Lane.TELEMETRY
                 and restricting_domain(self.state, OBSERVATIONS, stream.domain, self.peer_domain)
             )
@@ -132,10 +135,15 @@ class LinkScope:
     def is_forbidden(self, stream: StreamId) -> bool:
         """Returns whether sending this stream is a protocol violation by the peer.
 
-        A child must not send streams of its ancestor domains, except to return events that this controller wrote.
+        A child must not send streams of its ancestor domains, except to return events that an ancestor wrote.
         """
         return (
             self.peer_role is PeerRole.CHILD
             and stream.origin.controller != self.own_controller
             and stream.domain in self.ancestors
+            and not self._is_writer_on_path(stream)
         )
+
+    def _is_writer_on_path(self, stream: StreamId) -> bool:
+        """Returns whether the stream's writer serves the stream's domain or one of its ancestors."""
+        return stream.origin.controller in self.table.controllers_on_path(stream.domain)

@@ -24,6 +24,7 @@ If the old domain itself has moved, only writes from before that move's cutoff a
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from google.protobuf.message import Message
 
@@ -305,6 +306,70 @@ def finish_partial_moves(proposal: Proposal, subject: str) -> None:
         proposal.write(
             old_domain, subject, PLACEMENT, placement, principal=move.principal, stamp=move.stamp
         )
+
+
+def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.Placement] | None:
+    """Returns the node's latest move if this controller made it, and only the old domain has recorded it.
+
+    The node is then in neither domain. This happens if a restore loses the events for the new domain.
+    """
+    domains = state.domains_of_subject.get(subject, ())
+    for old_domain, move in former_placements(state, state.controller, subject):
+        placement = move.body()
+        if (
+            placement.domain not in state.authority.records
+            or placement.moved_from_domain != old_domain
+        ):
+            continue
+        for domain in domains:
+            other = state.winner(Key(domain, subject, PLACEMENT))
+            if other is None or domain == old_domain:
+                continue
+            if placement_chain_id(domain, other) != placement.chain_id:
+                if domain == placement.domain:
+                    break  # Another node has the ID there.
+            elif other.body().epoch >= placement.epoch:
+                break
+        else:
+            return move
+    return None
+
+
+def repeat_arrival(
+    proposal: Proposal,
+    move: Write[facts_pb2.Placement],
+    assignment: assignment_pb2.NodeAssignment | None,
+) -> None:
+    """Writes the new domain's half of a move from `find_lost_arrival` again. See `move_node` for `assignment`.
+
+    The lost events may still return, followed by later writes. Everything therefore keeps its original timestamp, and
+    copies are demoted unless that would change the winner of a conflict.
+    """
+    subject, placement = move.subject, move.body()
+    old_domain, new_domain = placement.moved_from_domain, placement.domain
+    write = partial(proposal.write, principal=move.principal, stamp=move.stamp)
+    domain_move = find_completed_move(proposal.state, old_domain)
+    for aspect in MOVED_ASPECTS:
+        old_key, new_key = Key(old_domain, subject, aspect), Key(new_domain, subject, aspect)
+        # Each lane is recovered separately, so the new domain may have this part of the move.
+        if any(value.stamp > move.stamp for value in proposal.siblings(new_key)):
+            continue
+        if aspect == NODE_ASSIGNMENT and assignment is not None:
+            write(*new_key, assignment, unconfirmed=True)
+            continue
+        siblings = tuple(
+            value for value in proposal.siblings(old_key) if is_before_cutoff(domain_move, value)
+        )
+        context = context_after(proposal.siblings(new_key))
+        for sibling in siblings:
+            demoted = len(siblings) == 1 or is_outranked(proposal.state, old_key, sibling, siblings)
+            copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted)
+    assignments = proposal.siblings(Key(new_domain, subject, NODE_ASSIGNMENT))
+    placement.assignment_generation = max(
+        (value.body().generation for value in assignments), default=0
+    )
+    for domain in (new_domain, old_domain):
+        write(domain, subject, PLACEMENT, placement, unconfirmed=move.unconfirmed)
 
 
 def is_fully_processed(state: FederationState, domain: str) -> bool:

@@ -52,7 +52,7 @@ class Receipt(enum.Enum):
     QUARANTINED = "QUARANTINED"
     #: The limit on unapplied events has been reached. Nothing was stored.
     NO_SPACE = "NO_SPACE"
-    #: The receiver's own events were returned before the grant of their signing key. Nothing was stored.
+    #: The receiver's or an ancestor's events were returned before the grant of their signing key. Nothing was stored.
     KEY_AWAITED = "KEY_AWAITED"
     #: The run's domain lost an ID collision (see `federation.sync.name_claims`). Nothing was stored, and the run must
     #: not be acknowledged.
@@ -133,6 +133,8 @@ def check_received_run(
         # The peer is returning local events after a rollback, and their key grant has not arrived yet.
         return RunDecision(Receipt.KEY_AWAITED, run)
     if not verified and _is_outside_peer_subtree(peer, stream.origin.controller, writer, state):
+        if peer not in state.authority.controllers_on_path(stream.domain):
+            return RunDecision(Receipt.KEY_AWAITED, run)
         return RunDecision(Receipt.QUARANTINED, run, "KEY_UNKNOWN")
     if verification.writes is None:
         return RunDecision(Receipt.QUARANTINED, run, "UNDECODABLE")

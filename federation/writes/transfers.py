@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from federation.errors import InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, AUTHORITY_RELEASE
-from federation.events.identifiers import Key
+from federation.events.identifiers import Key, StreamId
 from federation.rules.authority import next_authority_record
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
@@ -125,6 +125,23 @@ def plan_transfer(
         force=force,
         is_released=current_record.master_of_record == controller,
     )
+
+
+def find_missing_transfer(
+    state: FederationState, stream: StreamId
+) -> authority_pb2.AuthorityRecord | None:
+    """Returns the active record of the domain whose later term a stream is waiting for, or None."""
+    table, progress = state.authority, state.streams[stream]
+    if progress.waiting_reason != "TERM_UNKNOWN":
+        return None
+    run = progress.waiting[0]
+    write = run.writes[progress.applied + 1 - run.first_sequence]
+    path = table.get_path(stream.domain) or ()
+    for domain, counter in zip(path, write.term if write else (), strict=False):
+        if counter > table.highest_terms[domain]:
+            record = table.records.get(domain)
+            return record if record is not None and record.parent else None
+    return None
 
 
 def find_pending_releases(

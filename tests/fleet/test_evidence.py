@@ -425,11 +425,6 @@ def test_agents_accept_a_controller_that_is_restored_twice_from_one_backup(fleet
     assert is_live(root)
 
 
-@pytest.mark.xfail(
-    raises=AssertionError,
-    strict=True,
-    reason="a move is written to two streams, and a restore can lose the destination's half",
-)
 def test_a_node_stays_known_if_only_its_former_domain_remembers_its_move(fleet: Fleet) -> None:
     """Ground-truth seed 7004 moves a node, and then restores both the root and the destination."""
     root, source, destination = fleet.root, fleet.add_controller("a"), fleet.add_controller("b")

@@ -126,7 +126,11 @@ class ObservedState(FederationState):
             )
         # Its writer may have known a record that lost against a concurrent one.
         latest = tuple(self._terms[at] for at in self.authority.get_path(stream.domain) or ())
-        if write.term > max(term, latest):
+        must_wait = (
+            write.aspect in ("authority", "key_grant")
+            and stream.domain not in self.authority.retired
+        )
+        if must_wait and write.term > max(term, latest):
             raise InvariantViolated(
                 "I4",
                 f"{self.controller} applies {stream} {write.sequence} of term {write.term} under {term}",

@@ -6,17 +6,21 @@ A write is late if it arrives for the node's old domain after this controller ha
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial
 
-from controller.fleet.assignment.membership import reassign_on_change
+from controller.fleet.assignment.membership import reassign_on_change, repeat_lost_arrival
 from controller.fleet.state_view import find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
+from federation.events.aspects import PLACEMENT
+from federation.events.clock import hlc_to_ms
 from federation.state.applied import AppliedCommit
 from federation.writes.placement import (
     copy_late_writes,
     find_late_writes,
+    find_lost_arrival,
     find_partial_moves,
     finish_partial_moves,
     is_fully_processed,
@@ -27,29 +31,66 @@ from souverix.v1 import audit_pb2
 #: Seconds between checks of a node whose late writes cannot be copied yet.
 RETRY_S = 1.0
 
+#: Seconds that the new domain's controller gets to return its half of a move, before that half is written again.
+LOST_ARRIVAL_GRACE_S = 30.0
+
+#: For this long after events were recovered, a new leader reads all nodes of their domain to find unfinished moves.
+RECENT_RECOVERY_MS = 7 * 86_400_000
+
 
 class LateWriteReconciler(Reconciler[str]):
     """Copies the late writes of moved nodes. Queue keys are node subjects ("nodes/{id}")."""
 
     def enqueue_initial(self) -> None:
-        """Queues all nodes that have records in more than one domain."""
+        """Queues all nodes that may have moved."""
+        #: The monotonic time at which each node's lost arrival is repeated.
+        self._arrival_deadlines: dict[str, float] = {}
         self.queue.scan(self._scan_nodes)
 
     def _scan_nodes(self) -> Iterator[str | None]:
-        for _, subject in self.state.iter_subjects_in_all_domains("nodes"):
-            yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
+        recovered_domains = self._find_recently_recovered_domains()
+        for domain, subject in self.state.iter_subjects_in_all_domains("nodes"):
+            has_moved = len(self.state.domains_of_subject[subject]) > 1 or (
+                domain in recovered_domains and find_lost_arrival(self.state, subject) is not None
+            )
+            yield subject if has_moved else None
+
+    def _find_recently_recovered_domains(self) -> set[str]:
+        """Returns the domains in which the log has recently gained events of this controller's earlier incarnations."""
+        since_ms = hlc_to_ms(self.state.clock) - RECENT_RECOVERY_MS
+        return {
+            stream.domain
+            for stream, progress in self.state.own_streams().items()
+            if stream.origin != self.replica.identity.origin
+            and (progress.index.commit_time_ms(progress.received) or 0) >= since_ms
+        }
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues the changed nodes that have records in more than one domain."""
+        """Queues the changed nodes that may have moved."""
         domains_by_subject = self.state.domains_of_subject
         self.queue.add_all(
             node for node in applied.nodes() if len(domains_by_subject.get(node, ())) > 1
         )
+        own_origin = self.replica.identity.origin
+        if any(
+            stream.origin.controller == own_origin.controller and stream.origin != own_origin
+            for stream in applied.streams
+        ):
+            self.queue.add_all(key.subject for key in applied.keys if key.aspect == PLACEMENT)
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Completes a node's interrupted move, or copies writes that reached its former domain after the move."""
         if find_partial_moves(self.state, self.controller_id, key):
             return partial(finish_partial_moves, subject=key)
+        if find_lost_arrival(self.state, key) is not None:
+            now_s = time.monotonic()
+            deadline_s = self._arrival_deadlines.setdefault(key, now_s + LOST_ARRIVAL_GRACE_S)
+            return (
+                deadline_s - now_s
+                if now_s < deadline_s
+                else partial(repeat_lost_arrival, subject=key)
+            )
+        self._arrival_deadlines.pop(key, None)
         late_writes = find_late_writes(self.state, self.controller_id, key)
         if not late_writes:
             return None

@@ -26,7 +26,7 @@ from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import StateView, exists
-from federation.writes.placement import move_node
+from federation.writes.placement import find_lost_arrival, move_node, repeat_arrival
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
@@ -91,6 +91,17 @@ def move_assigned_node(
     """
     assignment = _get_assignment_after_move(proposal, subject, old_domain, new_domain)
     return move_node(proposal, subject, old_domain, new_domain, assignment=assignment, **options)
+
+
+def repeat_lost_arrival(proposal: Proposal, subject: str) -> None:
+    """Drafts the lost half of a node's move, together with its new pins, if `find_lost_arrival` finds one."""
+    if (move := find_lost_arrival(proposal.state, subject)) is not None:
+        placement = move.body()
+        assignment = _get_assignment_after_move(
+            proposal, subject, placement.moved_from_domain, placement.domain
+        )
+        repeat_arrival(proposal, move, assignment)
+        proposal.close()
 
 
 def get_assignment_after_reparenting(

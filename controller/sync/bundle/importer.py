@@ -31,10 +31,10 @@ from controller.sync.bundle.authentication import open_bundle
 from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.own_streams import (
-    OwnStreamChecker,
+    detect_rollback,
     drop_rejected_forks,
     full_bundle_required_error,
-    repair_from_child,
+    repair_forks,
     require_no_repair,
 )
 from controller.sync.bundle.peers import BundlePeer, get_bundle_peer, get_link_scope
@@ -45,7 +45,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.root_succession import RootChainMismatch
-from federation.sync.bundle_forks import ChildForkDetector
+from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import (
     BundleChecker,
     RunStatus,
@@ -166,7 +166,8 @@ class BundleImporter:
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
         #: The stream forks that the exporter (a child) must discard.
         self._rejected_forks: dict[StreamId, bundle_pb2.RejectedVersion] = {}
-        #: This controller's own streams whose signing key was unknown when the current pass reached them.
+        self._skipped_streams: set[StreamId] = set()
+        #: The returned streams whose signing key was unknown when the current pass reached them.
         self._streams_awaiting_keys: set[StreamId] = set()
         self._replica = replica
         self._blobs = blobs
@@ -196,23 +197,15 @@ class BundleImporter:
             self._check_roots(manifest)
             if self._dry_run is not None:
                 return await self._rehearse(self._dry_run, reader, peer, scope)
-            own_stream_checker = fork_detector = None
-            if peer.is_parent:
-                own_stream_checker = OwnStreamChecker(self._replica, peer.controller)
-                await own_stream_checker.check_positions(manifest.held)
-                # A rotated-out key may have been stolen, so it must not be able to truncate the event that rotated it.
-                if not self._state.keys.is_retired(peer.controller, reader.key_id):
-                    await drop_rejected_forks(self._replica, manifest)
-            else:
-                fork_detector = ChildForkDetector(scope, self._replica.incarnation)
-                previously_rejected = self._ledger.rejected_versions(peer.controller)
-                await search_log(
-                    self._replica, fork_detector.start(manifest.held, previously_rejected)
-                )
+            fork_detector = BundleForkDetector(scope, self._replica.incarnation)
+            previously_rejected = self._ledger.rejected_versions(peer.controller)
+            await search_log(self._replica, fork_detector.start(manifest.held, previously_rejected))
+            await detect_rollback(self._replica, fork_detector, peer.controller)
+            # A rotated-out key may have been stolen, so it must not be able to truncate the event that rotated it.
+            if peer.is_parent and not self._state.keys.is_retired(peer.controller, reader.key_id):
+                await drop_rejected_forks(self._replica, manifest)
             checker = BundleChecker(scope)
-            result = self.import_result = await self._verify(
-                reader, peer, checker, own_stream_checker, fork_detector
-            )
+            result = self.import_result = await self._verify(reader, peer, checker, fork_detector)
             if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
             if peer.is_parent:
@@ -257,9 +250,9 @@ class BundleImporter:
     ) -> controller_pb2.ImportResult:
         """Verifies a volume, and applies its events to `dry_run`. It cannot repair a forked stream."""
         if peer.is_parent and not self._state.keys.is_retired(peer.controller, reader.key_id):
-            await require_no_repair(self._replica, reader.manifest)
+            await require_no_repair(self._replica, scope, reader.manifest)
         checker = BundleChecker(scope)
-        result = await self._verify(reader, peer, checker, None, None)
+        result = await self._verify(reader, peer, checker, None)
         if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
             return result
         if checker.new_events or checker.has_new_collision:
@@ -331,8 +324,7 @@ class BundleImporter:
         reader: BundleReader,
         peer: BundlePeer,
         checker: BundleChecker,
-        own_stream_checker: OwnStreamChecker | None,
-        fork_detector: ChildForkDetector | None,
+        fork_detector: BundleForkDetector | None,
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and checks it against the log, without applying its events."""
         manifest = reader.manifest
@@ -355,37 +347,29 @@ class BundleImporter:
                 self._wanted_feeds = content.wanted_feeds
             for run in content.runs:
                 status = _classify(checker, run)
-                if (
-                    own_stream_checker is not None
-                    and own_stream_checker.is_own_run(run)
-                    and status is not RunStatus.DECLINED
-                ):
-                    await own_stream_checker.add_run(run)
-                    status = RunStatus.APPLIED if status is RunStatus.ROLLBACK else status
                 if fork_detector is not None:
                     await search_log(self._replica, fork_detector.add_run(run))
-                    if status is RunStatus.ROLLBACK and fork_detector.covers(
-                        stream_from_message(run.stream)
-                    ):
+                    if status is RunStatus.ROLLBACK:
+                        # Repair first. If both logs were rolled back, each side would otherwise wait for the other.
+                        fork_detector.record_mismatch(stream_from_message(run.stream))
                         continue
                 if status in _RUN_ERRORS:
-                    reason, message = _RUN_ERRORS[status]
-                    stream = f"{run.stream.domain}/{run.stream.controller}"
-                    raise ServiceError(
-                        grpc.StatusCode.FAILED_PRECONDITION,
-                        reason,
-                        f"the bundle from {peer.controller} {message} ({stream}, events "
-                        f"{run.first_sequence} to {run.seal.sequence})",
-                    )
+                    events = f", events {run.first_sequence} to {run.seal.sequence}"
+                    raise _build_run_error(status, peer, stream_from_message(run.stream), events)
             self.bytes_processed = reader.read_bytes
-        if own_stream_checker is not None:
-            await own_stream_checker.repair()
         if fork_detector is not None:
-            await repair_from_child(self._replica, fork_detector, peer.controller)
-            if fork_detector.needs_full_bundle and manifest.volume == manifest.volumes:
+            await repair_forks(self._replica, fork_detector, peer.controller)
+            if fork_detector.needs_full_bundle and (
+                peer.is_parent or manifest.volume == manifest.volumes
+            ):
                 raise full_bundle_required_error(peer.controller)
-            self._rejected_forks = fork_detector.rejected
-        gaps = (gap for gap in checker.missing.values() if gap.stream not in self._rejected_forks)
+            if unresolved := fork_detector.unresolved:
+                raise _build_run_error(RunStatus.ROLLBACK, peer, unresolved[0])
+            self._rejected_forks, self._skipped_streams = (
+                fork_detector.rejected,
+                fork_detector.skipped,
+            )
+        gaps = (gap for gap in checker.missing.values() if gap.stream not in self._skipped_streams)
         for gap in islice(gaps, MAX_REPORTED_GAPS):
             result.missing.add(
                 stream=stream_to_message(gap.stream),
@@ -474,16 +458,20 @@ class BundleImporter:
         A restored or rebuilt controller accepts its own earlier events only after the grant of their key. That grant
         can come later in the exporter's log, so the volume is read again for as long as a pass brings new keys.
         """
-        state = self._state
         while True:
             self._streams_awaiting_keys.clear()
-            key_count = state.keys.count_keys(state.controller)
+            key_count = self._count_upstream_keys(scope)
             await self._apply_once(reader, contents, scope, checker.second_pass(), result)
             if not self._streams_awaiting_keys:
                 return
-            if state.keys.count_keys(state.controller) == key_count:
+            if self._count_upstream_keys(scope) == key_count:
                 raise _build_interrupted_error()
             contents = reader.contents(self._private_key)
+
+    def _count_upstream_keys(self, scope: LinkScope) -> int:
+        """Counts the known keys of this controller and its ancestors, whose events a peer may return."""
+        writers = {scope.own_controller, *scope.table.controllers_on_path(scope.own_domain)}
+        return sum(map(self._state.keys.count_keys, writers))
 
     async def _apply_once(
         self,
@@ -502,7 +490,7 @@ class BundleImporter:
                 accepted_runs = (
                     run
                     for run in content.runs
-                    if stream_from_message(run.stream) not in self._rejected_forks
+                    if stream_from_message(run.stream) not in self._skipped_streams
                 )
                 for runs in _batch_runs(accepted_runs, self._is_awaiting_key):
                     limit = 1 if self._is_awaiting_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
@@ -619,6 +607,17 @@ class BundleImporter:
             self._wanted_feeds,
             self._rejected_forks.values(),
         )
+
+
+def _build_run_error(
+    status: RunStatus, peer: BundlePeer, stream: StreamId, details: str = ""
+) -> ServiceError:
+    reason, message = _RUN_ERRORS[status]
+    return ServiceError(
+        grpc.StatusCode.FAILED_PRECONDITION,
+        reason,
+        f"the bundle from {peer.controller} {message} ({stream.domain}/{stream.origin.controller}{details})",
+    )
 
 
 def _build_interrupted_error() -> ServiceError:

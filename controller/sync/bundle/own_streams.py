@@ -13,7 +13,6 @@ This design is specific to Souverix. `StreamComparison` does the same for online
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
@@ -24,88 +23,26 @@ from controller.errors.exceptions import JournalClosed, ServiceError, WriteOutco
 from controller.replica.replica import Replica
 from controller.sync.log_search import search_log
 from federation.errors import PeerError
-from federation.events.chain import PRUNED_EVENT, extend_chain, matches_seal
-from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from federation.sync.bundle_forks import ChildForkDetector, plan_bundle_truncations
+from federation.sync.bundle_forks import BundleForkDetector, plan_bundle_truncations
 from federation.sync.fork_search import (
     ForkResult,
-    PeerPosition,
-    build_peer_position,
-    find_last_common,
-    get_chain_hash,
-    has_position,
 )
+from federation.sync.link_scope import LinkScope
 from federation.writes.repair import adopt, truncate
-from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
+from souverix.internal.v1 import bundle_pb2
 
 
-class OwnStreamChecker:
-    """Compares this controller's own streams with the copies in a parent's bundle. Runs must be added in order."""
-
-    def __init__(self, replica: Replica, peer: str) -> None:
-        self._replica = replica
-        self._peer = peer
-        #: The last (sequence number, chain hash) seen in the bundle for each stream.
-        self._heads: dict[StreamId, tuple[int, bytes]] = {}
-        #: For each stream, the bundle's chain hashes at the positions where a local run ends.
-        self._points: dict[StreamId, list[PeerPosition]] = {}
-        self._unverifiable_streams: set[StreamId] = set()
-
-    async def check_positions(self, positions: Iterable[sync_pb2.StreamPosition]) -> None:
-        """Checks whether the exporter has events from this controller that are missing from the local log.
-
-        If so, the log was rolled back: starts a new incarnation and raises `ServiceError`.
-        """
-        if lost_incarnation := await _find_lost_incarnation(self._replica, positions):
-            await _start_incarnation(self._replica, lost_incarnation, self._peer)
-
-    def is_own_run(self, run: event_pb2.Run) -> bool:
-        """Returns whether this controller wrote `run`."""
-        return run.stream.controller == self._replica.state.controller
-
-    async def add_run(self, run: event_pb2.Run) -> None:
-        """Records the chain hashes of the next run in one of this controller's streams."""
-        stream = stream_from_message(run.stream)
-        if stream in self._unverifiable_streams:
-            return
-        _, chain_hash = self._heads.get(stream, (0, b""))
-        if not chain_hash:
-            previous_sequence = run.first_sequence - 1
-            local_hash = await search_log(
-                self._replica, get_chain_hash(self._replica.state, stream, previous_sequence)
-            )
-            chain_hash = local_hash or b""
-            if not matches_seal(chain_hash, run):
-                self._unverifiable_streams.add(stream)
-                return
-            self._points[stream] = [PeerPosition(stream, previous_sequence, chain_hash)]
-        stream_state = self._replica.state.streams.get(stream)
-        for sequence, known_hash in _iter_known_hashes(chain_hash, run):
-            if stream_state is not None and stream_state.index.floor_run_end(sequence) == sequence:
-                self._points[stream].append(PeerPosition(stream, sequence, known_hash))
-        self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
-
-    async def repair(self) -> None:
-        """Truncates every local stream that diverges from the copy in the bundle.
-
-        If any stream diverges, raises `ServiceError` to request that the bundle be imported again.
-        """
-        state, truncation_points = self._replica.state, {}
-        for stream, points in self._points.items():
-            last_common = await search_log(self._replica, find_last_common(state, points))
-            if last_common < min(self._heads[stream][0], state.received(stream)):
-                truncation_points[stream] = last_common
-        if truncation_points:
-            await _truncate(self._replica, truncation_points, self._peer)
-        if self._unverifiable_streams:
-            raise full_bundle_required_error(self._peer)
+async def detect_rollback(replica: Replica, fork_detector: BundleForkDetector, peer: str) -> None:
+    """Starts a new incarnation and raises `ServiceError` if the manifest shows that the local log was rolled back."""
+    if fork_detector.lost_incarnation:
+        await _start_incarnation(replica, fork_detector.lost_incarnation, peer)
 
 
-async def repair_from_child(replica: Replica, fork_detector: ChildForkDetector, child: str) -> None:
-    """Repairs any forks between the local log and a child's bundle.
+async def repair_forks(replica: Replica, fork_detector: BundleForkDetector, peer: str) -> None:
+    """Repairs any forks between the local log and a peer's bundle.
 
-    Raises `ServiceError` if the child's events cannot be verified, or if the bundle must be imported again.
+    Raises `ServiceError` if the peer's events cannot be verified, or if the bundle must be imported again.
     """
     search = fork_detector.compare()
     reply: Any = None
@@ -116,16 +53,16 @@ async def repair_from_child(replica: Replica, fork_detector: ChildForkDetector, 
                 [reply] = await replica.read_commits(request, 1)
             else:
                 reply = (
-                    await replica.journal().submit(partial(adopt, run=request, peer=child))
+                    await replica.journal().submit(partial(adopt, run=request, peer=peer))
                 ).value
     except StopIteration as done:
         result: ForkResult = done.value
     except PeerError as error:
-        raise _chain_conflict_error(f"failed to import the bundle from {child}: {error}") from error
+        raise _chain_conflict_error(f"failed to import the bundle from {peer}: {error}") from error
     if result.lost_incarnation:
-        await _start_incarnation(replica, result.lost_incarnation, child)
+        await _start_incarnation(replica, result.lost_incarnation, peer)
     if result.local_truncations:
-        await _truncate(replica, result.local_truncations, child, result.adopted_offset)
+        await _truncate(replica, result.local_truncations, peer, result.adopted_offset)
 
 
 async def drop_rejected_forks(replica: Replica, manifest: bundle_pb2.Manifest) -> None:
@@ -137,31 +74,18 @@ async def drop_rejected_forks(replica: Replica, manifest: bundle_pb2.Manifest) -
         await _truncate(replica, streams, manifest.exporter)
 
 
-async def require_no_repair(replica: Replica, manifest: bundle_pb2.Manifest) -> None:
+async def require_no_repair(
+    replica: Replica, scope: LinkScope, manifest: bundle_pb2.Manifest
+) -> None:
     """Raises `ServiceError` if a parent's bundle would start a repair of the log, which a dry run cannot follow."""
-    if await _find_lost_incarnation(replica, manifest.held) or await _find_rejected_forks(
-        replica, manifest
-    ):
+    fork_detector = BundleForkDetector(scope, replica.incarnation)
+    await search_log(replica, fork_detector.start(manifest.held, ()))
+    if fork_detector.lost_incarnation or await _find_rejected_forks(replica, manifest):
         raise _chain_conflict_error(
             f"the bundle from {manifest.exporter} shows that a log was rolled back, so its changes "
             "cannot be previewed yet. Import it once, which only repairs this controller's log, and "
             "then preview it again"
         )
-
-
-async def _find_lost_incarnation(
-    replica: Replica, positions: Iterable[sync_pb2.StreamPosition]
-) -> int:
-    """Returns this controller's highest incarnation of which a peer has events that the log lacks, or 0."""
-    lost_incarnation = 0
-    for position in positions:
-        stream = stream_from_message(position.stream)
-        is_current = stream.origin.incarnation >= replica.incarnation
-        if stream.origin.controller == replica.state.controller and is_current:
-            remote_position = build_peer_position(stream, position)
-            if not await search_log(replica, has_position(replica.state, remote_position)):
-                lost_incarnation = max(lost_incarnation, stream.origin.incarnation)
-    return lost_incarnation
 
 
 async def _find_rejected_forks(
@@ -212,16 +136,6 @@ async def _truncate(
     _raise_log_rolled_back(
         "the bundle contains a different fork of an event stream, which replaces the local fork"
     )
-
-
-def _iter_known_hashes(chain_hash: bytes, run: event_pb2.Run) -> Iterator[tuple[int, bytes]]:
-    """Yields (sequence number, chain hash) for each event in a run, or only for the last if the run was pruned."""
-    if PRUNED_EVENT in run.events:
-        yield run.seal.sequence, run.seal.chain_hash
-        return
-    for sequence, event in enumerate(run.events, run.first_sequence):
-        chain_hash = extend_chain(chain_hash, (event,))
-        yield sequence, chain_hash
 
 
 def _raise_log_rolled_back(reason: str) -> NoReturn:

@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterable
 from functools import partial
 from typing import Any
 
-from federation.sync.bundle_forks import ChildForkDetector, plan_bundle_truncations
+from federation.sync.bundle_forks import BundleForkDetector, plan_bundle_truncations
 from federation.sync.bundles import (
     BundleChecker,
     BundleSelection,
@@ -61,7 +61,7 @@ def _repair(parent: Replica, child: Replica) -> bool:
     if parent.is_busy or child.is_busy:
         return True
     versions, peer = (
-        ChildForkDetector(_scope(parent, child), parent.identity.incarnation),
+        BundleForkDetector(_scope(parent, child), parent.identity.incarnation),
         child.controller.name,
     )
     _search(

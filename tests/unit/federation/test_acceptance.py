@@ -310,12 +310,13 @@ def test_event_under_a_term_whose_record_lost_a_conflict_is_accepted(
 
 
 @pytest.mark.parametrize("term", [(1, 2), (2, 1), (1, 1, 1)])
-def test_event_under_an_unknown_term_waits(
+def test_ordinary_write_under_an_unknown_term_is_accepted_and_ranks_lowest(
     root: MemoryController, region: MemoryController, term: tuple[int, ...]
 ) -> None:
     stream, write = policy_with_term(term)
     verdict = check_event(stream, write, SEAL, root.state.keys, root.state.authority)
-    assert verdict == pending("TERM_UNKNOWN")
+    assert verdict == ""
+    assert root.state.authority.rank_term("region-a", write) == ()
 
 
 # Admissions.

@@ -78,7 +78,7 @@ def test_bundle_delivers_the_same_events_as_a_session(
     runs = list(selected(region, up(region), {}))
     assert set(take_in(root, region.name, runs)) <= {Receipt.ACCEPTED, Receipt.DUPLICATE}
     for stream, held in region.state.streams.items():
-        if up(region).is_sent(stream):
+        if up(region).is_sent(stream) and stream.origin.controller != root.name:
             assert root.state.received(stream) == held.received
             assert root.state.chain_hash(stream) == held.chain_hash
 

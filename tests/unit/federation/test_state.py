@@ -14,6 +14,7 @@ from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
+from federation.writes.transfers import find_missing_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import (
@@ -183,41 +184,50 @@ def test_pending_run_with_several_grants_is_applied_once(
 def test_run_stops_at_a_blocked_event_and_resumes_from_there(
     root: MemoryController, region: MemoryController
 ) -> None:
-    """One run: an event under the old term, then one under a term its receiver does not know yet."""
+    """One run under an unknown term: the first policy is applied, and the authority record blocks the second."""
+
+    def renew(master: MemoryController, domain: str) -> None:
+        record = authority_pb2.AuthorityRecord()
+        record.CopyFrom(master.state.authority.records[domain])
+        record.term = 2
+        master.submit(
+            lambda p: p.write(domain, f"domains/{domain}", AUTHORITY, record, principal="x")
+        )
+
+    def get_version() -> str:
+        return str(POLICY._replace(domain="edge-a1").require(observer.state).version)
+
+    controller_below(region, "edge-a1-control", "edge-a1")
     observer = MemoryController("observer", ROOT, root.root_signer)
-    observer.receive_from(root)
-    transfer = root.state.authority.records["region-a"]
-    renewed = authority_pb2.AuthorityRecord()
-    renewed.CopyFrom(transfer)
-    renewed.term = 2
-    region.write_policy("region-a", "v1")
-    root.submit(
-        lambda p: p.write("region-a", "domains/region-a", AUTHORITY, renewed, principal="x")
-    )
+    observer.receive_from(region)
+    renew(root, "region-a")
     region.receive_from(root)
-    region.write_policy("region-a", "v2")
-    first, second = [r for r in runs_of(region) if r.stream.controller == region.name]
+    region.write_policy("edge-a1", "v1")
+    renew(region, "edge-a1")
+    region.write_policy("edge-a1", "v2")
+    runs = list(runs_of(region))[-3:]
     joined = event_pb2.Run(
-        stream=first.stream,
-        first_sequence=1,
-        events=[*first.events, *second.events],
-        seal=second.seal,
+        stream=runs[0].stream,
+        first_sequence=runs[0].first_sequence,
+        events=[event for run in runs for event in run.events],
+        seal=runs[-1].seal,
     )
 
     observer.receive(region.name, joined)
 
-    held = observer.state.streams[StreamId("region-a", region.identity.origin, Lane.CONTROL)]
-    assert (held.received, held.applied, held.waiting_reason) == (2, 1, "TERM_UNKNOWN")
-    winner = observer.state.winner(POLICY)
-    assert winner is not None
-    assert winner.body().version == "v1"
+    stream = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
+    held = observer.state.streams[stream]
+    assert (held.received - held.applied, held.waiting_reason) == (2, "TERM_UNKNOWN")
+    assert get_version() == "v1"
+    assert (
+        find_missing_transfer(observer.state, stream)
+        == observer.state.authority.records["region-a"]
+    )
 
     observer.receive_from(root)
 
-    assert (held.applied, len(held.waiting)) == (2, 0)
-    winner = observer.state.winner(POLICY)
-    assert winner is not None
-    assert winner.body().version == "v2"
+    assert (held.applied, len(held.waiting)) == (held.received, 0)
+    assert get_version() == "v2"
     assert facts(observer.replayed()) == facts(observer.state)
 
 

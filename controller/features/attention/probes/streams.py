@@ -10,6 +10,7 @@ from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.rules.restrictions import STREAM_SEALED
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
+from federation.writes.transfers import find_missing_transfer
 from souverix.v1 import attention_pb2
 
 STREAM_QUARANTINED = AttentionKind(
@@ -81,5 +82,13 @@ def check_streams(
             )
         elif first_unapplied_ms is not None and now_ms - first_unapplied_ms >= grace_period_ms:
             message = f"{description} cannot be applied yet: {progress.waiting_reason}"
+            if (record := find_missing_transfer(state, stream)) is not None:
+                message += (
+                    f"; a transfer of {record.domain} is missing, so repeat it if it was lost"
+                )
+                next_step = (
+                    f"souverixctl federation transfer-authority {record.domain} "
+                    f"--to {record.master_of_record} --force --reason REASON"
+                )
             kind, severity = STREAM_WAITING, Severity.MEDIUM
             yield Condition(kind, domain, subject, severity, first_unapplied_ms, message, next_step)
