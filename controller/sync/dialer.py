@@ -246,6 +246,7 @@ class ParentDialer:
                 backlog_events=self._estimate_backlog_events(),
                 get_peer_path=self._links.peer_path,
             ),
+            self._links.verifier.get,
         )
         return SessionDriver(
             self._replica, journal, session, self._links, self._parent.addresses[0]

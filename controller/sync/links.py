@@ -33,6 +33,7 @@ from controller.sync.peer_view import PeerView
 from controller.sync.pending_grants import PendingGrants
 from controller.sync.scheduler import TICK_S, SessionScheduler
 from controller.sync.schedules import SyncSchedules
+from controller.sync.verification import StateVerifier
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import ChildThrottle
 from federation.sync.link.transport import PeerPath
@@ -76,6 +77,7 @@ class Links:
     parent_addresses: ParentAddresses
     sboms: SbomExchange
     scheduler: SessionScheduler
+    verifier: StateVerifier
     _replica: Replica
     _local: LocalExecutor
     _blob_exchange: BlobExchange
@@ -112,6 +114,7 @@ class Links:
         self.grants = PendingGrants(replica)
         self.parent_addresses = ParentAddresses(replica)
         self.scheduler = SessionScheduler(replica.state, replica.changes)
+        self.verifier = StateVerifier(replica)
         self._local = local
         self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.audit_denial)
         self.sboms = SbomExchange(replica, blobs, self.budgets, self.audit_denial)
@@ -169,6 +172,7 @@ class Links:
             )
         self._blob_exchange.on_session_closed(driver)
         self.sboms.on_session_closed(driver)
+        self.verifier.on_session_closed(driver)
         self._forwarder.on_session_closed(driver)
         self._replica.durability.set_waiting(driver, is_waiting=False)
 
@@ -282,6 +286,10 @@ class Links:
             exchange.on_chunk_request(driver, frame.want_chunks)
         elif kind == "chunk":
             exchange.on_chunk(driver, frame.chunk)
+        elif kind == "list_state":
+            self.verifier.on_listing_request(driver, frame.list_state)
+        elif kind == "state_listing":
+            self.verifier.on_listing(driver, frame.state_listing)
         elif kind == "feeds":
             self.feeds.on_notice(driver, frame.feeds)
         elif kind == "durability_wait" and driver.is_child:

@@ -118,6 +118,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 get_budget=self._links.budgets.for_child,
                 get_peer_path=self._links.peer_path,
             ),
+            self._links.verifier.get,
         )
         client = get_current_client()
         driver = SessionDriver(

@@ -133,6 +133,13 @@ SYNC_AIR_GAPPED = Metric(
     "1 if a peer is behind an air gap whose sync is not overdue; otherwise absent",
     ("souverix.peer",),
 )
+SYNC_MISMATCHED_DOMAINS = Metric(
+    "souverix.sync.mismatched_domains",
+    "gauge",
+    "{domain}",
+    "Number of domains whose state differed from a peer's at the last comparison; absent until they have been compared",
+    ("souverix.peer",),
+)
 SYNC_DEBT = Metric(
     "souverix.sync.debt", "gauge", "s", "Replication lag of a peer", ("souverix.peer",)
 )

@@ -94,7 +94,7 @@ groups:
       - alert: SouverixPeerDiverged
         expr: |
           max by (souverix_attention_kind) (
-            souverix_attention_items{souverix_attention_kind=~"stream-quarantined|authority-mismatch"}
+            souverix_attention_items{souverix_attention_kind=~"state-mismatch|stream-quarantined|authority-mismatch"}
             or souverix_attention_items{souverix_attention_kind="log-rolled-back", souverix_attention_severity!="low"}
           ) > 0
         labels: {severity: critical}

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Protocol
+from zlib import crc32
 
 from federation.events.aspects import AUDIT, DECLARED, EXISTENCE
 from federation.events.codec import Write
@@ -20,6 +21,7 @@ from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
 from federation.rules.validity import ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, AuditItem, as_audit_item
+from federation.state.digests import Section, StateDigests
 from federation.state.requests import IdempotencyCache
 from federation.state.table import SubjectTable
 
@@ -31,6 +33,7 @@ class MergeTarget(Protocol):
     """The parts of `FederationState` that the fast path uses."""
 
     table: SubjectTable
+    digests: StateDigests
     streams: dict[StreamId, StreamState]
     authority: AuthorityTable
     validity: ValidityChecker
@@ -55,7 +58,8 @@ def merge_fast_path(
     if state.validity.truncations:
         yield from writes
         return
-    domain, origin, _ = stream
+    domain, origin, lane = stream
+    sums = state.digests.sections[Section(domain, lane)].values
     term, last_applied = state.authority.get_term(domain), state.streams[stream].applied
     get_aspects, changed_keys = state.table.mutable_aspects, applied_commit.keys
     values: Siblings
@@ -88,13 +92,15 @@ def merge_fast_path(
         aspects = get_aspects(domain, subject)
         previous = aspects.get(aspect)
         if previous is None:
-            values, is_reported = (write,), False
+            values, is_reported, previous_checksum = (write,), False, 0
         else:
             values = merge(previous, write)
             if values is previous or len(values) + len(previous) > 2:
                 yield write
                 continue
-            is_reported = previous[0].sequence > last_applied and previous[0].origin == origin
+            [replaced] = previous
+            is_reported = replaced.sequence > last_applied and replaced.origin == origin
+            previous_checksum = crc32(replaced.raw, replaced.sequence)
         if aspect.contested:
             # Another controller may have deleted the subject concurrently (see `federation.state.deletions`).
             existence = aspects.get(EXISTENCE)
@@ -102,6 +108,8 @@ def merge_fast_path(
                 yield write
                 continue
         aspects[aspect] = values
+        # This is `StateDigests.replace_values` for a single value, without the function calls.
+        sums[aspect] += crc32(raw, sequence) - previous_checksum
         if not is_reported:
             changed_keys.append(as_key((domain, subject, aspect)))
         if aspect in TRANSITION_ASPECTS:

@@ -22,6 +22,7 @@ from federation.rules.streams import ReceivedRun
 from federation.state.applied import AppliedCommit
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
+from federation.state.digests import StateDigests
 from federation.state.requests import IdempotencyCache
 from federation.state.state import FederationState
 from federation.state.table import Aspects, SubjectTable
@@ -90,8 +91,8 @@ class ScratchTable(SubjectTable):
 class ScratchState(FederationState):
     """A state that starts out equal to `base`, and applies commits without affecting it.
 
-    It omits the bookkeeping that no merge depends on: audit entries, request IDs, conflict records, and the list of
-    unconfirmed writes.
+    It omits the bookkeeping that no merge depends on: audit entries, request IDs, conflict records, digests, and the
+    list of unconfirmed writes.
     """
 
     table: ScratchTable
@@ -110,6 +111,7 @@ class ScratchState(FederationState):
             id(base.streams): dict(base.streams),
             id(base.conflicts): conflicts,
             id(base.confirmations): confirmations,
+            id(base.digests): StateDigests(),
             id(base.requests): IdempotencyCache(capacity=0),
             id(base.audits): deque(maxlen=0),
         }

@@ -57,6 +57,7 @@ from federation.state.applied import AuditItem as AuditItem
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
 from federation.state.deletions import find_lost_values
+from federation.state.digests import RANKING_ASPECTS, StateDigests
 from federation.state.dropped_events import DroppedEvents
 from federation.state.fast_path import merge_fast_path
 from federation.state.requests import IdempotencyCache
@@ -96,6 +97,7 @@ class FederationState:
         self.table = SubjectTable()
         #: Returns a key's concurrent values, or an empty tuple if the key was never written.
         self.siblings = self.table.siblings
+        self.digests = StateDigests()
         self.authority = AuthorityTable()
         self.keys = KeyRing(verifier, root_key, root_chain)
         self.timestamp_caps = TimestampCaps()
@@ -386,6 +388,8 @@ class FederationState:
             applied_commit.audits.append(item)
             return
         key = as_key((domain, subject, aspect))
+        if aspect in RANKING_ASPECTS:
+            self.digests.add_ranking_record(domain, write)
         if aspect in TRANSITION_ASPECTS:
             applied_commit.transitions.append((key, write))
         if write.unconfirmed:
@@ -411,6 +415,7 @@ class FederationState:
             aspects[aspect] = siblings
             if len(previous) > 1 or len(siblings) > 1:
                 self.conflicts.record_concurrent(key, conflicting_writes(key, siblings, self.rank))
+        self.digests.replace_values(key, previous or (), aspects[aspect])
         if write.resolves:
             self.conflicts.record_resolution(key, write, previous or (), self._is_applied)
         applied_commit.keys.append(key)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from federation.events.aspects import KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import dot_to_message, stream_to_message
-from federation.events.identifiers import Key, StreamId
+from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.packed_columns import Columns, pack_columns
 from federation.rules.restrictions import KnownInvalidations
 from federation.rules.stream_index import StreamIndex
@@ -25,6 +25,7 @@ from federation.rules.streams import StreamState
 from federation.state.applied import AppliedCommit, AuditItem
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import UnrecordedConflict
+from federation.state.digests import Section
 from federation.state.requests import IdempotencyCache
 from federation.state.state import FederationState
 from federation.storage.stored_writes import pack_writes
@@ -64,6 +65,7 @@ class CheckpointRecorder:
         self._dirty_streams: set[StreamId] = set(state.streams)
         self._stored_page_counts: dict[StreamId, int] = {}
         self._streams_to_evict: set[StreamId] = set()
+        self._winners_versions: dict[Section, int] = {}
         self._waiting: dict[StreamId, set[int]] = {}
         self._blocked: frozenset[StreamId] = frozenset()
         self._authority_changed = True
@@ -133,6 +135,8 @@ class CheckpointRecorder:
             stream_state = state.streams.get(stream)
             if stream_state is not None:
                 self._put_stream(delta, stream, stream_state)
+                if stream.lane is not Lane.AUDIT:
+                    self._put_sums(delta, Section(stream.domain, stream.lane))
         self._dirty_streams.clear()
         if self._authority_changed:
             # A new decision may have discarded a rejected run.
@@ -197,6 +201,16 @@ class CheckpointRecorder:
         ).SerializeToString()
         self._put_waiting(delta, stream, stream_state, stream_number)
         self._put_index(delta, stream, stream_state.index, stream_number)
+
+    def _put_sums(self, delta: CheckpointDelta, section: Section) -> None:
+        sums, name = self._state.digests.sections[section], f"{int(section.lane)}/{section.domain}"
+        delta.put[f"sums/{name}"] = snapshot_pb2.StoredSums(
+            values={str(aspect): total for aspect, total in sums.values.items()},
+            ranking_records=sums.ranking_records,
+        ).SerializeToString(deterministic=True)
+        if sums.winners_version != self._winners_versions.get(section, 0):
+            self._winners_versions[section] = sums.winners_version
+            delta.encode[f"concurrent/{name}"] = partial(_encode_keys, list(sums.winners))
 
     def _put_index(
         self, delta: CheckpointDelta, stream: StreamId, index: StreamIndex, stream_number: int
@@ -473,6 +487,11 @@ def _get_conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
     return snapshot_pb2.ConflictKey(
         conflict_id=conflict_id, domain=key.domain, subject=key.subject, aspect=key.aspect
     )
+
+
+def _encode_keys(keys: Sequence[Key]) -> bytes:
+    messages = (_get_conflict_key("", key) for key in keys)
+    return snapshot_pb2.ConcurrentKeys(keys=messages).SerializeToString()
 
 
 def _get_value_counts(conflict: UnrecordedConflict) -> tuple[int, int]:

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from federation.errors import CorruptStore, InvalidWrite
 from federation.events.aspects import CONFLICT, KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import aspect_by_name, stream_from_message
-from federation.events.identifiers import Dot, Key, StreamId
+from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.rules.packed_columns import unpack_columns
 from federation.rules.restrictions import KnownInvalidations
 from federation.rules.stream_index import StreamIndex
@@ -21,6 +21,7 @@ from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.truncation import Truncation
 from federation.state.applied import AuditItem
 from federation.state.conflicts import UnrecordedConflict
+from federation.state.digests import Section
 from federation.state.requests import RequestOutcome
 from federation.state.state import FederationState
 from federation.storage.checkpoint import BOUNDS_PER_PART, PageLoader, bind_page_loader
@@ -64,6 +65,7 @@ class _Restorer:
         stream_numbers = self._restore_streams()
         for part in self._read_parts("control", snapshot_pb2.ControlOffsetsPart):
             state.control_offsets.extend(part.offsets)
+        self._restore_digests()
         self._restore_timestamp_caps()
         self._restore_conflicts()
         self._restore_confirmations()
@@ -162,6 +164,19 @@ class _Restorer:
         ]
         waiting = self._state.streams[stream].waiting
         waiting.append(ReceivedRun(run.seal, writes, run.verified, run.follows, tuple(run.events)))
+
+    def _restore_digests(self) -> None:
+        sections = self._state.digests.sections
+        for name in self._names_by_kind.get("sums", ()):
+            _, lane, domain = name.split("/", 2)
+            stored = snapshot_pb2.StoredSums.FromString(self._parts[name])
+            sums = sections[Section(domain, Lane(int(lane)))]
+            sums.ranking_records = stored.ranking_records
+            for aspect, total in sorted(stored.values.items()):
+                sums.values[aspect_by_name(aspect)] = total
+        for part in self._read_parts("concurrent", snapshot_pb2.ConcurrentKeys):
+            for key in map(_key_from_message, part.keys):
+                sections[Section(key.domain, key.aspect.lane)].winners[key] = 0
 
     def _restore_timestamp_caps(self) -> None:
         timestamp_caps = self._state.timestamp_caps

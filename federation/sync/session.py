@@ -11,9 +11,10 @@ resume from any replica and over any connection.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 
 from federation.errors import InvalidWrite, PeerError
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
@@ -50,6 +51,7 @@ from federation.sync.outbox import Outbox, ReadLog
 from federation.sync.pacing import Pacer
 from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncTrigger
 from federation.sync.settings import PeerRole, SyncSessionSettings
+from federation.sync.verification import LinkVerification, PeerVerification
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 #: How long to expect more control events after one is written. Operators and rollouts usually write several.
@@ -72,10 +74,16 @@ class SyncSession:
     """One side of a sync session.
 
     Input methods return the effects to carry out, in order. `now_ms` is monotonic time, and `clock` is the current HLC
-    timestamp.
+    timestamp. `get_verification` returns the state verdicts about a peer, by its ID. Without it, the session only
+    replicates events.
     """
 
-    def __init__(self, state: FederationState, settings: SyncSessionSettings) -> None:
+    def __init__(
+        self,
+        state: FederationState,
+        settings: SyncSessionSettings,
+        get_verification: Callable[[str], PeerVerification] | None = None,
+    ) -> None:
         self.phase = SyncPhase.HANDSHAKE
         self.peer = ""
         self.peer_domain = ""
@@ -124,6 +132,8 @@ class SyncSession:
         #: Frames buffered during a fork search, or None if no search is running.
         self._buffered_frames: list[sync_pb2.Frame] | None = None
         self._buffered_bytes = 0
+        self._get_verification = get_verification
+        self._verification: LinkVerification | None = None
         self._announced_in_sync = False
 
     @property
@@ -297,6 +307,7 @@ class SyncSession:
             self._pacer.tick(self._state.next_offset)
             effects = [*send_effects(self._intake.throttle_updates(now_ms)), *self._pump(now_ms)]
         if self.heartbeats.is_due(now_ms) and self.phase is not SyncPhase.HANDSHAKE:
+            effects += self._verify_state(now_ms, clock)
             effects.append(Send(self._build_heartbeat(clock, now_ms)))
         return effects
 
@@ -305,7 +316,12 @@ class SyncSession:
         if self.phase is not SyncPhase.SYNCING or self._announced_in_sync or not self.is_in_sync:
             return []
         heartbeat = Send(self._build_heartbeat(hlc_timestamp, now_ms))
-        return [heartbeat, *self._close_if_in_sync(now_ms)]
+        # The digests go first, because the heartbeat can make the peer close the session.
+        return [
+            *self._verify_state(now_ms, hlc_timestamp),
+            heartbeat,
+            *self._close_if_in_sync(now_ms),
+        ]
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
         """Closes the session. The peer may reconnect after `retry_after_ms`."""
@@ -379,6 +395,12 @@ class SyncSession:
             if self.peer_in_sync:
                 self._replay.release()
             return self._close_if_in_sync(now_ms)
+        if kind == "state_report" and self._verification is not None:
+            return send_effects(
+                self._verification.receive(
+                    frame.state_report, hlc_to_ms(hlc_timestamp), is_in_sync=self.is_in_sync
+                )
+            )
         return [Deliver(frame)]
 
     def _build_hello(self, peer: str, now_ms: int, hlc_timestamp: int) -> Send:
@@ -436,6 +458,9 @@ class SyncSession:
         return self._start_streaming(now_ms)
 
     def _start_streaming(self, now_ms: int) -> list[Effect]:
+        if self._get_verification is not None:
+            verdicts = self._get_verification(self.peer)
+            self._verification = LinkVerification(verdicts, self.scope, now_ms)
         self._outbox.reposition()
         self._outbox.routine_from = self._state.next_offset
         self._pacer.release(self._state.next_offset)
@@ -514,6 +539,12 @@ class SyncSession:
                 self._pending_read = read_request
                 effects.append(read_request)
         return effects
+
+    def _verify_state(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
+        if self._verification is None:
+            return []
+        wall_ms = hlc_to_ms(hlc_timestamp)
+        return send_effects(self._verification.poll(now_ms, wall_ms, is_in_sync=self.is_in_sync))
 
     def _close_if_in_sync(self, now_ms: int) -> list[Effect]:
         if not (self.is_in_sync and self.peer_in_sync):

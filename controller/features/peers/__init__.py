@@ -14,7 +14,8 @@ from controller.features.peers.reconciler import FederationReconciler
 from controller.features.peers.recovery import MembershipConfirmation, RecoveryReconciler
 from controller.features.peers.signing_keys import SigningKeyService
 from controller.features.peers.unapplied_batches import UnappliedBatchMethods
-from controller.fleet.attention.signals import RetirementNotice, UnknownToParent
+from controller.features.peers.verification import VerificationMethods
+from controller.fleet.attention.signals import RetirementNotice, StateMismatch, UnknownToParent
 from controller.pki.credentials import load_bundle_key
 from controller.replica.recovery import StreamRecovery
 from controller.replica.tree_position import PositionRecorder
@@ -70,6 +71,7 @@ def install(host: Host) -> None:
         EventLogMethods(replica),
         UnappliedBatchMethods(replica),
         MembershipConfirmation(replica, links),
+        VerificationMethods(replica, links),
     )
     host.serve(signing_key_pb2, SigningKeyService(replica, rotation))
 
@@ -89,6 +91,8 @@ def _install_sync(host: Host) -> None:
     host.run_on_leader(sync, needs_signing_key=False)
     host.on_stop(sync.stop)
     host.run_on_leader(links.budgets)
+    host.run_on_leader(links.verifier, needs_signing_key=False)
+    host.signals.provide(StateMismatch, links.verifier.list_mismatches)
     replica.steady_clock.follow_parent(
         links.get_parent_clock_ms, StreamRecovery(links.parent_has_returned_streams).is_complete
     )

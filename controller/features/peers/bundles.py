@@ -277,7 +277,14 @@ class BundleMethods(ServicePart):
 
     def _create_importer(self, dry_run: DryRun | None) -> BundleImporter:
         stores = self._blobs, self._payloads, self.ledger
-        return BundleImporter(self._replica, *stores, self._private_key, wall_clock_ms(), dry_run)
+        return BundleImporter(
+            self._replica,
+            *stores,
+            self._private_key,
+            wall_clock_ms(),
+            dry_run,
+            self._links.verifier,
+        )
 
     async def _find_pauses(
         self, importer: BundleImporter, dry_run: DryRun, path: Path
@@ -442,6 +449,7 @@ class BundleMethods(ServicePart):
             sboms,
             await feeds.wanted() if feeds is not None and peer.is_parent else None,
             self.ledger.rejected_versions(peer.controller),
+            None if request.for_auditors else await self._links.verifier.load(peer.controller),
         )
 
     async def _choose_payloads(

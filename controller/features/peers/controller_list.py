@@ -52,6 +52,10 @@ class ControllerList(ServicePart):
         )
         self._fill_leaders(reply)
         self._fill_lags(reply)
+        is_visible = self._replica.authorizer.build_visibility_predicate(caller)
+        for controller in reply.controllers:
+            if verification := self._links.verifier.describe(controller.id, is_visible):
+                controller.verification.CopyFrom(verification)
         return reply
 
     def _visible_controllers(self, caller: Caller) -> dict[str, controller_pb2.Controller]:

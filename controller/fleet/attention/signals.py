@@ -63,6 +63,16 @@ class ContentReplicationSignal(NamedTuple):
     reason: str
 
 
+class StateMismatch(NamedTuple):
+    """A peer's state differed from this controller's at the last comparison."""
+
+    peer: str
+    #: Sorted IDs of the domains that differ.
+    domains: Sequence[str]
+    #: True if the two controllers have applied different events. Otherwise, the same events gave different values.
+    has_different_events: bool
+
+
 class AvailabilitySignal(NamedTuple):
     """The replicas and external etcd endpoints of this controller that are down."""
 

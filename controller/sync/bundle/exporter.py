@@ -17,7 +17,7 @@ from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.bundle.payloads import PayloadSelection
-from controller.sync.bundle.peers import AUDITOR_PEER, BundlePeer
+from controller.sync.bundle.peers import AUDITOR_PEER, BundlePeer, get_link_scope
 from controller.sync.bundle.resources import ExportedResources
 from controller.sync.bundle.sboms import SbomSelection
 from controller.sync.content.blobs import get_referenced_chunks
@@ -29,8 +29,11 @@ from federation.rules.key_proofs import KeyName, collect_endorsements
 from federation.state.data_policy import BLOBS, restricting_domain
 from federation.sync.bundles import BundleSelection, stream_positions
 from federation.sync.grants import read_grant
+from federation.sync.state_diff import iter_listing
+from federation.sync.verification import PeerVerification, get_section
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
+from souverix.internal.v1.verification_pb2 import StateReport
 from souverix.payloads.transfers import Payloads
 
 #: Page size for log reads, the same as in a sync session.
@@ -57,6 +60,8 @@ class ExportOptions:
     wanted_feeds: feeds_pb2.WantedFeeds | None = None
     #: The stream forks that the recipient (a child) must discard.
     rejected_versions: Sequence[bundle_pb2.RejectedVersion] = ()
+    #: The state verdicts about the recipient. None for an audit export.
+    verification: PeerVerification | None = None
 
 
 class BundleExporter:
@@ -119,6 +124,7 @@ class BundleExporter:
         selection = BundleSelection(
             self._replica.state, peer.scope.is_sent, self._options.peer_positions
         )
+        state_report = self._build_state_report()
         if not (peer.is_parent or peer is AUDITOR_PEER):
             self.histories = histories_on_path(self._replica.state, peer.domain)
         # Selected runs are compressed and written while the next part of the log is read.
@@ -135,9 +141,26 @@ class BundleExporter:
             await write_task
         finally:
             await cancel_and_wait(write_task)
+        if state_report is not None:
+            await self._put_state_report(state_report)
         if (wanted_feeds := self._options.wanted_feeds) is not None and wanted_feeds.feeds:
             await asyncio.to_thread(self._writer.put_wanted_feeds, wanted_feeds)
         return await asyncio.to_thread(self._writer.finish)
+
+    def _build_state_report(self) -> StateReport | None:
+        options, replica = self._options, self._replica
+        if options.verification is None:
+            return None
+        scope = get_link_scope(replica.config, replica.state, options.peer.controller)
+        return options.verification.build_bundle_report(scope, options.create_ms)
+
+    async def _put_state_report(self, report: StateReport) -> None:
+        """Adds the report, and lists the keys of its mismatched sections, because the recipient cannot ask for them."""
+        await asyncio.to_thread(self._writer.put_state_report, report)
+        for verdict in report.verdicts:
+            if verdict.mismatch:
+                for page in iter_listing(self._replica.state, get_section(verdict)):
+                    await asyncio.to_thread(self._writer.put_state_listing, page)
 
     async def _put_payload(self, digest: str) -> None:
         async with aclosing(self._payloads.read(digest, 0)) as chunks:

@@ -40,6 +40,7 @@ from controller.sync.bundle.own_streams import (
 from controller.sync.bundle.peers import BundlePeer, get_bundle_peer, get_link_scope
 from controller.sync.content.stored_sboms import find_missing_chunks, store_chunk
 from controller.sync.log_search import search_log
+from controller.sync.verification import StateVerifier
 from federation.errors import InvalidWrite
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message, stream_to_message
@@ -59,6 +60,7 @@ from federation.writes.receipt import Receipt
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2
+from souverix.internal.v1.verification_pb2 import StateReport
 from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.payloads.transfers import Payloads
@@ -144,7 +146,8 @@ class BundleImporter:
 
     `phase`, `bytes_processed` and `total_bytes` report the progress in bytes. `import_result` is the result, or None
     until the whole volume is verified. `private_key` decrypts encrypted bundles, and is None if this controller has no
-    such key. With `dry_run`, the volume is imported into that object, and the replica does not change.
+    such key. With `dry_run`, the volume is imported into that object, and the replica does not change. `verifier`
+    receives the exporter's state digests after a real import.
     """
 
     def __init__(
@@ -156,6 +159,7 @@ class BundleImporter:
         private_key: X25519PrivateKey | None,
         now_ms: int,
         dry_run: DryRun | None = None,
+        verifier: StateVerifier | None = None,
     ) -> None:
         self.phase = controller_pb2.IMPORT_PHASE_VERIFYING
         self.bytes_processed = 0
@@ -176,6 +180,9 @@ class BundleImporter:
         self._private_key = private_key
         self._now_ms = now_ms
         self._dry_run = dry_run
+        self._verifier = verifier
+        self._state_report: StateReport | None = None
+        self._has_state_listings = False
         self._state = replica.state if dry_run is None else dry_run.state
 
     async def run(
@@ -233,6 +240,8 @@ class BundleImporter:
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._stat_payloads(manifest))
+            await run_uninterrupted(self._acknowledge(manifest, result))
+            await self._verify_state(reader)
         if peer.is_parent:
             completed_digests = {
                 payload.digest
@@ -242,8 +251,24 @@ class BundleImporter:
             self.feed_packs = [
                 digest for digest in manifest.feed_packs if digest in completed_digests
             ]
-        await run_uninterrupted(self._acknowledge(manifest, result))
         return result
+
+    async def _verify_state(self, reader: BundleReader) -> None:
+        """Compares the state with the exporter's, unless earlier volumes are missing or a newer bundle was imported."""
+        manifest, verifier = reader.manifest, self._verifier
+        first_missing = next(self._iter_missing_volumes(manifest), manifest.volume)
+        if (
+            verifier is None
+            or first_missing < manifest.volume
+            or not self._ledger.is_newest(manifest)
+        ):
+            return
+        if self._state_report is not None:
+            await verifier.on_bundle_report(manifest, self._state_report)
+        if self._has_state_listings:
+            contents = reader.contents(self._private_key)
+            while (content := await asyncio.to_thread(next, contents, None)) is not None:
+                await verifier.on_bundle_listings(manifest, content.state_listings)
 
     async def _rehearse(
         self, dry_run: DryRun, reader: BundleReader, peer: BundlePeer, scope: LinkScope
@@ -343,6 +368,9 @@ class BundleImporter:
             has_new_sbom = has_new_sbom or bool(
                 sboms and await find_missing_chunks(self._blobs, sboms)
             )
+            if content.HasField("state_report"):
+                self._state_report = content.state_report
+            self._has_state_listings |= bool(content.state_listings)
             if content.HasField("wanted_feeds"):
                 self._wanted_feeds = content.wanted_feeds
             for run in content.runs:

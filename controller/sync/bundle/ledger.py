@@ -80,6 +80,15 @@ class BundleLedger:
         peer = self._load_peers().get(controller)
         return 0 if peer is None else peer.imported_incarnation
 
+    def is_newest(self, manifest: bundle_pb2.Manifest) -> bool:
+        """Returns whether `manifest` belongs to the newest of its exporter's imported bundles."""
+        peer = self._load_peers().get(manifest.exporter)
+        return (
+            peer is not None
+            and peer.imported_incarnation == manifest.incarnation
+            and peer.imported_counter == manifest.counter
+        )
+
     def rejected_versions(self, controller: str) -> list[bundle_pb2.RejectedVersion]:
         """Returns the stream forks that a child must discard, based on its most recently imported bundle."""
         peer = self._load_peers().get(controller)

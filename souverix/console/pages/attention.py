@@ -103,6 +103,7 @@ NEXT_STEPS = {
     "disk full": _CONTROLLERS,
     "recovery mode": _CONTROLLERS,
     "root superseded": _CONTROLLERS,
+    "state mismatch": _CONTROLLERS,
     "stream waiting": _CONTROLLERS,
 }
 

@@ -30,7 +30,7 @@ from souverix.formats.bundle.layout import (
     encode_for_signing,
     header,
 )
-from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
+from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2, verification_pb2
 
 #: Events are repetitive, so level 1 already compresses them about fivefold while keeping up with the disk.
 ZSTD_LEVEL = 1
@@ -120,6 +120,18 @@ class BundleWriter:
         self._flush_if_full(len(chunk.data))
         self._content.values.append(chunk)
         self._content_bytes += len(chunk.data)
+
+    def put_state_report(self, report: verification_pb2.StateReport) -> None:
+        """Adds the exporter's state digests and verdicts."""
+        self._flush_if_full(report.ByteSize())
+        self._content.state_report.CopyFrom(report)
+        self._content_bytes += report.ByteSize()
+
+    def put_state_listing(self, page: verification_pb2.StateListing) -> None:
+        """Adds a page of key checksums."""
+        self._flush_if_full(page.ByteSize())
+        self._content.state_listings.append(page)
+        self._content_bytes += page.ByteSize()
 
     def put_wanted_feeds(self, wanted_feeds: feeds_pb2.WantedFeeds) -> None:
         """Adds the list of advisory feeds that the exporter requests."""

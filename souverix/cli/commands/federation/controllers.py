@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from souverix.cli import listing, verbs
+from souverix.cli.commands.federation.verification import format_verification
 from souverix.cli.output.table import Abridged, Wide
 from souverix.cli.results import Columns
 from souverix.cli.session import Session
@@ -40,6 +41,7 @@ COLUMNS: Columns = {
     "LEADER": lambda controller: controller.leader or _UNKNOWN,
     "LEASE": format_lease,
     "SYNC LAG": _format_sync_lag,
+    "VERIFIED": format_verification,
     Abridged("MASTER-OF-RECORD FOR"): _format_domains,
     Wide("DOMAIN"): "domain",
 }
@@ -52,6 +54,8 @@ def list_controllers(session: Session, **option_values: Any) -> None:
 
     The list reflects the view of the controller that you are connected to, which is marked "(self)". LOG, LEADER and
     LEASE are available for that controller, and for its parent and downstream controllers while they are connected.
+
+    VERIFIED shows how long ago the parent or a child was found to have the same state, or MISMATCH if it differs.
 
     \b
     souverixctl get controllers

@@ -26,6 +26,7 @@ from souverix.cli.commands.federation.controllers import format_lease
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.federation.moves import move
 from souverix.cli.commands.federation.recovery import confirm_membership
+from souverix.cli.commands.federation.verification import diff_state, replay_log
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import EMPTY_CELL, Key, Minor
 from souverix.cli.output.times import duration_seconds, format_time, parse_duration
@@ -456,3 +457,5 @@ group.add_command(transfer)
 group.add_command(retire)
 group.add_command(confirm_membership)
 group.add_command(move)
+group.add_command(diff_state)
+group.add_command(replay_log)

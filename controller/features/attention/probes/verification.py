@@ -1,0 +1,48 @@
+"""Detects a parent or child whose state differs from this controller's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.probe import ProbeContext, probe
+from controller.fleet.attention.rules import Severity
+from controller.fleet.attention.signals import StateMismatch
+from souverix.v1 import attention_pb2
+
+#: Number of domains that an item names.
+MAX_NAMED_DOMAINS = 5
+
+STATE_MISMATCH = AttentionKind(
+    attention_pb2.ATTENTION_KIND_STATE_MISMATCH,
+    weight=25,
+    title="The state of {id} differs from this controller's",
+    group_title="{count} peers of {domain} have a different state",
+    group_next_step="get controllers",
+    has_start_time=False,
+    from_log=False,
+)
+
+
+@probe(leader_only=True)
+def probe_state_mismatches(context: ProbeContext) -> Iterator[Condition]:
+    """Yields a condition for each peer whose state differed at the last comparison."""
+    for peer, domains, has_different_events in context.signals.read(StateMismatch):
+        names = ", ".join(domains[:MAX_NAMED_DOMAINS])
+        if len(domains) > MAX_NAMED_DOMAINS:
+            names += f" and {len(domains) - MAX_NAMED_DOMAINS} more"
+        cause = (
+            "they have applied different events after a complete sync. Compare `souverixctl get streams` on both"
+            if has_different_events
+            else "the same events gave different values"
+        )
+        yield Condition(
+            STATE_MISMATCH,
+            context.domain,
+            f"controllers/{peer}",
+            Severity.CRITICAL,
+            context.now_ms,
+            f"{context.controller} and {peer} disagree about {names}: {cause}. Either side can be wrong; to "
+            "rebuild a controller's state from its own log, run `souverixctl federation replay-log` there",
+            f"souverixctl federation diff-state {peer}",
+        )

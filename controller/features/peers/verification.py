@@ -1,0 +1,76 @@
+"""The RPCs that investigate and repair a state mismatch between this controller and a peer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+
+from controller.auth.caller import Caller
+from controller.fleet.audit.entries import write_audit
+from controller.replica.journal import RebuildRequired
+from controller.replica.replica import Replica
+from controller.rpc.services import ServicePart
+from controller.sync.bundle.peers import get_link_scope, resolve_peer_id
+from controller.sync.links import Links
+from federation.errors import InvalidField
+from federation.rules.restrictions import KnownInvalidations
+from souverix.v1 import controller_pb2
+
+#: Delay before a replay starts. It lets the response reach the client, which would otherwise retry.
+REPLAY_DELAY_S = 0.5
+
+
+class VerificationMethods(ServicePart):
+    """Implements DiffState and ReplayLog."""
+
+    def __init__(self, replica: Replica, links: Links) -> None:
+        super().__init__(replica)
+        self._links = links
+
+    async def diff_state(
+        self, request: controller_pb2.DiffStateRequest, caller: Caller
+    ) -> AsyncIterator[controller_pb2.DiffStateResponse]:
+        """Streams the progress of a comparison with a peer, and then the differences that the caller may read.
+
+        Raises `InvalidField` without a peer, `NotFound` for an unknown one, and `ServiceError` if it does not respond.
+        """
+        if not request.peer:
+            raise InvalidField("peer", "is required; specify the parent or a child")
+        self._replica.require_leader()
+        config, verifier = self._replica.config, self._links.verifier
+        peer_id = resolve_peer_id(config, self._state, request.peer)
+        peer = get_link_scope(config, self._state, peer_id).peer
+        await verifier.load(peer)
+        is_visible = self._replica.authorizer.build_visibility_predicate(caller)
+        reply = controller_pb2.DiffStateResponse(verification=verifier.describe(peer, is_visible))
+        diff = verifier.bundle_diffs.get(peer)
+        if (driver := self._links.find_active_session(peer)) is not None:
+            async with aclosing(verifier.diff(driver)) as steps:
+                async for builder in steps:
+                    diff, reply.compared_count = builder.result, builder.compared_count
+                    yield controller_pb2.DiffStateResponse(compared_count=builder.compared_count)
+        if diff is not None and reply.verification.mismatch:
+            visible = [entry for entry in diff.differences if is_visible(entry.domain)]
+            reply.diff.differences.extend(visible)
+            reply.diff.incomplete = diff.incomplete or len(visible) < len(diff.differences)
+            reply.diff.peer_time.CopyFrom(diff.peer_time)
+        yield reply
+
+    async def replay_log(
+        self, request: controller_pb2.ReplayLogRequest, caller: Caller
+    ) -> controller_pb2.ReplayLogResponse:
+        """Audits the request, and makes this replica rebuild its state. Raises `JournalClosed` on a standby."""
+        journal, identity = self._replica.journal(), self._replica.config.controller
+        record = caller.audit_record(
+            "souverix.v1.ControllerService/ReplayLog",
+            resource=f"controllers/{identity.id}",
+            message=f"replica {identity.replica} rebuilds its state from the event log",
+        )
+        await journal.submit(lambda proposal: write_audit(proposal, record, domain=identity.domain))
+        # The known invalidations are part of the suspect state, so the replay must discover them again.
+        rebuild = RebuildRequired(KnownInvalidations())
+        asyncio.get_running_loop().call_later(REPLAY_DELAY_S, journal.close_for_rebuild, rebuild)
+        return controller_pb2.ReplayLogResponse(
+            replica=identity.replica, commit_count=self._state.next_offset
+        )

@@ -1,0 +1,200 @@
+"""Tests that peers compare their states over links and bundles, report a mismatch, and recover from it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import pytest
+
+from federation.events.identifiers import Lane, StreamId
+from federation.sync.link_scope import LinkScope
+from souverix.v1 import attention_pb2, controller_pb2, verification_pb2
+from tests.divergence import merge_bug, ranking_bug
+from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.replication import (
+    audit_entries,
+    continuous_writes,
+    create_nodes,
+    create_policy,
+    policies,
+    update_policy,
+)
+from tests.unit.controller.telemetry.recorded import RecordingTelemetry
+
+ROUND_S = 70
+
+both_transports = pytest.mark.parametrize("transport", ["link", "bundles"])
+
+
+def add_zone(fleet: Fleet, transport: str) -> tuple[Controller, Callable[[], None]]:
+    """Adds a zone. Returns it, and a function that syncs it with the root until both have compared their states."""
+    if transport == "link":
+        return fleet.add_controller("zone"), lambda: fleet.advance(seconds=ROUND_S)
+    root, zone = fleet.root, fleet.add_air_gapped_controller("zone")
+
+    def exchange_bundles() -> None:
+        for source, target in ((root, zone), (zone, root)) * 2:
+            source.send_bundle(target)
+            fleet.advance(seconds=3)
+
+    root.send_bundle(zone)
+    zone.admin = root.admin
+    return zone, exchange_bundles
+
+
+def verification(at: Controller, peer: Controller) -> verification_pb2.StateVerification:
+    controllers = at.api.ListControllers(controller_pb2.ListControllersRequest()).controllers
+    status: verification_pb2.StateVerification
+    [status] = [controller.verification for controller in controllers if controller.id == peer.id]
+    return status
+
+
+def differences(at: Controller, peer: Controller) -> set[str]:
+    diff = at.ctl("federation diff-state -o json", peer.id).json["diff"]
+    assert not diff.get("incomplete")
+    return {
+        f"{entry['resource']} {entry['kind'].removeprefix('DIFFERENCE_KIND_')}"
+        for entry in diff["differences"]
+    }
+
+
+def assert_both_verified(one: Controller, other: Controller, *, since_s: float) -> None:
+    for at, peer in ((one, other), (other, one)):
+        assert not at.attention("STATE_MISMATCH")
+        assert verification(at, peer).verify_time.ToMilliseconds() >= int(since_s * 1000)
+
+
+def assert_both_report(one: Controller, other: Controller, domain: str) -> None:
+    for at, peer in ((one, other), (other, one)):
+        assert verification(at, peer).mismatched_domains == [domain]
+        [item] = at.attention("STATE_MISMATCH")
+        assert item.severity == attention_pb2.ATTENTION_SEVERITY_CRITICAL
+        assert item.next_step == f"souverixctl federation diff-state {peer.id}"
+
+
+@both_transports
+def test_a_merge_bug_is_reported_until_an_operator_replays_the_log(
+    fleet: Fleet, transport: str
+) -> None:
+    root, (zone, sync) = fleet.root, add_zone(fleet, transport)
+    create_policy(root, "global/sip")
+    with merge_bug(zone.id):
+        update_policy(root, "global/sip", "v2")
+        sync()
+
+    # The wrong value is in the zone's checkpoint, so a restart does not help.
+    zone.restart()
+    fleet.advance(seconds=10)
+    assert policies(zone, "global") == {"sip": "v1"}
+    assert_both_report(root, zone, "global")
+    assert differences(root, zone) == differences(zone, root) == {"policies/sip VALUE"}
+    assert "MISMATCH" in root.ctl("get controllers").out
+    assert "policies/sip" in root.ctl("federation diff-state zone").out
+
+    replay_s = time.time()
+    zone.ctl("federation replay-log")
+    fleet.advance(seconds=5)
+    sync()
+
+    assert policies(zone, "global") == {"sip": "v2"}
+    assert_both_verified(root, zone, since_s=replay_s)
+    assert len(audit_entries(root, "ReplayLog")) == 1
+
+
+@both_transports
+def test_a_ranking_bug_is_reported(fleet: Fleet, transport: str) -> None:
+    root, (zone, sync) = fleet.root, add_zone(fleet, transport)
+    create_policy(zone, "zone/sip")
+    sync()
+    with ranking_bug(zone.id):
+        fleet.partition(zone)
+        root.ctl("federation transfer-authority zone --force --reason drill --to", root.id)
+        update_policy(root, "zone/sip", "root")
+        update_policy(zone, "zone/sip", "zone")
+        if transport == "link":
+            fleet.heal(zone)
+        sync()
+
+        assert policies(root, "zone") != policies(zone, "zone")
+        assert_both_report(root, zone, "zone")
+        assert differences(zone, root) == {"policies/sip WINNER"}
+
+
+@both_transports
+def test_events_that_sync_never_sends_are_reported(
+    fleet: Fleet, transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, (zone, sync) = fleet.root, add_zone(fleet, transport)
+    is_sent = LinkScope.is_sent
+
+    def omit_root_state(scope: LinkScope, stream: StreamId) -> bool:
+        return is_sent(scope, stream) and (stream.domain, stream.lane) != ("global", Lane.STATE)
+
+    monkeypatch.setattr(LinkScope, "is_sent", omit_root_state)
+    create_nodes(root, "n", 1)
+    sync()
+
+    assert_both_report(root, zone, "global")
+    assert "nodes/n-0 MISSING_AT_PEER" in differences(root, zone)
+    assert "nodes/n-0 MISSING_HERE" in differences(zone, root)
+
+
+def test_a_mismatch_is_reported_while_the_peer_is_unreachable(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone, telemetry = fleet.root, fleet.add_controller("zone"), RecordingTelemetry()
+    create_policy(zone, "zone/sip")
+    with merge_bug(root.id), continuous_writes(zone, interval_s=0.2):
+        update_policy(zone, "zone/sip", "v2")
+        fleet.advance(seconds=20)
+        assert_both_report(root, zone, "zone")
+        assert differences(root, zone) == {"policies/sip VALUE"}
+
+    zone.stop()
+    monkeypatch.setattr("controller.app.start_telemetry", lambda _: telemetry)
+    root.restart()
+    fleet.advance(seconds=20)
+
+    assert list(telemetry.gauges["souverix.sync.mismatched_domains"]()) == [(1, zone.id)]
+    assert "is not connected" in root.ctl("federation diff-state zone").out
+
+
+def test_the_verification_time_advances_only_while_the_peer_is_connected(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.advance(seconds=2 * ROUND_S)
+    assert_both_verified(root, zone, since_s=time.time() - ROUND_S)
+
+    zone.stop()
+    stop_s = time.time()
+    fleet.advance(seconds=2 * ROUND_S)
+
+    assert 0 < verification(root, zone).verify_time.seconds <= stop_s
+
+
+def test_periodic_sessions_verify_the_state(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("set authority zone --sync periodic --sync-frequency 30s")
+    fleet.advance(seconds=ROUND_S)
+    start_s = time.time()
+    create_policy(root, "global/sip")
+    create_policy(zone, "zone/sip")
+
+    fleet.advance(seconds=2 * ROUND_S)
+
+    assert_both_verified(root, zone, since_s=start_s)
+
+
+def test_an_air_gap_is_verified_although_both_sides_write_between_bundles(fleet: Fleet) -> None:
+    root, (zone, _) = fleet.root, add_zone(fleet, "bundles")
+    [old_bundle] = root.export_bundle(zone)
+    start_s = time.time()
+    for trip, (source, target) in enumerate(((root, zone), (zone, root)) * 2):
+        for controller in (root, zone):
+            create_policy(controller, f"{controller.name}/trip-{trip}")
+        fleet.advance(seconds=ROUND_S)
+        source.send_bundle(target)
+    zone.ctl("bundle import", old_bundle)
+    fleet.advance(seconds=3)
+
+    assert_both_verified(root, zone, since_s=start_s)
