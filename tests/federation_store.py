@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from federation.rules.packed_columns import Columns, unpack_columns
 from federation.state.applied import AppliedCommit
+from federation.state.digests import Section
 from federation.state.state import FederationState
 from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointRecorder
@@ -110,6 +111,13 @@ def contents(state: FederationState) -> dict[str, object]:
                 held.index.copy_bounds(0, held.index.closed_page_count),
             )
             for stream, held in state.streams.items()
+        },
+        "digests": {
+            section: (
+                state.digests.compute_position(state, section),
+                state.digests.compute_sums(state, section),
+            )
+            for section in {Section(stream.domain, stream.lane) for stream in state.streams}
         },
         "evidence": state.evidence,
         "blocked": state.blocked,
