@@ -19,8 +19,8 @@ METHODS = {
     for method in service.methods
 }
 READS = METHODS.keys() & {name.rpartition("/")[2] for name in READ_METHODS}
-#: They carry events or files, and change no value themselves.
-WITHOUT_VALUES = {"ExportBackup", "ExportBundle", "ImportBundle"}
+#: They carry or replay events or files, and change no value themselves.
+WITHOUT_VALUES = {"ExportBackup", "ExportBundle", "ImportBundle", "ReplayLog"}
 OF_REPLICAS = {"DeleteReplica"}
 
 
