@@ -14,6 +14,7 @@ from federation.events.identifiers import Key, StreamId
 from federation.state.state import FederationState
 from federation.writes.proposal import BuiltCommit
 from souverix.internal.v1 import event_pb2
+from tests.simulation.digests import SeenDigests
 from tests.simulation.world import InvariantViolated
 
 #: One event: its stream and its number.
@@ -78,6 +79,7 @@ class History:
     """All durable writes, the answers to clients, and the tenure under which writes were made."""
 
     figures: Figures = field(default_factory=Figures)
+    digests: SeenDigests = field(default_factory=SeenDigests)
     writes: dict[Place, Write] = field(default_factory=dict)
     by_key: defaultdict[Key, list[Write]] = field(default_factory=lambda: defaultdict(list))
     #: The request, the process that answered its client, and what it wrote.

@@ -15,6 +15,7 @@ from federation.state.deletions import VALUE_ASPECTS
 from federation.state.state import FederationState
 from federation.writes.pending_records import conflicts_to_record
 from souverix.internal.v1 import event_pb2
+from tests.simulation.digests import check_peers_verify
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS, Tenure
 from tests.simulation.keys import ROOT, VERIFIER
@@ -247,6 +248,7 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
                 i for i, (k, _) in states[parent.name].conflicts.recorded.items() if k[0] == domain
             }:
                 _fail("I1", f"{child.name} and {parent.name} know other conflicts of {domain}")
+        check_peers_verify(states[parent.name], parent.domain, states[child.name], child.domain)
 
 
 def _maximal(writes: Iterable[Write]) -> set[tuple[Origin, int]]:

@@ -36,6 +36,17 @@ class ObservedState(FederationState):
         #: By domain: the offset of the commit with which its first retirement took effect.
         self.retired_at: dict[str, int] = {}
 
+    def apply(
+        self,
+        offset: int,
+        commit: event_pb2.Commit,
+        prepared_runs: dict[tuple[StreamId, int], ReceivedRun] | None = None,
+    ) -> AppliedCommit:
+        """Applies a commit, and checks the resulting digests."""
+        applied = super().apply(offset, commit, prepared_runs)
+        self._history.digests.check_commit(self, applied, self._removed)
+        return applied
+
     def _append_run(
         self,
         stream: StreamId,
