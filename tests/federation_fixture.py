@@ -17,6 +17,7 @@ from federation.events.aspects import (
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
+from federation.events.incarnations import choose_restored_incarnation
 from federation.rules.restrictions import KnownInvalidations
 from federation.rules.root_succession import genesis_message, sign_succession
 from federation.state.applied import AppliedCommit
@@ -93,7 +94,7 @@ class MemoryController:
         name: str,
         domain: str,
         root_signer: Ed25519Signer,
-        incarnation: int = 1,
+        incarnation: str = "1",
         root_chain: Sequence[signing_key_pb2.RootSuccession] = (),
     ) -> None:
         self.signer = Ed25519Signer.generate()
@@ -135,9 +136,15 @@ class MemoryController:
         self.state = self.replayed()
         self.clock = HybridClock(self.state.clock)
 
-    def go_on_after(self, incarnation: int) -> None:
-        """Continues with a later incarnation. First appends again what only this log had."""
-        incarnation = max(incarnation + 1, self.state.get_own_incarnation())
+    def go_on_after(self, incarnation: str) -> None:
+        """Continues with a later incarnation, which is new unless the log prescribes one."""
+        later = self.state.get_own_incarnation()
+        if later <= incarnation:
+            later = choose_restored_incarnation(incarnation, self.now_ms, b"")
+        self.start_incarnation(later)
+
+    def start_incarnation(self, incarnation: str) -> None:
+        """Continues with the given incarnation. First appends again what only this log had."""
         self.identity = Identity(self.name, self.identity.domain, incarnation)
         while due := self.state.reappend_queue.next_offsets(2):
             commits = [self.commits[offset] for offset in due]
@@ -234,7 +241,7 @@ class MemoryController:
     def grant_key(self, controller: str, public_key: bytes) -> None:
         """Grants a new key to a controller below."""
         domain = require_downstream_domain(self.state, self.identity.domain, controller)
-        grant = build_key_grant(self.state, controller, domain, public_key)
+        grant = build_key_grant(self.state, controller, domain, public_key, self.now_ms)
         self.submit(
             lambda p: p.write(
                 domain, f"controllers/{controller}", KEY_GRANT, grant, principal="user:test"
@@ -243,7 +250,7 @@ class MemoryController:
 
     def go_on(self) -> None:
         """Continues with the next incarnation and the present key."""
-        incarnation = self.state.validity.restrictions.revoked_incarnation(self.name) + 1
+        incarnation = self.state.get_own_incarnation()
         self.identity = Identity(self.name, self.identity.domain, incarnation)
 
     def declare(

@@ -12,6 +12,7 @@ from typing import Any
 from controller.auth.identities import ClientIdentity
 from federation.events.chain import Signer
 from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.incarnations import LAST_INCARNATION
 from federation.state.state import FederationState
 
 #: The metadata key for a proof. The value is the signature followed by the key ID.
@@ -22,9 +23,6 @@ MAX_PROOFS = 8
 
 _LABEL = b"souverix child certificate 1\0"
 _SIGNATURE_BYTES = 64
-
-#: The highest incarnation. A key that is valid for it has been neither replaced nor revoked.
-_LAST_INCARNATION = 2**32 - 1
 
 
 def create_proofs(signers: Sequence[Signer], fingerprint: str) -> list[tuple[str, bytes]]:
@@ -44,7 +42,8 @@ def extract_proofs(metadata: Iterable[tuple[str, Any]]) -> tuple[bytes, ...]:
 def has_valid_key_proof(state: FederationState, client: ClientIdentity) -> bool:
     """Returns whether a controller has signed its certificate with its active signing key."""
     controller, keys = client.identity.name, state.keys
-    stream = StreamId(client.domain, Origin(controller, _LAST_INCARNATION), Lane.CONTROL)
+    # A key that is valid for the highest incarnation has been neither replaced nor revoked.
+    stream = StreamId(client.domain, Origin(controller, LAST_INCARNATION), Lane.CONTROL)
     message = _LABEL + bytes.fromhex(client.fingerprint)
     for proof in client.key_proofs:
         signature, key_id = proof[:_SIGNATURE_BYTES], proof[_SIGNATURE_BYTES:].decode("latin-1")

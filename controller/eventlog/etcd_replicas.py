@@ -71,20 +71,24 @@ class EtcdReplicas:
         with as_log_errors():
             await self._etcd.txn([], [delete_range(key + replica.encode(), b"") for key in keys])
 
-    async def announce_incarnation(self, incarnation: int) -> None:
-        """Publishes the minimum incarnation (restore generation) that leaders must use. The value never decreases."""
-        key, value = self._layout.incarnation_key(self._etcd.cluster_id), b"%016x" % incarnation
+    async def announce_incarnation(self, incarnation: str, *, unless_above: str) -> str:
+        """Publishes the minimum incarnation that leaders must use, and returns the published value.
+
+        A value higher than `unless_above` is kept, so replicas that notice the same restore agree on one incarnation.
+        """
+        key = self._layout.incarnation_key(self._etcd.cluster_id)
         is_higher = pb.Compare(
-            key=key, target=pb.Compare.VALUE, result=pb.Compare.GREATER, value=value
+            key=key, target=pb.Compare.VALUE, result=pb.Compare.GREATER, value=unless_above.encode()
         )
         with as_log_errors():
-            await self._etcd.txn([is_higher], success=[], failure=[put(key, value)])
+            await self._etcd.txn([is_higher], success=[], failure=[put(key, incarnation.encode())])
+        return await self.announced_incarnation()
 
-    async def announced_incarnation(self) -> int:
-        """Returns the highest incarnation announced in this cluster, or 0."""
+    async def announced_incarnation(self) -> str:
+        """Returns the highest incarnation announced in this cluster, or an empty string."""
         with as_log_errors():
             reply = await self._etcd.range(self._layout.incarnation_key(self._etcd.cluster_id))
-        return int(reply.kvs[0].value, 16) if reply.kvs else 0
+        return reply.kvs[0].value.decode() if reply.kvs else ""
 
     async def members(self) -> dict[str, pb.Member]:
         """Returns the etcd cluster members, keyed by peer address (HOST:PORT)."""

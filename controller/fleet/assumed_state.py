@@ -25,7 +25,7 @@ class AssumedState:
         event = Event()
         getattr(event, key.aspect).CopyFrom(value)
         self.writes[key] = Write(
-            origin=Origin("", 0),
+            origin=Origin("", ""),
             sequence=0,
             stamp=_LATEST_STAMP,
             subject=key.subject,

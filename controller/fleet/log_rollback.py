@@ -14,7 +14,7 @@ from controller.fleet.state_view import StateView, committed_state, get_authorit
 from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Identity, Key, Lane
-from federation.rules.restrictions import INCARNATIONS_PER_BLOCK
+from federation.events.incarnations import is_restored
 from federation.state.dropped_events import MAX_TRACKED_EVENTS
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
@@ -56,10 +56,10 @@ def get_latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolled
     return newest_record
 
 
-def restored_incarnation(state_view: StateView, domain: str) -> int:
-    """Returns the incarnation started by the latest recorded restore of a domain's controller, or 0."""
+def restored_incarnation(state_view: StateView, domain: str) -> str:
+    """Returns the incarnation started by the latest recorded restore of a domain's controller, or ""."""
     record = get_latest_record(state_view, domain)
-    return record.incarnation if record is not None else 0
+    return record.incarnation if record is not None else ""
 
 
 def has_unrecorded_restore(state_view: StateView, identity: Identity) -> bool:
@@ -75,13 +75,13 @@ def has_unrecorded_restore(state_view: StateView, identity: Identity) -> bool:
     return is_in_tree and all(write.body().incarnation < restore_incarnation for write in writes)
 
 
-def _last_restore(state: FederationState, identity: Identity) -> int:
-    """Returns the latest incarnation that was started by a restore and may have no valid record, or 0."""
+def _last_restore(state: FederationState, identity: Identity) -> str:
+    """Returns the latest incarnation that was started by a restore and may have no valid record, or ""."""
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(identity.controller)
-    if identity.incarnation > revoked_incarnation + 1:
+    if identity.incarnation > revoked_incarnation and is_restored(identity.incarnation):
         return identity.incarnation
     if not revoked_incarnation or identity.incarnation <= revoked_incarnation:
-        return 0
+        return ""
     # A revocation invalidates any restore record that the parent had not received, but recovery mode must continue.
     invalidated_incarnations = (
         stream.origin.incarnation
@@ -89,25 +89,18 @@ def _last_restore(state: FederationState, identity: Identity) -> int:
         if (stream.domain, stream.lane) == (identity.domain, Lane.CONTROL)
         and not stream_state.applied
     )
-    return max(
-        (
-            incarnation
-            for incarnation in invalidated_incarnations
-            if incarnation % INCARNATIONS_PER_BLOCK != 1
-        ),
-        default=0,
-    )
+    return max(filter(is_restored, invalidated_incarnations), default="")
 
 
 def build_rollback_record(
-    state_view: StateView, domain: str, incarnation: int, now_ms: int
+    state_view: StateView, domain: str, incarnation: str, now_ms: int
 ) -> facts_pb2.LogRolledBack:
     """Builds the rollback record for a controller that is starting a new incarnation.
 
     Args:
         state_view: The replicated state, which may contain a previous rollback record.
         domain: The controller's domain.
-        incarnation: The new incarnation number.
+        incarnation: The new incarnation.
         now_ms: The current time, in milliseconds since the epoch.
     """
     record = facts_pb2.LogRolledBack(incarnation=incarnation)

@@ -104,7 +104,7 @@ def recovering_since_ms(state_view: StateView, domain: str) -> int | None:
     return record.start_time.ToMilliseconds()
 
 
-def predates_restore(state: FederationState, identity: Identity, incarnation: int) -> bool:
+def predates_restore(state: FederationState, identity: Identity, incarnation: str) -> bool:
     """Returns whether this controller has been restored again since `restored_incarnation` returned `incarnation`."""
     restored_incarnation = log_rollback.restored_incarnation(state, identity.domain)
     return incarnation < restored_incarnation or log_rollback.has_unrecorded_restore(

@@ -6,7 +6,6 @@ from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.log_rollback import get_latest_record
 from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
 from federation.events.identifiers import Key
-from federation.rules.restrictions import incarnation_block
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
 from souverix.v1.secret_pb2 import SecretKey
@@ -26,7 +25,7 @@ def count_exclusions(state: FederationState, domain: str) -> dict[str, int]:
     """Maps each retired or revoked controller in a domain's subtree to its total number of retirements and
     revocations.
     """
-    tree, revoked_incarnation = state.authority, state.validity.restrictions.revoked_incarnation
+    tree, restrictions = state.authority, state.validity.restrictions
     records = [tree.records[name] for name in tree.list_subtree(domain) if name in tree.records]
     records += [record for record in tree.retired.values() if tree.is_within(record.domain, domain)]
     return {
@@ -34,7 +33,7 @@ def count_exclusions(state: FederationState, domain: str) -> dict[str, int]:
         for record in records
         if record.controller
         and (
-            count := incarnation_block(revoked_incarnation(record.controller))
+            count := restrictions.count_revoked_generations(record.controller)
             + (record.domain in tree.retired)
         )
     }

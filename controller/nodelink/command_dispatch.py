@@ -66,6 +66,7 @@ from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
 from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
+from federation.events.incarnations import FIRST_INCARNATION
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
@@ -492,7 +493,7 @@ def _rollback_cutoff_ms(journal: Journal, state: FederationState) -> int | None:
     An event log that was restored from a backup continues under a new incarnation. Any command issued before that
     incarnation's first commit, plus the tolerated clock skew, may already have been sent.
     """
-    if journal.identity.incarnation == 1:
+    if journal.identity.incarnation == FIRST_INCARNATION:
         return None
     start_times_ms = [
         start_ms

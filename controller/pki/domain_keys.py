@@ -127,9 +127,9 @@ class DomainKeys:
                     yield X25519PrivateKey.from_private_bytes(raw)
 
 
-def seed_entry_name(controller: str, sealed_incarnation: int = 0) -> str:
-    """Returns the key store entry name for a controller's seed. `sealed_incarnation` is 0 if it was never revoked."""
-    return f"{_SEED_PREFIX}{controller}/{sealed_incarnation}"
+def seed_entry_name(controller: str, sealed_incarnation: str = "") -> str:
+    """Returns the key store entry name for a controller's seed. `sealed_incarnation` is empty if never revoked."""
+    return f"{_SEED_PREFIX}{controller}/{sealed_incarnation or 0}"
 
 
 def new_seed() -> bytes:

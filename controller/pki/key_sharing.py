@@ -60,7 +60,7 @@ class KeySharing:
         signer: SigningKeys,
         state: FederationState,
         identity: ControllerSection,
-        incarnation: Callable[[], int],
+        incarnation: Callable[[], str],
     ) -> None:
         self.store = signer.store
         self._listeners: list[Callable[[], None]] = []

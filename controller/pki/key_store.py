@@ -39,7 +39,7 @@ CA_ENTRY = "authority"
 #: The entry that contains the signing key that is about to be activated.
 NEXT_SIGNING_KEY = "next-signing-key"
 
-#: The entry that contains the incarnation of the last signing key rotation, as a decimal number.
+#: The entry that contains the incarnation of the last signing key rotation.
 ROTATION_INCARNATION = "rotation-incarnation"
 
 #: Number of signing keys to retain. A replica that has missed this many rotations must rejoin.
@@ -95,9 +95,9 @@ class SharedKeys:
         return None if pem is None else _parse_signer(pem)
 
     @property
-    def rotation_incarnation(self) -> int:
-        """The incarnation in which the signing key was last rotated, or 0."""
-        return int(self.entries.get(ROTATION_INCARNATION, 0))
+    def rotation_incarnation(self) -> str:
+        """The incarnation in which the signing key was last rotated, or an empty string."""
+        return self.entries.get(ROTATION_INCARNATION, b"").decode()
 
     def has_signed_with(self, key: Ed25519Signer) -> bool:
         """Returns whether `key` is a current or former signing key."""

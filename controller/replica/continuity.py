@@ -10,7 +10,7 @@ leases, and another replica may have extended the log to its former length.
 
 Example: a replica in incarnation 1 has applied 100 commits, and etcd is restored to commit 80. Peers may already have
 the events from the 20 lost commits. Reusing their sequence numbers would fork the event streams, so the replica
-continues in incarnation 2.
+continues in a new incarnation.
 
 A restore that loses an election but no commits also needs a new incarnation, because agents reject a lower fencing
 token within one incarnation. The winner of the lost election detects this from the token in its witness.
@@ -31,6 +31,7 @@ import os
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from controller.config.sections import ControllerConfig
 from controller.eventlog.archive.archived_log import ArchivedLog
@@ -46,6 +47,8 @@ from controller.eventlog.witness import (
     contains_history,
     is_log_lost,
 )
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.incarnations import choose_restored_incarnation
 from federation.state.state import FederationState
 from souverix.trust.durable_files import write_durably
 
@@ -62,6 +65,11 @@ WITNESS_FILE = "witness.json"
 def get_witness_file(directory: Path) -> WitnessFile:
     """Returns the witness file in a replica's data directory."""
     return WitnessFile(directory / WITNESS_FILE)
+
+
+def choose_incarnation_after(previous: str) -> str:
+    """Returns an unused incarnation above `previous`. Raises `WrongState` if there is none."""
+    return choose_restored_incarnation(previous, wall_clock_ms(), os.urandom(16))
 
 
 async def open_log_and_check_continuity(
@@ -134,13 +142,14 @@ class ContinuityGuard:
             self.fencing_token = witness.fencing_token
         return continuity
 
-    async def choose_incarnation(self, continuity: Continuity) -> int:
+    async def choose_incarnation(self, continuity: Continuity) -> str:
         """Returns the incarnation for new events. Call this after replay. Raises `LogError`, `OSError`.
 
         A restore requires a new incarnation, so that sequence numbers are never reused.
         """
-        file_incarnation = await asyncio.to_thread(self.incarnation_file.load)
+        stored = await asyncio.to_thread(self.incarnation_file.load)
         log_incarnation = self._state.get_own_incarnation()
+        incarnation = self._state.get_own_incarnation(stored.incarnation)
         # If a rolled-back log contains a later incarnation, that incarnation began after the restore, because this
         # replica has applied all earlier commits. If the store was replaced, rely only on the incarnation announced in
         # etcd.
@@ -149,25 +158,29 @@ class ContinuityGuard:
             if continuity is Continuity.OTHER_LOG
             else log_incarnation
         )
-        needs_new_incarnation = (
-            continuity is not Continuity.SAME and not 0 < file_incarnation < adopted_incarnation
-        )
-        incarnation = max(file_incarnation, log_incarnation, adopted_incarnation) + (
-            1 if needs_new_incarnation else 0
-        )
+        is_restored = stored.has_ended or continuity is not Continuity.SAME
+        needs_new_incarnation = is_restored and not "" < stored.incarnation < adopted_incarnation
+        incarnation = known_incarnation = max(incarnation, adopted_incarnation)
+        if needs_new_incarnation:
+            incarnation = choose_incarnation_after(known_incarnation)
+        if incarnation > log_incarnation and self._etcd is not None:
+            announced_incarnation = await self._etcd.replicas.announce_incarnation(
+                incarnation, unless_above=known_incarnation
+            )
+            # The store can be restored again between the announcement and its result.
+            if announced_incarnation > known_incarnation:
+                incarnation = announced_incarnation
         await asyncio.to_thread(
             self.incarnation_file.advance, incarnation, required=needs_new_incarnation
         )
         if continuity is not Continuity.SAME:
             # Otherwise a restart would detect the same restore again.
             await self._update_witness()
-        if incarnation > log_incarnation and self._etcd is not None:
-            await self._etcd.replicas.announce_incarnation(incarnation)
         return incarnation
 
-    async def announced_incarnation(self) -> int:
-        """Returns the highest incarnation that any replica has chosen after a restore, or 0. Raises `LogError`."""
-        return await self._etcd.replicas.announced_incarnation() if self._etcd else 0
+    async def announced_incarnation(self) -> str:
+        """Returns the highest incarnation that any replica has chosen after a restore, or "". Raises `LogError`."""
+        return await self._etcd.replicas.announced_incarnation() if self._etcd else ""
 
     async def check_fencing_token(self) -> None:
         """Makes `run` fail if an etcd restore has rolled back this replica's latest election. Raises `LogError`."""
@@ -231,10 +244,18 @@ class ContinuityGuard:
                 )
             self._logged_error = str(error)
 
-    def _persist(self, witness: Witness, incarnation: int) -> None:
+    def _persist(self, witness: Witness, incarnation: str) -> None:
         # `choose_incarnation` requires that the incarnation file is never older than the witness.
         self.incarnation_file.advance(incarnation)
         self._witness.store(witness)
+
+
+class StoredIncarnation(NamedTuple):
+    """The highest incarnation that a replica knows."""
+
+    incarnation: str = ""
+    #: True if a backup has been restored since, so that the replica needs a later incarnation.
+    has_ended: bool = False
 
 
 class IncarnationFile:
@@ -244,23 +265,35 @@ class IncarnationFile:
         self._path = directory / "incarnation.json"
         self._lock = threading.Lock()
 
-    def load(self) -> int:
-        """Returns the stored incarnation; 0 when there is no file."""
+    def load(self) -> StoredIncarnation:
+        """Returns the file's content. The incarnation is empty if there is no file."""
         try:
-            incarnation: int = json.loads(self._path.read_text())["incarnation"]
+            return StoredIncarnation(**json.loads(self._path.read_text()))
         except FileNotFoundError:
-            return 0
-        return incarnation
+            return StoredIncarnation()
 
-    def advance(self, incarnation: int, *, required: bool = True) -> None:
+    def end(self, incarnation: str = "") -> None:
+        """Makes the next start choose an incarnation above both `incarnation` and the stored one.
+
+        The choice is left to the start, so that replicas that are restored from one backup can agree on it.
+        """
+        with self._lock:
+            self._store(
+                StoredIncarnation(max(incarnation, self.load().incarnation), has_ended=True)
+            )
+
+    def _store(self, content: StoredIncarnation) -> None:
+        write_durably(self._path, json.dumps(content._asdict()).encode())
+
+    def advance(self, incarnation: str, *, required: bool = True) -> None:
         """Stores the incarnation atomically, unless the file already contains the same or a later one.
 
         With `required=False`, a failure is only logged. This is safe if the log already records the incarnation.
         """
         try:
             with self._lock:
-                if incarnation > self.load():
-                    write_durably(self._path, json.dumps({"incarnation": incarnation}).encode())
+                if incarnation > self.load().incarnation:
+                    self._store(StoredIncarnation(incarnation))
         except OSError as error:
             if required:
                 raise

@@ -96,7 +96,7 @@ def _find_missing_content(replica: Replica) -> Iterator[Loss]:
 async def _find_audit_gaps(replica: Replica) -> list[Loss]:
     """Finds writes that were recovered from peers without their audit entries."""
     state, domain = replica.state, replica.config.controller.domain
-    origin = Origin(state.controller, max(replica.incarnation, state.get_own_incarnation()))
+    origin = Origin(state.controller, state.get_own_incarnation(replica.incarnation))
     finder = AuditGapFinder(state, domain, [origin])
     offsets = _recovered_offsets(state, domain, origin)
     while offsets and (commits := await replica.read_commits(offsets[0], READ_BYTES)):

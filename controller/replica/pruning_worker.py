@@ -48,7 +48,7 @@ class PruningJob:
     directory: str
     segments: Sequence[str]
     #: The streams that may be pruned, as (domain, controller, incarnation, lane).
-    streams: Sequence[tuple[str, str, int, int]]
+    streams: Sequence[tuple[str, str, str, int]]
     #: The retention cutoffs, keyed by domain.
     cutoffs: Mapping[str, RetentionCutoff]
 

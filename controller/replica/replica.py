@@ -45,7 +45,7 @@ from controller.pki.signing_keys import SigningKeys
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
-from controller.replica.continuity import ContinuityGuard
+from controller.replica.continuity import ContinuityGuard, choose_incarnation_after
 from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.leader_hint import LeaderHint, get_candidate_name
@@ -67,6 +67,7 @@ from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted, run_
 from controller.telemetry.gc_tuning import GC_TUNER
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.identifiers import Identity
+from federation.events.incarnations import FIRST_INCARNATION
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import KnownInvalidations
 from federation.state.applied import AppliedCommit
@@ -196,7 +197,7 @@ class Replica:
         #: Total size in bytes of the commits applied since the start.
         self.applied_bytes = 0
         #: The incarnation of this controller's own streams.
-        self.incarnation = 1
+        self.incarnation = FIRST_INCARNATION
         self._journal: Journal | None = None
         self._lease: LeadershipLease | None = None
         #: The tasks that run on the leader, mapped to whether they need the signing key.
@@ -208,6 +209,7 @@ class Replica:
         self._recent_commits = RecentCommits()
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._replayed = asyncio.Event()
+        self._rollback_lock = asyncio.Lock()
 
     # Used by services.
 
@@ -464,7 +466,7 @@ class Replica:
 
         Returns `RebuildRequired` if the log must be replayed, and None otherwise.
         """
-        is_incarnation_ended = self.state.ended_incarnation() >= self.incarnation
+        is_incarnation_ended = self.state.get_minimum_incarnation() > self.incarnation
         if self.state.validity.needs_rebuild or is_incarnation_ended:
             _log.warning(
                 "applied events became invalid; replaying the log",
@@ -476,10 +478,13 @@ class Replica:
                 else self.state.validity.invalidations_to_preload()
             )
             return RebuildRequired(preload, affects_own_events=is_incarnation_ended)
+        self.incarnation = self.state.apply_key_grants(self.incarnation)
+        if self._journal is not None:
+            self._journal.identity = self.identity
         self.refresh_signing_key()
         return None
 
-    async def handle_log_rollback(self, incarnation: int, peer: str) -> NoReturn:
+    async def handle_log_rollback(self, incarnation: str, peer: str) -> NoReturn:
         """Handles a log rollback, detected because `peer` has events from this controller that the local log lacks.
 
         Starts a new incarnation, so that sequence numbers are not reused. Always raises: `JournalClosed` if the replica
@@ -493,9 +498,12 @@ class Replica:
             extra={"peer": peer, "forgotten_incarnation": incarnation},
         )
         await asyncio.sleep(pause_s(self.state, rollback_record_key(identity.domain, identity.id)))
-        await asyncio.to_thread(self.continuity.incarnation_file.advance, incarnation + 1)
+        async with self._rollback_lock:  # Several peers can reveal the same rollback at once.
+            if self.incarnation <= incarnation:
+                new_incarnation = choose_incarnation_after(incarnation)
+                await asyncio.to_thread(self.continuity.incarnation_file.advance, new_incarnation)
+                self.incarnation = new_incarnation
         # Another replica may win the next election, and can learn of the rollback only from the log.
-        self.incarnation = max(self.incarnation, incarnation + 1)
         journal.identity = self.identity
         try:
             await record_restore(self.state, journal)
@@ -574,7 +582,7 @@ class Replica:
             try:
                 await self.continuity.check_fencing_token()
                 announced_incarnation = (
-                    await self.continuity.announced_incarnation() if self.is_leader else 0
+                    await self.continuity.announced_incarnation() if self.is_leader else ""
                 )
             except LogError:
                 continue  # `LogFreshness` reports outages.
@@ -591,8 +599,8 @@ class Replica:
                 await self._replay()
             # Another replica may have started a new incarnation since this one opened the log.
             announced_incarnation = await self.continuity.announced_incarnation()
-            self.incarnation = max(
-                self.incarnation, self.state.get_own_incarnation(), announced_incarnation
+            self.incarnation = self.state.get_own_incarnation(
+                max(self.incarnation, announced_incarnation)
             )
             await self.keys.fetch()
         except LogUnavailable as error:
@@ -604,7 +612,8 @@ class Replica:
         if lost_keys := self.signer.find_lost_successors():
             # The old keys must remain valid for every event that they signed before the rotation.
             rotation_incarnation = self.signer.store.shared.rotation_incarnation
-            self.incarnation = max(self.incarnation, rotation_incarnation + 1)
+            if self.incarnation <= rotation_incarnation:
+                self.incarnation = choose_incarnation_after(rotation_incarnation)
         self._lease = lease
         self.continuity.fencing_token = max(self.continuity.fencing_token, lease.leadership.token)
         journal = Journal(

@@ -5,7 +5,7 @@ resuming at 120 would skip 20 new commits and keep 20 lost ones. Every token the
 with the incarnation, length and chain hash of the log when the token was sent. These values are the same on all
 replicas, so tokens remain valid across failovers and restarts.
 
-The hash also distinguishes two restores of one backup, which can have the same incarnation. The anchor describes the
+The hash also distinguishes the histories before and after an undetected disk rollback. The anchor describes the
 log head rather than the token's own position, because even a lagging watch sends the latest state of each item.
 """
 
@@ -23,7 +23,7 @@ from controller.replica.replica import Replica
 from controller.rpc.paging import build_invalid_token_error
 from controller.rpc.watches import build_token_expired_error
 
-_ANCHORED_TOKEN = re.compile(r"([^.]+)\.([0-9]{1,20}\.([0-9]{1,20})\.[0-9a-f]+)")
+_ANCHORED_TOKEN = re.compile(r"([^.]+)\.([0-9a-z.-]{1,64}\.([0-9]{1,20})\.[0-9a-f]+)")
 
 #: The anchor is not a security mechanism, so a short hash prefix is enough.
 _HASH_PREFIX_BYTES = 8

@@ -348,7 +348,7 @@ class Links:
         driver = self.find_active_session(controller)
         return (driver.last_current_s if driver else None) or self._last_current_s.get(controller)
 
-    def acknowledged_by(self, controller: str, incarnation: int) -> Mapping[StreamId, int]:
+    def acknowledged_by(self, controller: str, incarnation: str) -> Mapping[StreamId, int]:
         """Returns the stream positions that a peer acknowledged in its most recent session with this process.
 
         A session from before `incarnation` is ignored, because the peer has been restored since then.

@@ -34,7 +34,7 @@ def join(events: Iterable[tuple[CausalContext, Dot]]) -> CausalContext:
 
     The result contains the highest sequence number per origin across the events' contexts and dots.
     """
-    max_sequences: dict[tuple[str, int], int] = {}
+    max_sequences: dict[tuple[str, str], int] = {}
     for context, dot in events:
         for origin, sequence in (*context, dot):
             if max_sequences.get(origin, 0) < sequence:

@@ -71,7 +71,7 @@ def chain_start(stream: StreamId) -> bytes:
     for part in (
         stream.domain,
         stream.origin.controller,
-        str(stream.origin.incarnation),
+        stream.origin.incarnation,
         str(int(stream.lane)),
     ):
         encoded = part.encode()

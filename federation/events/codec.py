@@ -17,6 +17,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import DECLARED
 from federation.events.causality import EMPTY_CONTEXT, CausalContext
 from federation.events.identifiers import LANES, Aspect, B, Dot, Lane, Origin, StreamId, as_dot
+from federation.events.incarnations import is_valid_incarnation
 from federation.events.invalid_values import remove_invalid
 from souverix.internal.v1 import aspect_pb2, event_pb2
 from souverix.v1 import stream_pb2
@@ -162,7 +163,7 @@ class EventDecoder:
     """Decodes events from any stream, interning `Origin` objects to save memory."""
 
     def __init__(self) -> None:
-        self._origins: dict[tuple[str, int], Origin] = {}
+        self._origins: dict[tuple[str, str], Origin] = {}
 
     def decode(self, stream: StreamId, sequence: int, raw: bytes) -> Write | None:
         """Decodes one event. Returns None for a pruned event, or for an unknown event type in the audit lane.
@@ -258,7 +259,7 @@ class EventDecoder:
         aspect = ASPECTS[name] if name else UNKNOWN_ASPECTS.get(LANES.get(lane, Lane.AUDIT))
         return self._build_write(origin, sequence, event, aspect, raw) if aspect else None
 
-    def intern_origin(self, controller: str, incarnation: int) -> Origin:
+    def intern_origin(self, controller: str, incarnation: str) -> Origin:
         """Returns the interned `Origin` for a controller and incarnation."""
         name = (controller, incarnation)
         interned = self._origins.get(name)
@@ -448,13 +449,13 @@ def stream_from_message(message: stream_pb2.StreamId) -> StreamId:
 
 
 @functools.lru_cache(STREAM_ID_CACHE_SIZE)
-def _build_stream_id(domain: str, controller: str, incarnation: int, lane_number: int) -> StreamId:
+def _build_stream_id(domain: str, controller: str, incarnation: str, lane_number: int) -> StreamId:
     lane = LANES.get(lane_number)
     if lane is None:
         raise InvalidWrite(f"invalid stream ID: unknown lane {lane_number}")
-    if not domain or not controller or incarnation < 1:
+    if not domain or not controller or not is_valid_incarnation(incarnation):
         raise InvalidWrite(
-            "invalid stream ID: domain and controller are required, and incarnation must be at least 1"
+            "invalid stream ID: domain and controller are required, and incarnation must be well formed"
         )
     return StreamId(domain, Origin(controller, incarnation), lane)
 

@@ -35,7 +35,7 @@ class Origin(NamedTuple):
     """The writer of a stream: a controller and the incarnation of its log."""
 
     controller: str
-    incarnation: int
+    incarnation: str
 
 
 class StreamId(NamedTuple):
@@ -159,7 +159,7 @@ class Identity:
 
     controller: str
     domain: str
-    incarnation: int
+    incarnation: str
 
     @property
     def origin(self) -> Origin:

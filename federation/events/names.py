@@ -6,10 +6,13 @@ import re
 
 from federation.errors import InvalidField
 from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.incarnations import INCARNATION_PATTERN
 
 _LANE_NAMES = "|".join(lane.name.lower() for lane in Lane)
 _ID, _NUMBER = "[^/]{1,128}", "[1-9][0-9]{0,19}"
-_EVENT_NAME = re.compile(f"events/({_ID})/({_ID})/({_NUMBER})/({_LANE_NAMES})/({_NUMBER})")
+_EVENT_NAME = re.compile(
+    f"events/({_ID})/({_ID})/({INCARNATION_PATTERN.pattern})/({_LANE_NAMES})/({_NUMBER})"
+)
 
 
 def format_event_name(stream: StreamId, sequence: int) -> str:
@@ -26,4 +29,4 @@ def parse_event_name(name: str) -> tuple[StreamId, int]:
             "name", "must have the form events/DOMAIN/CONTROLLER/INCARNATION/LANE/SEQUENCE"
         )
     domain, controller, incarnation, lane, sequence = match.groups()
-    return StreamId(domain, Origin(controller, int(incarnation)), Lane[lane.upper()]), int(sequence)
+    return StreamId(domain, Origin(controller, incarnation), Lane[lane.upper()]), int(sequence)

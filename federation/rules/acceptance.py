@@ -22,10 +22,12 @@ from federation.events.aspects import (
     KEY_SUCCESSION,
     ROOT_SUCCESSION,
     RUN_DECISION,
+    STREAM_SEALED,
 )
 from federation.events.chain import compute_key_id, seal_message
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Lane, StreamId
+from federation.events.incarnations import is_valid_incarnation
 from federation.rules.authority import AuthorityTable
 from federation.rules.key_proofs import KeyName, KeyProof, find_proof
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing, index_stream_ends
@@ -223,6 +225,8 @@ def check_granting_write(
         if not _is_upstream(author, body.controller, stream.domain, keys, table):
             return "NOT_ABOVE_ORIGIN"
         if write.aspect == RUN_DECISION and not _is_valid_decision(body):
+            return "DECISION_INVALID"
+        if write.aspect == STREAM_SEALED and not is_valid_incarnation(body.incarnation):
             return "DECISION_INVALID"
     return ""
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from federation.events.chain import Verifier, compute_key_id, seal_message
 from federation.events.identifiers import LANES, Origin, StreamId
+from federation.events.incarnations import is_valid_generation
 from federation.rules.authority import AuthorityTable
 from federation.rules.root_succession import RootChain
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -33,14 +34,14 @@ class Entitlement(NamedTuple):
 
     domain: str
     #: The first controller incarnation for which the key is valid.
-    first_incarnation: int
+    first_incarnation: str
     #: The last event signed with the previous key in each stream of that incarnation, or None for a granted key.
     ends: Mapping[StreamId, int] | None = None
 
 
 class _Succession(NamedTuple):
     domain: str
-    incarnation: int
+    incarnation: str
     old_key_id: str
     ends: Mapping[StreamId, int]
 
@@ -63,14 +64,15 @@ class KeyRing:
         self.roots = RootChain(verifier, root_key, root_chain)
         self._keys: dict[_Key, bytes] = {}
         #: Grants by key, then by domain and first incarnation.
-        self._grants: dict[_Key, dict[tuple[str, int], facts_pb2.KeyGrant]] = {}
+        self._grants: dict[_Key, dict[tuple[str, str], facts_pb2.KeyGrant]] = {}
         self._domains: dict[str, frozenset[str]] = {}
+        self._generations: dict[str, frozenset[str]] = {}
         #: Successions by their new key.
         self._successions: dict[_Key, dict[bytes, facts_pb2.KeySuccession]] = {}
         #: Successions by their old key.
         self._successions_by_old_key: dict[_Key, list[_Succession]] = {}
         #: controller -> (domain, highest revoked incarnation).
-        self._revocations: dict[str, set[tuple[str, int]]] = {}
+        self._revocations: dict[str, set[tuple[str, str]]] = {}
         #: Controllers whose keys are restricted by a succession, a revocation or a minimum incarnation.
         self._restricted_controllers: set[str] = set()
         self._entitlements: dict[_Key, tuple[Entitlement, ...]] = {}
@@ -78,8 +80,10 @@ class KeyRing:
     # Updates.
 
     def add_grant(self, grant: facts_pb2.KeyGrant) -> None:
-        """Adds a granted key. Ignores the grant if its key_id does not match the key."""
+        """Adds a granted key. Ignores the grant if its key_id does not match the key, or it is malformed."""
         if grant.key_id != compute_key_id(grant.public_key):
+            return
+        if grant.first_incarnation and not is_valid_generation(grant.first_incarnation):
             return
         controller = grant.controller
         key = (controller, grant.key_id)
@@ -90,7 +94,10 @@ class KeyRing:
             grant, grants.get(scope, grant), key=lambda candidate: candidate.endorsement.signature
         )
         self._domains[controller] = self.list_granted_domains(controller) | {grant.domain}
-        if grant.first_incarnation:
+        if generation := grant.first_incarnation:
+            self._generations[controller] = frozenset(
+                (generation, *self.list_generations(controller))
+            )
             self._restricted_controllers.add(controller)
         self._entitlements.clear()
 
@@ -114,7 +121,7 @@ class KeyRing:
             successions.append(entry)
         self._restricted_controllers.add(succession.controller)
 
-    def add_revocation(self, controller: str, domain: str, incarnation: int) -> None:
+    def add_revocation(self, controller: str, domain: str, incarnation: str) -> None:
         """Records that a controller's streams in a subtree are revoked, up to and including `incarnation`."""
         self._revocations.setdefault(controller, set()).add((domain, incarnation))
         self._restricted_controllers.add(controller)
@@ -138,6 +145,11 @@ class KeyRing:
     def list_granted_domains(self, controller: str) -> frozenset[str]:
         """Returns the domains in which a controller was granted keys."""
         return self._domains.get(controller, frozenset())
+
+    def list_generations(self, controller: str, after: str = "") -> list[str]:
+        """Returns the sorted key generations that a controller was granted after its first, and above `after`."""
+        generations = self._generations.get(controller, ())
+        return sorted(generation for generation in generations if generation > after)
 
     def find_domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
         """Returns the domains in which a controller's key is authorized to sign."""
@@ -175,7 +187,7 @@ class KeyRing:
                 for entitlement in entitlements
                 if entitlement.domain == domain
             ),
-            default=0,
+            default="",
         )
         return any(
             first_incarnation <= incarnation and table.is_within(domain, revoked_domain)

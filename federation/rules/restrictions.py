@@ -9,7 +9,6 @@ must be rebuilt. The next replay preloads the records, so that the result does n
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -27,10 +26,6 @@ CHAIN_CONFLICT = "CHAIN_CONFLICT"
 
 #: Aspects whose records can invalidate other events, including events that arrived earlier.
 INVALIDATING_ASPECTS = tuple(aspect for aspect in DECLARED if aspect.options.core.bounds_events)
-
-#: A revocation covers a whole block of incarnations, and the controller continues in the next block. This also revokes
-#: incarnations that the controller started after a restore and that its parent has not seen.
-INCARNATIONS_PER_BLOCK = 1_000
 
 #: Returns whether the first domain is the second domain or one of its descendants.
 IsWithin = Callable[[str, str], bool]
@@ -56,7 +51,7 @@ class RangeDecision(NamedTuple):
 
 class _Revocation(NamedTuple):
     domain: str
-    incarnation: int
+    incarnation: str
     positions: dict[StreamId, facts_pb2.StreamEnd]
 
 
@@ -163,12 +158,16 @@ class StreamRestrictions:
             lowest_limit = limit if lowest_limit is None else min(lowest_limit, limit)
         return lowest_limit
 
-    def revoked_incarnation(self, controller: str) -> int:
-        """Returns the highest revoked incarnation of a controller, or 0."""
+    def revoked_incarnation(self, controller: str) -> str:
+        """Returns the highest revoked incarnation of a controller, or an empty string."""
         return max(
             (revocation.incarnation for revocation in self._revocations.get(controller, ())),
-            default=0,
+            default="",
         )
+
+    def count_revoked_generations(self, controller: str) -> int:
+        """Returns how often a controller was revoked. Several revocations of one key generation count once."""
+        return len({revocation.incarnation for revocation in self._revocations.get(controller, ())})
 
     def decisions(self, stream: StreamId) -> list[RangeDecision]:
         """Returns the decisions for a stream. Discards are listed first because they take precedence."""
@@ -178,11 +177,6 @@ class StreamRestrictions:
             if stream_decisions
             else []
         )
-
-
-def incarnation_block(incarnation: int) -> int:
-    """Returns the number of the block that contains an incarnation, starting at 1. Returns 0 for incarnation 0."""
-    return math.ceil(incarnation / INCARNATIONS_PER_BLOCK)
 
 
 def decision_stream(decision: facts_pb2.UnappliedBatchDecision) -> StreamId:

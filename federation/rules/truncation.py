@@ -30,8 +30,8 @@ class Truncation(NamedTuple):
     #: Sequence number of the last dropped event, and the chain hash after it.
     dropped_sequence: int
     dropped_hash: bytes
-    #: The local controller's incarnation when it wrote the truncation.
-    incarnation: int
+    #: The incarnation in which the local controller continues, or empty if none of its own streams was truncated.
+    incarnation: str
     #: The peer whose fork of the stream replaces the dropped events.
     peer: str
     #: Offset of the first commit that contains part of the peer's fork, or None if it had not been received yet.

@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.incarnations import FIRST_INCARNATION
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
@@ -52,7 +53,7 @@ class AuditGapFinder:
         self._current_incarnations = {
             controller: incarnation
             for controller, incarnation in sorted(set(origins))
-            if incarnation > 1
+            if incarnation > FIRST_INCARNATION
             and tree.is_within(tree.find_domain_served_by(controller) or "", domain)
         }
         self._entry_timestamps: dict[str, set[int]] = defaultdict(set)

@@ -30,6 +30,11 @@ from federation.events.aspects import (
 from federation.events.chain import Verifier, chain_start
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, Lane, StreamId, as_key
+from federation.events.incarnations import (
+    FIRST_INCARNATION,
+    get_waiting_incarnation,
+    move_to_generation,
+)
 from federation.events.merge import (
     Precedence,
     Siblings,
@@ -195,30 +200,32 @@ class FederationState:
         """Returns the position of the stream's last valid event, or None if the stream is unrestricted."""
         return self.validity.limit(stream)
 
-    def ended_incarnation(self) -> int:
-        """Returns the highest incarnation that this controller may no longer use, or 0.
+    def get_minimum_incarnation(self) -> str:
+        """Returns the lowest incarnation of this controller that has not ended.
 
         An incarnation ends when an upstream controller revokes its streams, or when a fork repair truncates them.
         """
-        truncated_incarnations = [
-            truncation.incarnation
-            for truncation in self.validity.discovered.truncations
-            if truncation.stream.origin.controller == self.controller
-        ]
-        return max(
-            [
-                self.validity.restrictions.revoked_incarnation(self.controller),
-                *truncated_incarnations,
-            ]
-        )
+        revoked = self.validity.restrictions.revoked_incarnation(self.controller)
+        repaired = (truncation.incarnation for truncation in self.validity.discovered.truncations)
+        return max(FIRST_INCARNATION, revoked and get_waiting_incarnation(revoked), *repaired)
 
-    def get_own_incarnation(self) -> int:
-        """Returns the lowest incarnation under which this controller may write, according to its log."""
-        used_incarnations = [
-            stream.origin.incarnation
-            for stream in self.stream_directory.list_written_by(self.controller)
-        ]
-        return max([self.ended_incarnation() + 1, *used_incarnations])
+    def get_own_incarnation(self, at_least: str = "") -> str:
+        """Returns the lowest incarnation, from `at_least` on, under which the log allows this controller to write."""
+        streams = self.stream_directory.list_written_by(self.controller)
+        used = (stream.origin.incarnation for stream in streams)
+        return self.apply_key_grants(max(at_least, self.get_minimum_incarnation(), *used))
+
+    def apply_key_grants(self, incarnation: str) -> str:
+        """Moves a revoked controller's incarnation to its new key generation, once that has been granted.
+
+        A controller that already has a generation keeps it, because a restored parent may have granted another
+        generation to another host.
+        """
+        revoked = self.validity.restrictions.revoked_incarnation(self.controller)
+        generations = self.keys.list_generations(self.controller, after=revoked)
+        if revoked and generations and incarnation < generations[0]:
+            return move_to_generation(incarnation, generations[-1])
+        return incarnation
 
     def own_streams(self) -> dict[StreamId, StreamState]:
         """Returns the streams written by this controller, except audit streams, whose events are not merged."""

@@ -78,7 +78,7 @@ class BundleForkDetector:
     Call `start`, then `add_run` for every run, and finally `compare`.
     """
 
-    def __init__(self, scope: LinkScope, incarnation: int) -> None:
+    def __init__(self, scope: LinkScope, incarnation: str) -> None:
         #: The stream forks that the peer, a child, must drop.
         self.rejected: dict[StreamId, RejectedVersion] = {}
         self._scope = scope
@@ -118,15 +118,15 @@ class BundleForkDetector:
                 self._heads[stream] = head
 
     @property
-    def lost_incarnation(self) -> int:
+    def lost_incarnation(self) -> str:
         """The highest unfinished incarnation of this controller that the parent's manifest shows to be rolled back.
 
-        It is 0 if there is none, and for a child's manifest, because a child must present the signed events.
+        It is empty if there is none, and for a child's manifest, because a child must present the signed events.
         """
         incarnations = (
             stream.origin.incarnation for stream in self._heads if self._is_current(stream)
         )
-        return max(incarnations, default=0) if self._peer_is_parent else 0
+        return max(incarnations, default="") if self._peer_is_parent else ""
 
     def _is_current(self, stream: StreamId) -> bool:
         controller, incarnation = stream.origin

@@ -81,9 +81,9 @@ def build_peer_position(stream: StreamId, position: sync_pb2.StreamPosition) -> 
 class ForkResult:
     """The repairs that a comparison found to be necessary."""
 
-    #: Nonzero if the peer has events from this controller's current or a later incarnation that are missing locally,
+    #: Set if the peer has events from this controller's current or a later incarnation that are missing locally,
     #: which proves a rollback. The value is the highest such incarnation.
-    lost_incarnation: int = 0
+    lost_incarnation: str = ""
     #: The streams to truncate locally in favour of the peer's fork, with the last sequence number to keep.
     local_truncations: dict[StreamId, int] = field(default_factory=dict)
     #: Offset of the first commit that contains part of the peer's fork, or None if none is stored yet.
@@ -268,7 +268,7 @@ def third_party_revocation(
 
 def compare(
     state: FederationState,
-    incarnation: int,
+    incarnation: str,
     peer: str,
     positions: Iterable[PeerPosition],
     *,
@@ -323,7 +323,7 @@ def compare(
             and position.stream.origin.incarnation >= incarnation
             and position not in old_keys
         ),
-        default=0,
+        default="",
     )
     if result.lost_incarnation:
         return result

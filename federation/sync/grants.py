@@ -48,8 +48,8 @@ class Grant:
     key: facts_pb2.KeyGrant
     #: The signed events, oldest first.
     runs: Sequence[event_pb2.Run]
-    #: The child's highest incarnation that these events revoke, or 0.
-    revoked_incarnation: int
+    #: The child's highest incarnation that these events revoke, or empty.
+    revoked_incarnation: str
 
     @property
     def domain(self) -> str:
@@ -108,7 +108,7 @@ def verify_grant(
     if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
         raise GrantRejected(f"the membership grant does not declare a child of {own_domain}")
     revocations = (write.body() for write in writes if write.aspect == STREAM_SEALED)
-    revoked_incarnation = max((revocation.incarnation for revocation in revocations), default=0)
+    revoked_incarnation = max((revocation.incarnation for revocation in revocations), default="")
     return Grant(keys[-1], tuple(signed_grant.runs), revoked_incarnation)
 
 
@@ -127,13 +127,13 @@ def admission_blocker(state: FederationState, grant: Grant) -> str:
     return ""
 
 
-def lost_incarnation(state: FederationState, grant: Grant) -> int:
-    """Returns this controller's latest incarnation with events that are in the grant but not in the log, or 0.
+def lost_incarnation(state: FederationState, grant: Grant) -> str:
+    """Returns this controller's latest incarnation with events that are in the grant but not in the log, or "".
 
     The controller must start a later incarnation before it can `admit` the grant.
     """
     return max(
-        (run.stream.incarnation for run in grant.runs if not _is_in_log(state, run)), default=0
+        (run.stream.incarnation for run in grant.runs if not _is_in_log(state, run)), default=""
     )
 
 

@@ -38,7 +38,7 @@ class SyncSessionSettings:
     controller: str
     replica: str
     domain: str
-    incarnation: int
+    incarnation: str
     peer_role: PeerRole
     #: The allowed peers, mapping controller ID to domain. An empty domain matches any domain.
     peers: Mapping[str, str]

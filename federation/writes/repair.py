@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from federation.events.aspects import KEY_SUCCESSION
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
+from federation.events.incarnations import choose_restored_incarnation
 from federation.writes.proposal import EVENT_OVERHEAD_BYTES, Proposal
 from souverix.internal.v1 import event_pb2
 
@@ -35,10 +36,11 @@ def truncate(
     """Truncates local streams so that they can continue with the fork from `peer`.
 
     `streams` maps each stream to the last sequence number to keep. `adopted_offset` is the first commit that contains
-    part of the peer's fork, or None if none is stored yet.
+    part of the peer's fork, or None if none is stored yet. Truncating one of this controller's own streams starts a new
+    incarnation.
     """
     repair = proposal.repair
-    repair.incarnation, repair.peer = proposal.identity.incarnation, peer
+    repair.peer = peer
     for stream, last_sequence in sorted(streams.items()):
         head = proposal.stream_head(stream)
         repair.truncations.add(
@@ -48,6 +50,11 @@ def truncate(
             dropped_hash=head.chain_hash,
             adopted_offset=adopted_offset,
         )
+    controller, incarnation = proposal.identity.origin
+    if any(stream.origin.controller == controller for stream in streams):
+        # The hashes of the dropped events distinguish this repair from any repair that a rollback has erased.
+        entropy = b"".join(truncation.dropped_hash for truncation in repair.truncations)
+        repair.incarnation = choose_restored_incarnation(incarnation, proposal.wall_ms, entropy)
     proposal.size += repair.ByteSize()
 
 

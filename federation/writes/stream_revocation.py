@@ -1,8 +1,8 @@
 """Revokes a downstream controller's event streams, and grants it a new signing key.
 
 A revocation (`StreamSealed`) specifies the last valid event of each stream. Every controller treats later events as
-invalid, along with anything that depends on them. The revoked controller can continue in its next block of
-incarnations, with a key granted for that block.
+invalid, along with anything that depends on them. The revoked controller can continue in a new key generation, which is
+granted with its next key.
 """
 
 from __future__ import annotations
@@ -12,16 +12,13 @@ from collections.abc import Mapping
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound, WrongState
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
-from federation.rules.restrictions import INCARNATIONS_PER_BLOCK, incarnation_block
+from federation.events.incarnations import FIRST_INCARNATION, choose_generation, get_generation_end
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 
 #: The last valid event of a stream, and the chain hash after it.
 Position = tuple[int, bytes]
-
-#: The highest incarnation that the wire format can represent.
-_MAX_INCARNATION = 2**32 - 1
 
 
 def require_downstream_domain(state: FederationState, own_domain: str, controller: str) -> str:
@@ -53,26 +50,23 @@ def require_downstream_domain(state: FederationState, own_domain: str, controlle
     return domain
 
 
-def last_incarnation(state: FederationState, controller: str) -> int:
+def last_incarnation(state: FederationState, controller: str) -> str:
     """Returns the highest incarnation that a revocation of `controller` must cover.
 
-    This is the controller's highest known incarnation, rounded up to a multiple of `INCARNATIONS_PER_BLOCK`.
+    This is the end of the controller's highest known key generation, so it includes restores that are not known here.
     """
-    granted_incarnations = (
-        grant.first_incarnation for grant in state.keys.grants() if grant.controller == controller
-    )
     used_incarnations = (
         stream.origin.incarnation
         for stream in state.streams
         if stream.origin.controller == controller
     )
     highest = max(
-        1,
-        *granted_incarnations,
+        FIRST_INCARNATION,
+        *state.keys.list_generations(controller),
         *used_incarnations,
         state.validity.restrictions.revoked_incarnation(controller),
     )
-    return min(incarnation_block(highest) * INCARNATIONS_PER_BLOCK, _MAX_INCARNATION)
+    return get_generation_end(highest)
 
 
 def streams_in_subtree(state: FederationState, controller: str, domain: str) -> list[StreamId]:
@@ -144,22 +138,29 @@ def build_key_grant(
     controller: str,
     domain: str,
     public_key: bytes,
-    first_incarnation: int | None = None,
+    wall_ms: int,
+    *,
+    is_replacement: bool = False,
 ) -> facts_pb2.KeyGrant:
-    """Builds the grant for a controller's new signing key.
+    """Builds the grant for a controller's new signing key. The first key after a revocation gets a new generation.
 
     Args:
         state: The local state.
         controller: The controller that owns the key.
         domain: The root of the subtree in which the key is valid.
         public_key: The raw public key.
-        first_incarnation: The first incarnation that may use the key. Defaults to the first unrevoked one.
+        wall_ms: The current time, in milliseconds since the epoch.
+        is_replacement: True if the same commit revokes the controller.
 
     Raises:
-        WrongState: If the key has already been granted.
+        WrongState: If the key has already been granted, or no generation is left.
     """
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(controller)
-    valid_from = first_incarnation or (revoked_incarnation + 1 if revoked_incarnation else 0)
+    unrevoked_generations = state.keys.list_generations(controller, after=revoked_incarnation)
+    if is_replacement or (revoked_incarnation and not unrevoked_generations):
+        valid_from = choose_generation(last_incarnation(state, controller), wall_ms, public_key)
+    else:
+        valid_from = unrevoked_generations[0] if revoked_incarnation else ""
     key_id = compute_key_id(public_key)
     for entitlement in state.keys.entitlements(controller, key_id):
         if (

@@ -6,7 +6,7 @@ starts a new incarnation. Suppose that entries 1 to 7 of a stream have been expo
 - Entry 5 is a repeat, and entry 8 is new.
 - Entry 10 is new, and entries 8 and 9 are missing.
 - An entry from the controller's next incarnation means that the restore may have lost the entries from 8 on.
-- An entry 1 that is newer than all exported entries is not a repeat. The same backup was restored twice, so two
+- An entry 1 that is newer than all exported entries is not a repeat. A disk was rolled back unnoticed, so two
     histories share an incarnation. Again, the entries from 8 on may be lost.
 """
 
@@ -66,8 +66,8 @@ class AuditPositions:
         for stream in self._positions:
             _, controller, incarnation = stream.split("/")
             if controller == entry.controller:
-                incarnations[stream] = int(incarnation)
-        latest = max(incarnations.values(), default=0)
+                incarnations[stream] = incarnation
+        latest = max(incarnations.values(), default="")
         return [
             AuditStreamGap(stream=stream, first_sequence=self._positions[stream].sequence + 1)
             for stream in incarnations

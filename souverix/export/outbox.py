@@ -107,8 +107,8 @@ def _parse_checkpoint(name: str, value: bytes) -> Any:
     match name.split("/"), checkpoint:
         case ["heartbeat"], {"instance": str()}:
             return checkpoint
-        case ["positions", _, _, _, incarnation], [int(sequence), int()]:
-            if incarnation.isdecimal() and 0 < sequence < 2**63:
+        case ["positions", _, _, _, _], [int(sequence), int()]:
+            if 0 < sequence < 2**63:
                 return checkpoint
         case [topic], {"layout": {"id": _, "partitions": _}, "token": str(), "as_of_s": float()}:
             if topic in set(Topic):

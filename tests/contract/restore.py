@@ -109,16 +109,16 @@ class RunningReplica:
 Start = Callable[[str], Awaitable[RunningReplica]]
 
 
-async def write(policy: str, *replicas: RunningReplica) -> int:
+async def write(policy: str, *replicas: RunningReplica) -> str:
     """Retries at all replicas until the write is acknowledged. Returns the writer's incarnation."""
 
-    async def attempt() -> int:
+    async def attempt() -> str:
         for running in replicas:
             if await running.try_write(policy):
                 return running.replica.incarnation
-        return 0
+        return ""
 
-    return int(await until(attempt, f"the write of {policy}"))
+    return str(await until(attempt, f"the write of {policy}"))
 
 
 class RestoreContract:
@@ -151,7 +151,7 @@ class RestoreContract:
 
         await store.restore("snapshot")
 
-        assert await write("after", *replicas) == 2
+        assert await write("after", *replicas) > "1"
         for running in (*replicas, await start("new")):
             await running.until_policies_are("before", "after")
 
@@ -173,7 +173,7 @@ class RestoreContract:
 
         for running in replicas:
             await running.until_policies_are("before", *other_history)
-        assert await write("after", *replicas) == 2
+        assert await write("after", *replicas) > "1"
 
     async def _extend(self, start: Start, *policies: str) -> None:
         writer = await start("writer")
@@ -192,15 +192,16 @@ class RestoreContract:
             await running.until_policies_are("before", "lost")
         await late.stop_with_current_witness()
         await store.restore("snapshot")
-        assert await write("after", first) == 2
+        incarnation = await write("after", first)
+        assert incarnation > "1"
         await first.stop()
 
         await (await start("r2")).stop()  # It restarts before its first periodic witness.
         late = await start("r2")
-        assert await write("after-failover", late) == 2
+        assert await write("after-failover", late) == incarnation
 
         await store.restore("snapshot")
-        assert await write("after-second-restore", late) == 3
+        assert await write("after-second-restore", late) > incarnation
 
     async def test_a_root_stops_instead_of_serving_an_empty_log(
         self, store: RestorableStore, start: Start

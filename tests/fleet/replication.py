@@ -72,9 +72,17 @@ def stream_heads(at: Controller, domain: str, *, audit: bool = True) -> dict[str
     }
 
 
-def incarnation(at: Controller) -> int:
+def incarnation(at: Controller) -> str:
     """Returns the controller's incarnation, which increases whenever it has to abandon its streams."""
-    return int(at.api.GetStatus(controller_pb2.GetStatusRequest()).incarnation)
+    return str(at.api.GetStatus(controller_pb2.GetStatusRequest()).incarnation)
+
+
+def count_incarnations(at: Controller) -> int:
+    """Returns the number of incarnations in which the controller has written, including the current one."""
+    rows = at.api.ListStreams(controller_pb2.ListStreamsRequest()).streams
+    return len(
+        {incarnation(at), *(r.stream.incarnation for r in rows if r.stream.controller == at.id)}
+    )
 
 
 def open_conflicts(at: Controller) -> list[conflict_pb2.Conflict]:

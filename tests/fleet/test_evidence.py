@@ -404,11 +404,6 @@ def test_an_island_whose_key_grant_was_lost_asks_to_be_joined_again(fleet: Fleet
     island.send_bundle(root)
 
 
-@pytest.mark.xfail(
-    raises=AssertionError,
-    strict=True,
-    reason="a second restore of one backup reuses its incarnation, so agents reject the lower fencing token",
-)
 def test_agents_accept_a_controller_that_is_restored_twice_from_one_backup(fleet: Fleet) -> None:
     """Ground-truth seed 6232 restores an air-gapped zone twice, with a failover in between."""
     root = fleet.root

@@ -156,7 +156,6 @@ def test_restores_delete_lost_resources_and_report_audit_gaps(
     create_nodes(root, "kept")
     backup = root.back_up()
 
-    # The second restore of a backup reuses the incarnation and sequence numbers of the first.
     for restore_count in (1, 2):
         create_nodes(root, "lost", 3)
         fleet.advance(seconds=3)

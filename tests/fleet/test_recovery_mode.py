@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from controller.replica.continuity import IncarnationFile
+from controller.replica.continuity import IncarnationFile, StoredIncarnation
 from federation.events.aspects import WRAPPED_SECRET_KEY
 from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
@@ -454,7 +454,7 @@ def test_detected_disk_rollback_triggers_recovery_mode(
     root.start()
     assert is_recovering(root) == (detector == "witness")
     # As after a failover, the next leader has the log, but not the detecting replica's local files.
-    with mock.patch.object(IncarnationFile, "load", return_value=1):
+    with mock.patch.object(IncarnationFile, "load", return_value=StoredIncarnation("1")):
         zone.start()
         zone.stop()
         root.restart()

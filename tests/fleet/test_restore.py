@@ -18,8 +18,8 @@ from tests.fleet.replication import (
     assert_log_verifies,
     audit_entries,
     continuous_writes,
+    count_incarnations,
     create_policy,
-    incarnation,
     open_conflicts,
     policies,
     restore_snapshot,
@@ -63,7 +63,7 @@ def test_writes_from_before_and_after_a_restore_are_merged(fleet: Fleet, domain:
     fleet.advance(seconds=20)
 
     # One incarnation ends when the restore is detected, and another when the diverged history is abandoned.
-    assert incarnation(restored) == 3
+    assert count_incarnations(restored) == 3
     assert (
         policies(restored, domain)
         == policies(peer, domain)
@@ -94,7 +94,7 @@ def test_a_zone_with_an_empty_log_recovers_its_writes_and_command_results(
     restore_snapshot(zone, only_keys)
     fleet.advance(seconds=20)
 
-    assert incarnation(zone) == 2
+    assert count_incarnations(zone) == 2
     assert policies(zone, "zone") == {"sip": "v1"}
     update_policy(zone, "zone/sip", "v2")
     undelivered = zone.ctl("command ping edge-1 --ttl 1s -o json").json["command"]
@@ -119,10 +119,10 @@ def test_a_restored_air_gapped_zone_recovers_through_bundles(fleet: Fleet) -> No
     create_policy(island, "island/new")
     assert "LOG_ROLLED_BACK" in root.send_bundle(island, code=4).err
     fleet.advance(seconds=5)
-    assert incarnation(island) == 2
+    assert count_incarnations(island) == 2
     assert "LOG_ROLLED_BACK" in root.send_bundle(island, "--full", code=4).err
     fleet.advance(seconds=5)
-    assert incarnation(island) == 3
+    assert count_incarnations(island) == 3
     root.send_bundle(island, "--full")
     fleet.advance(seconds=5)
     island.send_bundle(root)

@@ -63,7 +63,7 @@ class Runs:
 
     def __init__(self, federation: LocalFederation, commits: list[bytes], genuine: bytes) -> None:
         region, zone = federation.plan(REGION), federation.plan(ZONE)
-        self._identity = Identity(region.controller, REGION, 1)
+        self._identity = Identity(region.controller, REGION, "1")
         self._peer = zone.controller
         self._signer = key_of(federation, REGION)
         self._zone_key = key_of(federation, ZONE)

@@ -80,7 +80,8 @@ def test_running_controllers_enter_recovery_mode_and_keep_later_writes(
         successor = federation.wait_for_leader(root)
         status = federation.status(root, successor)
         assert status is not None
-        assert (status.recovery_mode, status.incarnation) == (True, 2)
+        assert status.recovery_mode
+        assert status.incarnation > "1"
         with federation.channel(root, successor) as channel:
             open_watch(channel, new_token)
             with pytest.raises(grpc.RpcError, match="OUT_OF_RANGE"):
@@ -93,7 +94,7 @@ def test_running_controllers_enter_recovery_mode_and_keep_later_writes(
             assert client.policy(root, "lost") is None
 
 
-def fence_of(running: RunningReplica) -> tuple[int, ...]:
+def fence_of(running: RunningReplica) -> tuple[str | int, ...]:
     """Returns the values by which agents order leaders; empty on a standby."""
     replica = running.replica
     return (replica.incarnation, replica.journal().fencing_token) if replica.is_leader else ()
@@ -152,14 +153,14 @@ class TestEtcdRestore(RestoreContract):
 
         if elected == "before the announcement":
             unaware = await start("r1")
-            assert await write("unnoticed", unaware) == 1
+            assert await write("unnoticed", unaware) == "1"
             await (await start("r2")).stop()
-            await until(lambda: unaware.replica.incarnation == 2, "the new incarnation")
+            await until(lambda: unaware.replica.incarnation > "1", "the new incarnation")
         else:
             await (await start("r2")).stop()
             unaware = await start("r1")
 
-        assert await write("after", unaware) == 2
+        assert await write("after", unaware) > "1"
 
     async def test_standby_keeps_following_if_only_the_revision_decreases(
         self, store: EtcdStore, start: Start
@@ -187,15 +188,17 @@ class TestEtcdRestore(RestoreContract):
             await running.until_policies_are("before")
             await running.stop_with_current_witness()
 
-        for incarnation in (2, 3):
+        incarnation = "1"
+        for cluster in (2, 3):
             await store.save("snapshot")
-            store.restore_flags = [f"--initial-cluster-token=cluster-{incarnation}"]
+            store.restore_flags = [f"--initial-cluster-token=cluster-{cluster}"]
             await store.restore("snapshot")
             first = await start("r1")
-            assert await write("after", first) == incarnation
+            previous, incarnation = incarnation, await write("after", first)
+            assert incarnation > previous
             await first.stop_with_current_witness()
 
-        assert await write("after-failover", await start("r2")) == 3
+        assert await write("after-failover", await start("r2")) == incarnation
 
     @pytest.mark.parametrize("lost_leader", ["keeps running", "returns as a standby"])
     async def test_fencing_tokens_do_not_decrease_if_the_restore_loses_only_an_election(
@@ -219,7 +222,7 @@ class TestEtcdRestore(RestoreContract):
             await (await start("r1")).stop()
 
         await until(lambda: fence_of(leader) > seen_by_agents, "a higher fence")
-        assert await write("after", leader) == 2
+        assert await write("after", leader) > "1"
 
     async def test_a_root_stops_if_the_snapshot_is_older_than_its_log(
         self, store: EtcdStore, start: Start

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -45,6 +46,7 @@ class Output:
     def __init__(self) -> None:
         self.lines: list[str] = []
         self._facts: set[str] = set()
+        self._numbers: dict[str, str] = {}
 
     def clear(self) -> None:
         """Deletes the output."""
@@ -52,7 +54,12 @@ class Output:
         self._facts.clear()
 
     def tell(self, who: str, what: str) -> None:
-        """Adds an action."""
+        """Adds an action. Incarnations are random, so they are numbered from 2 in order of appearance."""
+        what = re.sub(
+            r"(?:(?<=\.)|(?<=incarnation ))(?:\w+-)?[0-9a-f]{16}\b",
+            lambda match: self._numbers.setdefault(match[0], str(len(self._numbers) + 2)),
+            what,
+        )
         self.lines += textwrap.wrap(
             f"{who:<20} {what}", WIDTH, subsequent_indent=" " * 23, break_on_hyphens=False
         )
@@ -120,10 +127,10 @@ class Controller(MemoryController):
         self.tell("starts with an earlier copy of its log")
         self.tell_facts()
 
-    def go_on_after(self, incarnation: int) -> None:
-        """Continues with a later incarnation."""
-        self.tell(f"goes on as {self.name}.{incarnation + 1}")
-        super().go_on_after(incarnation)
+    def start_incarnation(self, incarnation: str) -> None:
+        """Continues with the given incarnation."""
+        self.tell(f"goes on as {self.name}.{incarnation}")
+        super().start_incarnation(incarnation)
 
     def reconcile(self, latest_ms: int) -> None:
         """Writes what a leader writes without a request. `latest_ms` is the latest time of any clock."""

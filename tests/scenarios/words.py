@@ -44,7 +44,7 @@ VALUES: dict[str, Callable[[Any], str]] = {
 def events(stream: StreamId, first: int, last: int) -> str:
     """Describes events: domain, lane, numbers, and the writer if it is not the domain's own controller."""
     numbers = f"{first}-{last}" if first < last else str(last)
-    by = "" if stream.origin == (stream.domain, 1) else f" by {writer(stream.origin)}"
+    by = "" if stream.origin == (stream.domain, "1") else f" by {writer(stream.origin)}"
     return f"{stream.domain}/{stream.lane.name.lower()} {numbers}{by}"
 
 
@@ -58,7 +58,7 @@ def events_in(runs: Iterable[event_pb2.Run]) -> str:
 
 def writer(origin: Origin) -> str:
     """Returns the name of a controller, with its incarnation from the second one on."""
-    return origin.controller + (f".{origin.incarnation}" if origin.incarnation > 1 else "")
+    return origin.controller + (f".{origin.incarnation}" if origin.incarnation > "1" else "")
 
 
 def value(write: Write) -> str:

@@ -64,7 +64,7 @@ class Backup(NamedTuple):
     """What is restored: the log, and the lowest incarnation under which the controller may write."""
 
     log: LogCopy
-    incarnation: int
+    incarnation: str
 
     @property
     def end(self) -> int:

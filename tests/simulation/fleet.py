@@ -9,6 +9,7 @@ from federation.events.aspects import GENESIS
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin
+from federation.events.incarnations import FIRST_INCARNATION, choose_restored_incarnation
 from federation.rules.root_succession import genesis_message
 from federation.state.applied import AppliedCommit
 from federation.state.retirement import retirement_key
@@ -88,7 +89,7 @@ class Controller:
         self.rotations: dict[str, facts_pb2.KeySuccession] = {}
         self.log = SimulatedLog(self.name)
         #: The lowest incarnation under which it may write, as stored beside the log.
-        self.incarnation = 1
+        self.incarnation = FIRST_INCARNATION
         world = fleet.world
         chance = world.happens
         self.first_master = self.name
@@ -149,7 +150,13 @@ class Controller:
 
     def origin(self, state: FederationState) -> Origin:
         """Returns the origin under which it writes. After a revoked or lost incarnation, it uses a later one."""
-        return Origin(self.name, max(self.incarnation, state.get_own_incarnation()))
+        return Origin(self.name, state.get_own_incarnation(self.incarnation))
+
+    def choose_incarnation(self, previous: str) -> str:
+        """Returns a new incarnation above `previous`. The number of simulated events replaces the random bits."""
+        return choose_restored_incarnation(
+            previous, self.wall_ms(), b"%d" % self.fleet.world.events
+        )
 
     def next_signer(self) -> KeyedHashSigner:
         """Returns a prepared next key."""

@@ -117,7 +117,7 @@ class Intrigue:
             }
             sealed = build_revocation(state, child.name, domain, positions, "taken over")
             grant = build_key_grant(
-                state, child.name, domain, signer.public_key, sealed.incarnation + 1
+                state, child.name, domain, signer.public_key, proposal.wall_ms, is_replacement=True
             )
             if child.signers[-1] is not signer:
                 # Another request overtook this one, whose key is now the newest.
@@ -177,7 +177,7 @@ class Intrigue:
         )
 
     def _own(self, state: FederationState, child: Controller) -> StreamId | None:
-        origin = Origin(child.name, state.validity.restrictions.revoked_incarnation(child.name) + 1)
+        origin = Origin(child.name, max(state.keys.list_generations(child.name), default="1"))
         stream = StreamId(child.domain, origin, Lane.CONTROL)
         return stream if stream in state.streams else None
 

@@ -238,10 +238,10 @@ class Replica:
         log = self.controller.log
         return self.token == log.token and self.state.next_offset == len(log.commits)
 
-    def forgot(self, incarnation: int) -> None:
+    def forgot(self, incarnation: str) -> None:
         """A peer has more of this controller's events than its own log: it continues with a later incarnation."""
         self.world.trace(f"{self.name} forgot what it wrote under incarnation {incarnation}")
-        self.controller.incarnation = incarnation + 1
+        self.controller.incarnation = self.controller.choose_incarnation(incarnation)
         self._begin_anew()
 
     def _restate_rotations(self) -> None:
@@ -253,7 +253,8 @@ class Replica:
         while rotation := controller.rotations.get(key.key_id):
             key = next(each for each in controller.signers if each.key_id == rotation.key_id)
             lost.append(key)
-            controller.incarnation = max(controller.incarnation, rotation.incarnation + 1)
+            if self.identity.incarnation <= rotation.incarnation:
+                controller.incarnation = controller.choose_incarnation(rotation.incarnation)
         if lost:
             self.world.trace(f"{self.name} restates {len(lost)} rotations")
             proposal = self.proposal()

@@ -42,7 +42,7 @@ class Observer:
 
     def __init__(self, domain: str) -> None:
         self.state = FederationState("observer", VERIFIER, ROOT_KEY.public_key)
-        self._identity = Identity("observer", domain, 1)
+        self._identity = Identity("observer", domain, "1")
         self._clock = HybridClock()
         self._commits = 0
 

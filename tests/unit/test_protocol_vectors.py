@@ -46,7 +46,7 @@ class Controller:
     """A controller without a log: its state, and what it committed."""
 
     def __init__(self, domain: str, signer: Ed25519Signer) -> None:
-        self.identity = Identity(f"{domain}-control", domain, 1)
+        self.identity = Identity(f"{domain}-control", domain, "1")
         self.signer = signer
         self.state = FederationState(
             self.identity.controller, Ed25519Verifier(), ROOT_KEY.public_key
@@ -123,7 +123,7 @@ def worked_example() -> dict[str, str]:
     root, zone = Controller(GLOBAL, GLOBAL_KEY), Controller(ZONE, ZONE_KEY)
     genesis = begin_federation(root)
     root.send_all(zone, BEGIN_MS + 10)
-    stream = StreamId(ZONE, Origin("edge-zone-a1-control", 1), Lane.CONTROL)
+    stream = StreamId(ZONE, Origin("edge-zone-a1-control", "1"), Lane.CONTROL)
     first = zone.write_policy("v1", BEGIN_MS + 1_000)
     commit, data = zone.commits[-1]
     zone.send_all(root, BEGIN_MS + 1_010)

@@ -74,7 +74,7 @@ async def _write(federation: LocalFederation, events: int) -> ZoneLogWriter:
         return await write_zone_log(
             access,
             federation.log_prefix(ZONE),
-            Identity(controller, ZONE, 1),
+            Identity(controller, ZONE, "1"),
             Ed25519Signer.load(federation.directory / f"{controller}.pem"),
             bytes.fromhex(root),
             events,
@@ -107,7 +107,7 @@ def wanted_of(federation: LocalFederation, written: ZoneLogWriter) -> dict[Strea
 
 
 #: Controller, incarnation and lane of a stream.
-StreamName = tuple[str, int, int]
+StreamName = tuple[str, str, int]
 
 
 def applied(stub: Stub) -> dict[StreamName, int]:

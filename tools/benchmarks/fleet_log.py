@@ -136,7 +136,7 @@ def give_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeFac
     return asyncio.run(
         write_fleet_log(
             federation.data_dir(domain) / "log.sqlite",
-            Identity(config.controller.id, domain, 1),
+            Identity(config.controller.id, domain, "1"),
             load_signer(config).current,
             bytes.fromhex(config.trust.root_public_key),
             nodes,

@@ -49,15 +49,15 @@ class AuditCursor(NamedTuple):
 
 def build_time_cursor(wall_ms: int) -> AuditCursor:
     """Returns a cursor that starts a list at the newest entry created before `wall_ms`."""
-    return AuditCursor(ms_to_hlc(wall_ms) - 1, StreamId("", Origin("", 0), Lane.AUDIT), 0)
+    return AuditCursor(ms_to_hlc(wall_ms) - 1, StreamId("", Origin("", ""), Lane.AUDIT), 0)
 
 
 def parse_cursor(text: str) -> AuditCursor:
     """Decodes a cursor from a page token. Raises `InvalidWrite` if it is malformed."""
     parts = text.split("/")
     try:
-        hlc_timestamp, sequence, incarnation = (int(part) for part in parts[:3])
-        controller, domain = parts[3:]
+        hlc_timestamp, sequence = (int(part) for part in parts[:2])
+        incarnation, controller, domain = parts[2:]
     except ValueError as error:
         raise build_invalid_token_error() from error
     return AuditCursor(

@@ -98,7 +98,7 @@ class BackupBuilder:
             replica=identity.replica,
             release=VERSION,
             # A standby learns of a new incarnation from the log.
-            incarnation=max(replica.incarnation, replica.state.get_own_incarnation()),
+            incarnation=replica.state.get_own_incarnation(replica.incarnation),
         )
         backup.create_time.FromDatetime(utc_now())
         self._head = head = await replica.continuity.read_head()

@@ -143,7 +143,7 @@ async def restore(
         if existing_head == head:
             # Peers may have events written after the backup, so start a new incarnation to avoid reusing their sequence
             # numbers.
-            IncarnationFile(identity.data_dir).advance(backup.incarnation + 1)
+            IncarnationFile(identity.data_dir).end(backup.incarnation)
         _remove_foreign_witness(identity.data_dir, head)
     return result
 
@@ -162,8 +162,7 @@ def _remove_foreign_witness(data_dir: Path, restored_head: Head) -> None:
     witness = file.load()
     if witness is not None and witness.head.nonce != restored_head.nonce:
         # The other log has already used sequence numbers in the stored incarnation.
-        incarnation = IncarnationFile(data_dir)
-        incarnation.advance(incarnation.load() + 1)
+        IncarnationFile(data_dir).end()
         file.remove()
 
 

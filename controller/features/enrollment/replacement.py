@@ -2,7 +2,7 @@
 
 The domain and its controller keep their IDs. A single commit revokes the old signing keys, withdraws the old CAs, and
 trusts the new host's key and CA. Every event that reached this controller stays valid. The new host starts with an
-empty log under the next incarnation, and recovers that history through normal sync.
+empty log in a new key generation, and recovers that history through normal sync.
 """
 
 from __future__ import annotations
@@ -91,7 +91,9 @@ def write_controller_replacement(
     streams = streams_in_subtree(state, controller, domain)
     positions = {stream: last_valid_position(state.streams[stream]) for stream in streams}
     revocation = build_revocation(state, controller, domain, positions, reason)
-    grant = build_key_grant(state, controller, domain, signing_key, revocation.incarnation + 1)
+    grant = build_key_grant(
+        state, controller, domain, signing_key, proposal.wall_ms, is_replacement=True
+    )
     grant.endorsement.CopyFrom(proposal.endorse(controller, domain, signing_key))
     subject, principal = f"controllers/{controller}", f"token:{token_id}"
     proposal.write(domain, subject, STREAM_SEALED, revocation, principal=principal)

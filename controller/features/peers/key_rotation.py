@@ -50,7 +50,7 @@ class KeyRotation(Reconciler[str]):
             # until that write commits.
             await journal.submit(lambda _: None)
             old_key_id = self.replica.signer.key_id
-            incarnation = str(self.replica.incarnation).encode()
+            incarnation = self.replica.incarnation.encode()
             await keys.share(
                 journal, {NEXT_SIGNING_KEY: key.pem, ROTATION_INCARNATION: incarnation}
             )

@@ -108,9 +108,13 @@ class SigningKeyService(ServicePart):
             context.write(domain, subject, STREAM_SEALED, revocation)
             if request.public_key:
                 check_public_key("public_key", request.public_key)
-                first_incarnation = revocation.incarnation + 1
                 grant = build_key_grant(
-                    state, controller, domain, request.public_key, first_incarnation
+                    state,
+                    controller,
+                    domain,
+                    request.public_key,
+                    context.proposal.wall_ms,
+                    is_replacement=True,
                 )
                 _write_grant(context, grant)
 
@@ -137,7 +141,13 @@ class SigningKeyService(ServicePart):
 
         def decide(context: WriteContext) -> None:
             check_public_key("public_key", request.public_key)
-            grant = build_key_grant(self._state, request.controller, domain, request.public_key)
+            grant = build_key_grant(
+                self._state,
+                request.controller,
+                domain,
+                request.public_key,
+                context.proposal.wall_ms,
+            )
             _write_grant(context, grant)
 
         def fill_reply(_: StateView, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:

@@ -50,7 +50,7 @@ def is_revoked(state: FederationState, controller: str) -> bool:
     A new key grant is not enough, because the revoked host may still be the one that is connected.
     """
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(controller)
-    return revoked_incarnation > 0 and not any(
+    return bool(revoked_incarnation) and not any(
         stream.origin.incarnation > revoked_incarnation and state.streams[stream].applied
         for stream in state.stream_directory.list_written_by(controller)
         if stream.lane is not Lane.AUDIT

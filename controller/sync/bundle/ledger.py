@@ -75,10 +75,10 @@ class BundleLedger:
         peer = self._load_peers().get(controller)
         return {} if peer is None else clamp_peer_positions(peer.held, state)
 
-    def get_peer_incarnation(self, controller: str) -> int:
-        """Returns the highest incarnation among a peer's imported bundles, or 0 if there are none."""
+    def get_peer_incarnation(self, controller: str) -> str:
+        """Returns the highest incarnation among a peer's imported bundles, or "" if there are none."""
         peer = self._load_peers().get(controller)
-        return 0 if peer is None else peer.imported_incarnation
+        return "" if peer is None else peer.imported_incarnation
 
     def is_newest(self, manifest: bundle_pb2.Manifest) -> bool:
         """Returns whether `manifest` belongs to the newest of its exporter's imported bundles."""

@@ -115,7 +115,7 @@ def _chain_conflict_error(message: str) -> ServiceError:
     return ServiceError(grpc.StatusCode.FAILED_PRECONDITION, "BUNDLE_CHAIN_CONFLICT", message)
 
 
-async def _start_incarnation(replica: Replica, lost_incarnation: int, peer: str) -> NoReturn:
+async def _start_incarnation(replica: Replica, lost_incarnation: str, peer: str) -> NoReturn:
     """Starts a new incarnation after a log rollback, and raises an error that asks for a new import."""
     try:
         await replica.handle_log_rollback(lost_incarnation, peer)

@@ -24,6 +24,7 @@ from controller.sync.bundle.ledger_handover import LedgerHandover
 from controller.sync.links import Links
 from federation.events.aspects import DECLARED
 from federation.events.identifiers import Lane, StreamId
+from federation.events.incarnations import FIRST_INCARNATION
 from federation.state.state import FederationState
 from souverix.internal.v1 import bundle_pb2
 from souverix.trust.principals import is_member
@@ -81,7 +82,9 @@ class PendingChanges:
             return connectivity_pb2.AirGap()
         history = self._replica.get_bundle_history(hop.far) or bundle_pb2.LedgerPeer()
         # A restore reuses offsets, and may have lost the record of a later export.
-        is_restored = max(history.exported_incarnation, 1) != self._replica.incarnation
+        is_restored = (
+            max(history.exported_incarnation, FIRST_INCARNATION) != self._replica.incarnation
+        )
         forgotten_ms = self._get_forgotten_session_ms(hop, history)
         waiting, exported = set[object](), set[object]()
         async for change in self._iter_unconfirmed(hop):

@@ -5,7 +5,7 @@ from __future__ import annotations
 MAGIC = b"SVXBNDL"
 
 #: Format version, stored after the magic number. Readers reject unknown versions.
-VERSION = 2
+VERSION = 3
 
 MANIFEST_TAG = b"souverix.bundle.v1\0"
 

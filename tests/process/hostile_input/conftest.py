@@ -52,7 +52,7 @@ class Attacked:
         held = self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams
         return sum(s.received for s in held if lane_of(s) == "audit")
 
-    def forger(self, incarnation: int = 1) -> Forger:
+    def forger(self, incarnation: str = "1") -> Forger:
         """Makes runs with the child's key, which the root knows."""
         key = Ed25519Signer.load(self.federation.directory / f"{HOSTILE_CONTROL}.pem")
         return Forger(HOSTILE_CONTROL, HOSTILE, key, incarnation)

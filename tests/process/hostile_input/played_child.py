@@ -72,7 +72,7 @@ class HostileChild:
             "controller": self.controller,
             "replica": "r1",
             "domain": self.domain,
-            "incarnation": 1,
+            "incarnation": "1",
             "clock": time.time_ns() // 1_000_000 << 16,
             "credit_bytes": 1 << 20,
         }
@@ -94,7 +94,7 @@ class Forger:
     """Makes runs with a controller's real key. Each run creates a policy, and continues the stream of the last one."""
 
     def __init__(
-        self, controller: str, domain: str, key: Ed25519Signer, incarnation: int = 1
+        self, controller: str, domain: str, key: Ed25519Signer, incarnation: str = "1"
     ) -> None:
         self._memory = MemoryController(controller, domain, key, incarnation)
         self._memory.signer = key

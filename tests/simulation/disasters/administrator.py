@@ -167,26 +167,34 @@ class Administrator:
         proposal.write(*retirement_key(zone.domain), retirement, principal=PRINCIPAL)
 
     def _revoke_controller(self, proposal: Proposal, zone: Controller) -> None:
-        incarnation = self._seal(proposal, zone, positions_of(proposal.state))
+        self._seal(proposal, zone, positions_of(proposal.state))
         if self._world.happens(0.5):
-            self._grant_key(proposal, zone, incarnation + 1)
+            self._grant_key(proposal, zone, is_replacement=True)
 
     def _revoke_certificate(self, proposal: Proposal, zone: Controller) -> None:
         subject = f"revocations/serial-{self._world.events:x}"
         spec = revocation_pb2.RevocationSpec(reason=reason_for(zone))
         proposal.write(zone.domain, subject, REVOCATION, spec, principal=PRINCIPAL)
 
-    def _seal(self, proposal: Proposal, zone: Controller, valid: dict[StreamId, Position]) -> int:
+    def _seal(self, proposal: Proposal, zone: Controller, valid: dict[StreamId, Position]) -> None:
         streams = streams_in_subtree(proposal.state, zone.name, zone.domain)
         positions = {stream: valid[stream] for stream in streams if stream in valid}
         seal = build_revocation(proposal.state, zone.name, zone.domain, positions, reason_for(zone))
         subject = f"controllers/{zone.name}"
         proposal.write(zone.domain, subject, STREAM_SEALED, seal, principal=PRINCIPAL)
-        return seal.incarnation
 
-    def _grant_key(self, proposal: Proposal, zone: Controller, first: int | None = None) -> None:
+    def _grant_key(
+        self, proposal: Proposal, zone: Controller, is_replacement: bool = False
+    ) -> None:
         public_key, subject = zone.next_signer().public_key, f"controllers/{zone.name}"
-        grant = build_key_grant(proposal.state, zone.name, zone.domain, public_key, first)
+        grant = build_key_grant(
+            proposal.state,
+            zone.name,
+            zone.domain,
+            public_key,
+            proposal.wall_ms,
+            is_replacement=is_replacement,
+        )
         proposal.write(zone.domain, subject, KEY_GRANT, grant, principal=PRINCIPAL)
 
     def _submit(self, at: Controller, draft: Callable[[Proposal], None]) -> None:

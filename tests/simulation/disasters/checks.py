@@ -30,7 +30,7 @@ class Checks:
         self._fleet = fleet
         self._administrator = administrator
         #: The incarnation of the restored backup. A later one means that the victim has detected the restore.
-        self.restored_incarnation: int | None = None
+        self.restored_incarnation: str | None = None
 
     def check_trust(self, state: FederationState, leader: Leader) -> None:
         """Checks I30 after a commit of the victim."""

@@ -140,7 +140,8 @@ class _Story:
         is_announced = not self._can_repair_forks(backups) or not self._world.happens(ROLLED_BACK)
         fleet.healed = False
         for controller, (log, incarnation) in backups.items():
-            self._backups.restore(controller, Backup(log, incarnation + is_announced))
+            restored = controller.choose_incarnation(incarnation) if is_announced else incarnation
+            self._backups.restore(controller, Backup(log, restored))
             for withdrawal in self._administrator.withdrawals:
                 withdrawal.witnesses.discard(controller)
         self._administrator.reviewed = None

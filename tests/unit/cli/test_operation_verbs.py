@@ -113,7 +113,7 @@ async def test_restoring_a_policy_that_affects_many_nodes_requires_confirmation(
 
 
 def stream_of(lane: str) -> stream_pb2.StreamId:
-    return stream_pb2.StreamId(domain="a1", controller="a1-control", incarnation=1, lane=lane)
+    return stream_pb2.StreamId(domain="a1", controller="a1-control", incarnation="1", lane=lane)
 
 
 def verdict(**facts: object) -> audit_pb2.VerifyAuditResponse:

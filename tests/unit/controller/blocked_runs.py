@@ -17,7 +17,7 @@ from souverix.v1 import audit_pb2, controller_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
 
-ZONE_STREAM = StreamId("zone", Origin("zone-control", 1), Lane.AUDIT)
+ZONE_STREAM = StreamId("zone", Origin("zone-control", "1"), Lane.AUDIT)
 ACCEPT, DISCARD = controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD
 
 

@@ -9,7 +9,7 @@ from souverix.export.audit_positions import AuditPositions, Position
 from souverix.v1.audit_pb2 import AuditEntry
 
 
-def build_entry(sequence: int, domain: str = "zone", incarnation: int = 1) -> AuditEntry:
+def build_entry(sequence: int, domain: str = "zone", incarnation: str = "1") -> AuditEntry:
     entry = AuditEntry(domain=domain, controller="c", incarnation=incarnation, sequence=sequence)
     entry.time.FromSeconds(sequence)
     return entry
@@ -40,7 +40,7 @@ def test_restore_is_reported_once_for_each_stream_of_the_lost_log() -> None:
     streams = ("zone/c/1", "zone/c/2", "site/c/2", "zone/other/2")
     positions = AuditPositions(dict.fromkeys(streams, Position(7, 0)))
 
-    _, gaps = positions.advance(build_entry(1, "zone", 3))
+    _, gaps = positions.advance(build_entry(1, "zone", "3"))
 
     assert [(gap.stream, gap.first_sequence) for gap in gaps] == [("zone/c/2", 8), ("site/c/2", 8)]
-    assert not positions.advance(build_entry(1, "site", 3))[1]
+    assert not positions.advance(build_entry(1, "site", "3"))[1]

@@ -120,7 +120,7 @@ def test_genesis_in_another_stream_is_invalid(root: MemoryController) -> None:
     event = event_pb2.Event(subject="domains/global", genesis=genesis)
     for stream in (
         StreamId("region-a", root.identity.origin, Lane.CONTROL),
-        StreamId(ROOT, Origin("someone", 1), Lane.CONTROL),
+        StreamId(ROOT, Origin("someone", "1"), Lane.CONTROL),
     ):
         write = root.state.decoder.decode(stream, 1, event.SerializeToString())
         keys = KeyRing(Ed25519Verifier(), root.root_signer.public_key)
@@ -270,7 +270,7 @@ def test_domain_keeps_its_parent(root: MemoryController, region: MemoryControlle
 
 
 def policy_with_term(term: tuple[int, ...]) -> tuple[StreamId, Write]:
-    stream = StreamId("region-a", Origin("region-a-control", 1), Lane.CONTROL)
+    stream = StreamId("region-a", Origin("region-a-control", "1"), Lane.CONTROL)
     body = policy_pb2.PolicySpec()
     return stream, Write(
         stream.origin,
@@ -325,7 +325,7 @@ def test_ordinary_write_under_an_unknown_term_is_accepted_and_ranks_lowest(
 def admission_run(writer: MemoryController, domain: str, **fields: object) -> event_pb2.Run:
     record = facts_pb2.Admission(
         controller="edge-a1-control",
-        incarnation=1,
+        incarnation="1",
         lane=int(Lane.STATE),
         first_sequence=1,
         last_sequence=1,
@@ -362,7 +362,7 @@ def test_timestamp_cap_without_a_valid_lane_is_harmless(
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     assert zone.state.authority.get_path("edge-a1") is not None
     root.receive_from(region)
-    record = facts_pb2.Admission(controller=zone.name, incarnation=1, lane=lane)
+    record = facts_pb2.Admission(controller=zone.name, incarnation="1", lane=lane)
     body = event_pb2.Event(subject="admissions/x", admission=record)
     stream = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
     write = root.state.decoder.decode(stream, 9, body.SerializeToString())

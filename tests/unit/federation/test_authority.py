@@ -46,7 +46,7 @@ def table(*changed: authority_pb2.AuthorityRecord) -> AuthorityTable:
 
 def write(controller: str, term: tuple[int, ...]) -> Write:
     return Write(
-        Origin(controller, 1), 1, 1, "policies/p1", POLICY, (), term, "", "", False, (), b""
+        Origin(controller, "1"), 1, 1, "policies/p1", POLICY, (), term, "", "", False, (), b""
     )
 
 

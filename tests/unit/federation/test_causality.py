@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from federation.events.causality import EMPTY_CONTEXT, covers, join
 from federation.events.identifiers import Dot, Origin
 
-A, B = Origin("a", 1), Origin("b", 1)
+A, B = Origin("a", "1"), Origin("b", "1")
 
 dots = st.builds(
     Dot, st.builds(Origin, st.sampled_from("abc"), st.integers(1, 2)), st.integers(1, 9)
@@ -24,7 +24,7 @@ def test_context_covers_all_sequences_up_to_its_own() -> None:
 def test_context_does_not_cover_other_origins_or_incarnations() -> None:
     context = (Dot(A, 3),)
     assert not covers(context, Dot(B, 1))
-    assert not covers(context, Dot(Origin("a", 2), 1))
+    assert not covers(context, Dot(Origin("a", "2"), 1))
     assert not covers(EMPTY_CONTEXT, Dot(A, 1))
 
 

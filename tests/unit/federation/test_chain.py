@@ -9,13 +9,13 @@ from federation.events.chain import chain_start, compute_key_id, extend_chain, s
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.trust.keys import Ed25519Verifier
 
-STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)
+STREAM = StreamId("edge-a1", Origin("edge-a1-control", "1"), Lane.STATE)
 OTHERS = [
     STREAM._replace(domain="edge-a2"),
-    STREAM._replace(origin=Origin("region-a-control", 1)),
-    STREAM._replace(origin=Origin("edge-a1-control", 2)),
+    STREAM._replace(origin=Origin("region-a-control", "1")),
+    STREAM._replace(origin=Origin("edge-a1-control", "2")),
     STREAM._replace(lane=Lane.CONTROL),
-    StreamId("edge-a1e", Origin("dge-a1-control", 1), Lane.STATE),
+    StreamId("edge-a1e", Origin("dge-a1-control", "1"), Lane.STATE),
 ]
 
 

@@ -24,7 +24,7 @@ from federation.storage.stored_writes import pack_writes, unpack_writes
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2, stream_pb2
 
-STREAM = StreamId("edge-a1", Origin("edge-a1-control", 2), Lane.CONTROL)
+STREAM = StreamId("edge-a1", Origin("edge-a1-control", "2"), Lane.CONTROL)
 
 #: Field 1023 with two bytes: a body that no release has yet.
 UNKNOWN_BODY = b"\xfa\x3f\x02hi"
@@ -54,7 +54,7 @@ def test_lanes_match_the_wire_format() -> None:
 
 
 def test_decoded_write_has_the_event_fields_and_original_bytes() -> None:
-    dot = Dot(Origin("region-a-control", 1), 4)
+    dot = Dot(Origin("region-a-control", "1"), 4)
     raw = policy_event(
         context=[dot_to_message(dot)],
         resolves=[dot_to_message(dot)],
@@ -84,9 +84,9 @@ def test_decoded_write_has_the_event_fields_and_original_bytes() -> None:
     [
         (),
         (Dot(STREAM.origin, 3),),
-        (Dot(Origin("a-control", 1), 9),),
-        (Dot(Origin("a-control", 1), 9), Dot(STREAM.origin, 3), Dot(Origin("z-control", 4), 1)),
-        (Dot(STREAM.origin._replace(incarnation=1), 8), Dot(STREAM.origin, 3)),
+        (Dot(Origin("a-control", "1"), 9),),
+        (Dot(Origin("a-control", "1"), 9), Dot(STREAM.origin, 3), Dot(Origin("z-control", "4"), 1)),
+        (Dot(STREAM.origin._replace(incarnation="1"), 8), Dot(STREAM.origin, 3)),
     ],
 )
 def test_event_round_trips(context: CausalContext) -> None:
@@ -245,7 +245,7 @@ def test_stream_names_round_trip() -> None:
     [
         {"domain": ""},
         {"controller": ""},
-        {"incarnation": 0},
+        {"incarnation": "0"},
         {"lane": 0},
         {"lane": 99},
     ],

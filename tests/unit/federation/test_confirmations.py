@@ -83,6 +83,6 @@ def test_confirmation_for_an_invalid_lane_is_ignored(
     pair: tuple[MemoryController, MemoryController],
 ) -> None:
     _, zone = pair
-    body = facts_pb2.Confirmation(controller="x", incarnation=1, lane=99, sequence=1)
+    body = facts_pb2.Confirmation(controller="x", incarnation="1", lane=99, sequence=1)
     zone.submit(lambda p: p.write(ZONE, "streams/x.1.99", CONFIRMATION, body, principal="x"))
     assert not zone.state.confirmations.confirmed_sequences

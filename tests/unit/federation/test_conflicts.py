@@ -12,7 +12,7 @@ from federation.state.conflicts import (
 )
 
 KEY = Key("edge-a1", "policies/p1", POLICY)
-ORIGINS = {name: Origin(name, 1) for name in "abcr"}
+ORIGINS = {name: Origin(name, "1") for name in "abcr"}
 
 
 def write(name: str, *, resolves: str = "", stamp: int = 0, raw: bytes = b"") -> Write:

@@ -37,7 +37,7 @@ def zone(root: MemoryController) -> MemoryController:
     """A child that the root has lost in a restore."""
     child = controller_below(root, "zone-control", "zone")
     root.set_back(1)
-    root.go_on_after(1)
+    root.go_on_after("1")
     return child
 
 
@@ -46,13 +46,13 @@ def test_a_grant_takes_effect_only_when_admitted(
 ) -> None:
     grant = verify_grant(root.state, ROOT, grant_of(zone, root))
     assert "zone" not in root.state.authority.records
-    assert lost_incarnation(root.state, grant) == 1
+    assert lost_incarnation(root.state, grant) == "1"
 
     root.submit(lambda proposal: admit(proposal, grant))
 
     assert root.state.authority.records["zone"] == zone.state.authority.records["zone"]
     assert root.state.keys.has_key(zone.name, zone.signer.key_id)
-    assert lost_incarnation(root.state, grant) == 0
+    assert lost_incarnation(root.state, grant) == ""
 
 
 @pytest.mark.parametrize(

@@ -170,7 +170,7 @@ def test_events_beyond_a_keys_range_are_undone_once_the_range_is_known(
     ).SerializeToString()
     forgery = event_pb2.Run(
         stream=stream_pb2.StreamId(
-            domain="region-a", controller=region.name, incarnation=1, lane=stream_pb2.LANE_STATE
+            domain="region-a", controller=region.name, incarnation="1", lane=stream_pb2.LANE_STATE
         ),
         first_sequence=1,
         events=[event],
@@ -207,7 +207,7 @@ def test_a_run_lies_within_one_keys_range(root: MemoryController, region: Memory
     "change",
     [
         {"controller": "somebody-else"},
-        {"incarnation": 2},
+        {"incarnation": "2"},
         {"old_key_id": "0" * 16},
         {"key_id": "0" * 16},
         {"public_key": b"short"},
@@ -270,7 +270,7 @@ def test_only_the_newest_key_signs_the_next_incarnation_after_a_log_rollback(
     region.rotate_key()
     root.receive_from(region)
     keys, table = root.state.keys, root.state.authority
-    stream = StreamId("region-a", region.identity.origin._replace(incarnation=2), Lane.STATE)
+    stream = StreamId("region-a", region.identity.origin._replace(incarnation="2"), Lane.STATE)
     result = partial(keys.check_entitlement, stream, "region-a", 1, 1, table=table)
     assert result(key_id=region.signer.key_id) == ""
     assert result(key_id=old.key_id) == KEY_SUPERSEDED
@@ -278,7 +278,7 @@ def test_only_the_newest_key_signs_the_next_incarnation_after_a_log_rollback(
 
 def restated(controller: MemoryController, successor: Ed25519Signer) -> event_pb2.Run:
     """Returns the first run of a restored copy of a controller that continues with `successor`."""
-    identity = Identity(controller.name, controller.identity.domain, 2)
+    identity = Identity(controller.name, controller.identity.domain, "2")
     proposal = Proposal(controller.state, identity, HybridClock(), controller.signer, 1)
     proposal.restate_successions([successor])
     [run] = proposal.build(b"id", "r1", 1).commit.runs
@@ -322,14 +322,14 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     stream, common = stream_from_message(run.stream), run.first_sequence - 1
     claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
 
-    search = compare(root.state, 1, region.name, [claimed], peer_is_parent=False)
+    search = compare(root.state, "1", region.name, [claimed], peer_is_parent=False)
     read_on(search, root.read)
     read_on(search, root.read, sync_pb2.ForkFound(seals=[run.seal]))
     fork = sync_pb2.StreamPosition(sequence=common)
     result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
 
     assert (result.lost_incarnation, result.local_truncations, result.peer_truncations) == (
-        0,
+        "",
         {},
         {stream: common},
     )

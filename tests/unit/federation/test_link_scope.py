@@ -33,7 +33,7 @@ def scope_of(own: str, peer_role: PeerRole, peer: str) -> LinkScope:
 
 
 def stream(domain: str, lane: Lane = Lane.STATE) -> StreamId:
-    return StreamId(domain, Origin("anyone", 1), lane)
+    return StreamId(domain, Origin("anyone", "1"), lane)
 
 
 def sent(scope: LinkScope, lane: Lane = Lane.STATE) -> set[str]:
@@ -88,7 +88,9 @@ def test_only_writes_from_a_childs_subtree_count_toward_its_limits() -> None:
         )
         scope.table.put(record)
     written = {
-        controller: scope.is_from_downstream(StreamId("edge-a1", Origin(controller, 1), Lane.STATE))
+        controller: scope.is_from_downstream(
+            StreamId("edge-a1", Origin(controller, "1"), Lane.STATE)
+        )
         for controller in ("above", "child", "below", "unknown")
     }
     assert written == {"above": False, "child": True, "below": True, "unknown": True}

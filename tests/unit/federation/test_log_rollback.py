@@ -25,7 +25,7 @@ from tests.federation_fixture import ROOT, MemoryController, controller_below, r
 from tests.unit.federation.session_wire import Side, connected, exchange, opened, versions
 
 
-def stream_of(controller: MemoryController, incarnation: int = 1) -> StreamId:
+def stream_of(controller: MemoryController, incarnation: str = "1") -> StreamId:
     origin = controller.identity.origin._replace(incarnation=incarnation)
     return StreamId(controller.identity.domain, origin, Lane.CONTROL)
 
@@ -64,10 +64,10 @@ def test_lost_events_are_recovered(
     below, above = connected(region, root)
     side = below if controller is region else above
     assert side.comparison is not None
-    assert side.comparison.lost_incarnation == 1
+    assert side.comparison.lost_incarnation == "1"
     assert side.live == 0
 
-    controller.go_on_after(1)
+    controller.go_on_after("1")
     sides = opened(region, root)
     side = sides[0] if controller is region else sides[1]
     side.holds_ingests = True
@@ -94,7 +94,7 @@ def test_writes_after_the_rollback_are_concurrent_with_recovered_events(
     connected(region, root)
     controller.set_back(end)
     forget(controller, "w1", "w2", "w3")
-    controller.go_on_after(1)
+    controller.go_on_after("1")
     below, above = connected(region, root)
     side, other = (below, above) if controller is region else (above, below)
     assert side.comparison is not None
@@ -120,7 +120,7 @@ def test_events_from_a_newer_release_are_reappended(
     key = Key(region.identity.domain, "novelties/n1", ASPECTS["unknown_control"])
     body = policy_pb2.PolicySpec(version="novel")
     region.submit(lambda p: p.write(*key, body, principal="user:test"))
-    region.go_on_after(1)
+    region.go_on_after("1")
     repaired(*connected(region, root))
     for controller in (region, root):
         (held,) = controller.state.siblings(key)
@@ -133,7 +133,7 @@ def test_a_fork_is_found_in_a_long_stream(root: MemoryController, region: Memory
     connected(region, root)
     region.set_back(end + 217)
     forget(region, *(f"w{n}" for n in range(40)))
-    region.go_on_after(1)
+    region.go_on_after("1")
     below, _ = connected(region, root)
     assert below.comparison is not None
     assert below.comparison.local_truncations == {stream_of(region): 217}
@@ -159,7 +159,7 @@ def give_up_a_version(
     region.set_back(end)
     forget(region, "w1", "w2", "w3")
     connected(region, root)
-    region.go_on_after(1)
+    region.go_on_after("1")
     repaired(*reversed(connected(zone, region)))
     assert versions(region, "region-a") == {"v2", "w3"}
 
@@ -223,7 +223,7 @@ def test_no_fork_is_found_if_the_childs_events_and_more_arrive_during_the_search
     root.write_policy(ROOT, "v2")
     stream = stream_of(root)
     held = PeerPosition(stream, zone.state.received(stream), zone.state.chain_hash(stream))
-    search = compare(region.state, 1, zone.name, [held], peer_is_parent=False)
+    search = compare(region.state, "1", zone.name, [held], peer_is_parent=False)
     outcome = read_on(search, region.read)
 
     # The root is faster than the zone's first answer.
@@ -245,7 +245,7 @@ def test_own_events_that_arrive_before_their_key_are_resent(root: MemoryControll
     root.grant_key(lost.name, lost.signer.public_key)
     assert versions(root, "region-b") == {"v1"}
 
-    fresh = MemoryController(lost.name, "region-b", root.root_signer, incarnation=2)
+    fresh = MemoryController(lost.name, "region-b", root.root_signer, incarnation="2")
     below, above = opened(fresh, root)
     above.commits_a_reading = 1
     exchange(below, above)
@@ -261,7 +261,7 @@ def test_child_must_prove_events_that_it_claims_the_parent_lost(
     connected(region, root)
     stream = stream_of(root)
     claimed = PeerPosition(stream, root.state.received(stream) + 5, b"x" * 32)
-    search = compare(root.state, 1, region.name, [claimed], peer_is_parent=False)
+    search = compare(root.state, "1", region.name, [claimed], peer_is_parent=False)
     assert isinstance(read_on(search, root.read), sync_pb2.FindFork)
     forged = event_pb2.Seal(
         sequence=claimed.sequence,
@@ -296,7 +296,7 @@ def write_two_versions(region: MemoryController, root: MemoryController) -> None
     region.set_back(end)
     region.now_ms += 1_000
     forget(region, "w1")
-    region.go_on_after(1)
+    region.go_on_after("1")
 
 
 def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
@@ -345,7 +345,7 @@ def set_back_and_repaired(region: MemoryController, root: MemoryController) -> N
     connected(region, root)
     region.set_back(end)
     region.write_policy("region-a", "w1", subject="policies/p2")
-    region.go_on_after(1)
+    region.go_on_after("1")
 
 
 def test_write_that_observed_all_values_resolves_a_conflict_after_repair(
@@ -356,7 +356,7 @@ def test_write_that_observed_all_values_resolves_a_conflict_after_repair(
     connected(region, root)
     region.set_back(end)
     forget(region, "w1")
-    region.go_on_after(1)
+    region.go_on_after("1")
     repaired(*connected(region, root))
     assert versions(region, "region-a") == {"v1", "w1"}
     region.write_policy("region-a", "x1")
@@ -404,7 +404,7 @@ def test_write_that_observed_a_version_dropped_by_a_child_hides_nothing(
     below, above = connected(zone, region)
     repaired(above, below)
     connected(region, root)
-    root.go_on_after(1)
+    root.go_on_after("1")
     below, above = connected(region, root)
     repaired(above, below)
     root.submit(reappend_masked)

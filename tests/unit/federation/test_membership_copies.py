@@ -129,7 +129,7 @@ def test_a_child_cannot_forge_a_copy(
     event = event_pb2.Event(subject="domains/victim", retirement={"domain": "victim"})
     content = event_pb2.MembershipCopy.Content(
         domain="victim",
-        dot={"controller": root.name, "incarnation": 1, "sequence": 9},
+        dot={"controller": root.name, "incarnation": "1", "sequence": 9},
         event=event.SerializeToString(),
     )
 
@@ -159,7 +159,7 @@ def test_a_forged_context_does_not_cause_endless_writes(
     retire(root, "site")
     reconcile(root)
     restore(root, backup)
-    retire(zone, "site", seen=(Dot(Origin(root.name, 2), 10**9),))
+    retire(zone, "site", seen=(Dot(Origin(root.name, "2"), 10**9),))
     root.receive_from(zone)
     before = len(root.commits)
 

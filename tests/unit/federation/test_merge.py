@@ -28,7 +28,7 @@ from souverix.v1 import policy_pb2
 
 KEY = Key("edge-a1", "policies/p1", POLICY)
 OWN_KEY = Key("edge-a1", "nodes/n1", ACTUAL_STATE)
-A, B, C = (Origin(name, 1) for name in "abc")
+A, B, C = (Origin(name, "1") for name in "abc")
 
 
 def write(
@@ -79,7 +79,7 @@ def folded(writes: list[Write]) -> Siblings:
 def histories(draw: st.DrawFn) -> list[Write]:
     """Writes as controllers really make them: each sees what has reached it, and numbers its own densely."""
     chance = random.Random(draw(st.integers(0, 2**32)))
-    origins = [A, B, C, Origin("a", 2)]
+    origins = [A, B, C, Origin("a", "2")]
     here: dict[Origin, list[Write]] = {origin: [] for origin in origins}
     made: list[Write] = []
     for _ in range(draw(st.integers(1, 14))):

@@ -130,7 +130,7 @@ def test_collision_outcome_survives_data_loss_at_the_ancestor(
         declare_staging(region)
         sync(region, root)
     root.set_back(before)
-    root.go_on_after(1)
+    root.go_on_after("1")
     sync(b, root)
     sync(a, root)
     assert versions(root, "staging") == {"of a-control"}
@@ -238,7 +238,7 @@ def test_position_for_the_local_id_in_an_unknown_domain_does_not_close_the_sessi
 ) -> None:
     below, above = opened(b, root)
     above.take(sync_pb2.Frame.FromString(below.outgoing.popleft()))
-    stream = stream_to_message(StreamId("zone", Origin(root.name, 1), Lane.CONTROL))
+    stream = stream_to_message(StreamId("zone", Origin(root.name, "1"), Lane.CONTROL))
     below.take(sync_pb2.Frame.FromString(above.outgoing.popleft()))
     above.take(sync_pb2.Frame.FromString(below.outgoing.popleft()))
     named = sync_pb2.StreamPosition(stream=stream, sequence=3, chain_hash=bytes(32))

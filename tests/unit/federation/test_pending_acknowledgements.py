@@ -8,8 +8,8 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from federation.sync import acknowledgement
 from federation.sync.acknowledgement import PendingAcknowledgements
 
-STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.TELEMETRY)
-OTHER = StreamId("edge-a2", Origin("edge-a2-control", 1), Lane.TELEMETRY)
+STREAM = StreamId("edge-a1", Origin("edge-a1-control", "1"), Lane.TELEMETRY)
+OTHER = StreamId("edge-a2", Origin("edge-a2-control", "1"), Lane.TELEMETRY)
 
 
 def test_events_before_the_first_pending_event_are_acknowledged() -> None:

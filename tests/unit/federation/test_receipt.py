@@ -149,9 +149,9 @@ def test_run_with_a_malformed_event_is_quarantined(
     assert refusal(root, run) == "UNDECODABLE"
 
 
-@pytest.mark.parametrize("incarnation", [1, 2])
+@pytest.mark.parametrize("incarnation", ["1", "1-2", "2"])
 def test_own_events_missing_from_the_local_log_indicate_a_rollback(
-    root: MemoryController, region: MemoryController, incarnation: int
+    root: MemoryController, region: MemoryController, incarnation: str
 ) -> None:
     origin = region.identity.origin._replace(incarnation=incarnation)
     stream = StreamId("region-a", origin, Lane.STATE)
@@ -169,7 +169,7 @@ def test_own_events_of_an_earlier_incarnation_are_recovered_if_their_key_is_know
 ) -> None:
     region.write_policy("region-a", "v1")
     run = last_run(region)
-    successor = MemoryController(region.name, "region-a", root.root_signer, incarnation=2)
+    successor = MemoryController(region.name, "region-a", root.root_signer, incarnation="2")
     assert successor.submit(lambda p: p.receive(root.name, run)) is Receipt.KEY_AWAITED
     successor.receive_from(root)
     assert successor.submit(lambda p: p.receive(root.name, run)) is Receipt.ACCEPTED

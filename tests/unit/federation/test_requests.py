@@ -6,7 +6,7 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.requests import IdempotencyCache, RequestOutcome, request_digest
 from souverix.v1 import node_pb2
 
-STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)
+STREAM = StreamId("edge-a1", Origin("edge-a1-control", "1"), Lane.STATE)
 USER = "user:a"
 DIGEST = b"8 bytes."
 METHOD = "/souverix.v1.NodeService/UpdateNode"

@@ -15,7 +15,8 @@ from federation.errors import DomainOutOfScope, NotFound, SigningKeyNotActive, W
 from federation.events.aspects import POLICY, STREAM_SEALED
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message, stream_to_message
-from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.identifiers import Identity, Key, Lane, StreamId
+from federation.events.incarnations import LAST_INCARNATION
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -218,14 +219,14 @@ def test_revocation_from_downstream_is_rejected(
     tree: Tree, by: str, whose: str, domain: str, reason: str
 ) -> None:
     writer: MemoryController = getattr(tree, by)
-    sealed = facts_pb2.StreamSealed(controller=whose, domain=domain, incarnation=1, reason="x")
+    sealed = facts_pb2.StreamSealed(controller=whose, domain=domain, incarnation="1", reason="x")
     writer.submit(
         lambda p: p.write(domain, f"controllers/{whose}", STREAM_SEALED, sealed, principal="x")
     )
     tree.root.receive_from(writer)
     held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
     assert held.quarantine_reason == reason
-    assert tree.root.state.validity.restrictions.revoked_incarnation(whose) == 0
+    assert tree.root.state.validity.restrictions.revoked_incarnation(whose) == ""
 
 
 # The next incarnation.
@@ -247,13 +248,18 @@ def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(
 
     tree.region.grant_key(tree.zone.name, tree.zone.signer.public_key)
     tree.zone.receive_from(tree.region)
+    tree.zone.go_on()
     tree.zone.write_policy(ZONE, "healed")
     tree.region.receive_from(tree.zone)
     tree.root.receive_from(tree.region)
     tree.root.receive_from(tree.zone)
 
     assert version(tree.region.state) == version(tree.root.state) == "healed"
-    stream = StreamId(ZONE, tree.zone.identity.origin._replace(incarnation=1002), Lane.STATE)
+    stream = StreamId(
+        ZONE,
+        tree.zone.identity.origin._replace(incarnation=f"{tree.zone.identity.incarnation}-2"),
+        Lane.STATE,
+    )
     standing = tree.region.state.keys.check_entitlement(
         stream, ZONE, 1, 1, stolen.key_id, tree.region.state.authority
     )
@@ -264,7 +270,7 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(
     tree: Tree,
 ) -> None:
     """Whoever holds the key writes as an incarnation of its own, before the seal arrives."""
-    thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation=1007)
+    thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation="2-7")
     thief.signer = tree.zone.signer
     thief.receive_from(tree.region)
     thief.write_policy(ZONE, "evil")
@@ -280,7 +286,7 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(
 
 
 def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Tree) -> None:
-    tree.zone.go_on_after(1)
+    tree.zone.go_on_after("1")
     tree.zone.write_policy(ZONE, "restored")
     tree.zone.signer = Ed25519Signer.generate()
     tree.region.expel(tree.zone.name)
@@ -299,7 +305,7 @@ def test_restore_is_recorded_again_if_a_revocation_invalidates_it(
     tree: Tree, is_restored: bool
 ) -> None:
     if is_restored:
-        tree.zone.go_on_after(1)
+        tree.zone.go_on_after("1")
     tree.zone.rotate_key()
     tree.region.expel(tree.zone.name)
     tree.zone.receive_from(tree.region)
@@ -308,7 +314,7 @@ def test_restore_is_recorded_again_if_a_revocation_invalidates_it(
 
 
 def test_the_highest_possible_incarnation_can_be_revoked(tree: Tree) -> None:
-    tree.zone.go_on_after(2**32 - 2)
+    tree.zone.identity = Identity(tree.zone.name, ZONE, LAST_INCARNATION)
     tree.zone.write_policy(ZONE, "evil")
     tree.region.receive_from(tree.zone)
     tree.region.expel(tree.zone.name, {})
@@ -319,7 +325,7 @@ def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_dom
     tree: Tree,
 ) -> None:
     region, stream = tree.region, StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
-    region.go_on_after(1)
+    region.go_on_after("1")
     sealed = region.expel(tree.zone.name)
     region.submit(lambda p: truncate(p, {stream: 0}, tree.root.name))
     assert (
@@ -370,9 +376,9 @@ def history(chance: random.Random) -> Tree:
     region.expel(zone.name, positions)
     zone.receive_from(region)
     zone.signer = Ed25519Signer.generate()
-    zone.go_on()
     region.grant_key(zone.name, zone.signer.public_key)
     zone.receive_from(region)
+    zone.go_on()
     write(zone, ZONE)
     if chance.random() < 0.4:
         root.receive_from(region)

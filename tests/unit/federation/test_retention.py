@@ -134,7 +134,7 @@ def test_rolled_back_log_recovers_its_values_from_a_pruned_log(
     root.now_ms += 9 * DAY_MS
     assert keep_days(root, 1) == 8
     region.set_back(end)
-    region.go_on_after(1)
+    region.go_on_after("1")
     connected(region, root)
     assert view(region.state) == before
 

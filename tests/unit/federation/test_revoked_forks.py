@@ -69,7 +69,11 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
         run.seal.CopyFrom(seal(tree.zone.signer, stream, 2, named))
 
     search = compare(
-        tree.root.state, 1, tree.region.name, [PeerPosition(stream, 2, named)], peer_is_parent=False
+        tree.root.state,
+        "1",
+        tree.region.name,
+        [PeerPosition(stream, 2, named)],
+        peer_is_parent=False,
     )
     read_on(search, tree.root.read)
     read_on(search, tree.root.read, sync_pb2.ForkFound(streams=[sync_pb2.StreamPosition()]))

@@ -43,7 +43,7 @@ R0, R1, R2, R3 = (Ed25519Signer.generate() for _ in range(4))
 GENESIS = genesis_of(R0, "global-control", Ed25519Signer.generate())
 NAMED = genesis_hash(GENESIS)
 OTHER_GENESIS = genesis_of(R0, "global-control", Ed25519Signer.generate())
-GLOBAL = StreamId(ROOT, Origin("global-control", 1), Lane.CONTROL)
+GLOBAL = StreamId(ROOT, Origin("global-control", "1"), Lane.CONTROL)
 
 
 def chain_of(
@@ -369,7 +369,7 @@ def test_succession_can_be_published_only_in_the_root_domain() -> None:
     good = successor(root, root.root_signer, Ed25519Signer.generate())
     region.state_succession(good, "region")
     root.receive_from(region)
-    stream = StreamId("region", Origin("region-control", 1), Lane.CONTROL)
+    stream = StreamId("region", Origin("region-control", "1"), Lane.CONTROL)
     assert root.state.streams[stream].quarantine_reason == "WRONG_DOMAIN"
     assert not root.state.keys.roots.successions
 

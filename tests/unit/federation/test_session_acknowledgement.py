@@ -112,7 +112,7 @@ def test_position_beyond_the_last_write_acknowledges_nothing(
     assert above.closed is None
     assert below.acknowledged == []
     assert below.comparison is not None
-    assert below.comparison.lost_incarnation == 1
+    assert below.comparison.lost_incarnation == "1"
 
 
 def write_inventory(controller: MemoryController, domain: str, digest: str) -> StreamId:
@@ -191,7 +191,7 @@ def test_upstream_acknowledgements_are_paginated(root: MemoryController) -> None
     _, above = connected(region, root)
     above.sent.clear()
     many = {
-        StreamId("region-a", region.identity.origin._replace(incarnation=n), Lane.STATE): 1
+        StreamId("region-a", region.identity.origin._replace(incarnation=str(n)), Lane.STATE): 1
         for n in range(1, 2502)
     }
     above.carry_out(above.session.forward_upstream_ack("higher", many, root.now_ms))

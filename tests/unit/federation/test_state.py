@@ -377,14 +377,14 @@ def test_only_late_writes_of_a_superseded_master_are_reported(
 
 
 def test_local_incarnation_is_the_highest_one_written(region: MemoryController) -> None:
-    assert region.state.get_own_incarnation() == 1
-    region.identity = Identity(region.name, "region-a", 3)
+    assert region.state.get_own_incarnation() == "1"
+    region.identity = Identity(region.name, "region-a", "3")
     region.write_policy("region-a", "v1")
-    assert region.state.get_own_incarnation() == 3
+    assert region.state.get_own_incarnation() == "3"
 
 
 def test_sibling_dots_match_their_streams(region: MemoryController) -> None:
     write = region.write_policy("region-a", "v1")
-    assert write.dot == Dot(Origin("region-a-control", 1), 1)
+    assert write.dot == Dot(Origin("region-a-control", "1"), 1)
     assert region.state.siblings(POLICY) == (write,)
     assert isinstance(write.body(), policy_pb2.PolicySpec)

@@ -18,7 +18,7 @@ SPEC = Key(ZONE, NODE, NODE_SPEC)
 
 
 def write(number: int, aspect: Aspect = NODE_SPEC) -> Write:
-    origin = Origin("edge-a1-control", 1)
+    origin = Origin("edge-a1-control", "1")
     return Write(origin, number, number, NODE, aspect, (), (1,), "", "user:a", False, (), b"")
 
 

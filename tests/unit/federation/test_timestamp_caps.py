@@ -8,7 +8,7 @@ from federation.events.identifiers import Lane, Origin
 from federation.state.timestamp_caps import TimestampCaps
 from souverix.internal.v1 import facts_pb2
 
-ORIGIN = Origin("edge-a1-control", 1)
+ORIGIN = Origin("edge-a1-control", "1")
 
 
 def write(sequence: int, stamp: int, origin: Origin = ORIGIN) -> Write:
@@ -50,7 +50,7 @@ def test_cap_applies_only_to_its_domain_lane_and_incarnation() -> None:
     timestamp_caps.put("edge-a1", cap(1, 1, 500))
     assert timestamp_caps.effective_stamp("edge-a2", Lane.STATE, write(1, 900)) == 900
     assert timestamp_caps.effective_stamp("edge-a1", Lane.CONTROL, write(1, 900)) == 900
-    other = write(1, 900, Origin(ORIGIN.controller, 2))
+    other = write(1, 900, Origin(ORIGIN.controller, "2"))
     assert timestamp_caps.effective_stamp("edge-a1", Lane.STATE, other) == 900
 
 

@@ -29,7 +29,7 @@ from tests.federation_fixture import START_MS, MemoryController, controller_belo
 from tests.unit.formats.bundle_files import manifest_of, segments_of
 
 REGION, ZONE = "region-a", "edge-a1"
-ZONE_AUDIT = StreamId(ZONE, Origin("edge-a1-control", 1), Lane.AUDIT)
+ZONE_AUDIT = StreamId(ZONE, Origin("edge-a1-control", "1"), Lane.AUDIT)
 
 
 def note(controller: MemoryController, domain: str, action: str) -> None:
@@ -319,7 +319,7 @@ def grants_left_out(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run
 def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
     """The region's entries, said to be the zone's."""
     kept = [run for run in runs if not is_of(run, ZONE_AUDIT)]
-    region = StreamId(REGION, Origin("region-a-control", 1), Lane.AUDIT)
+    region = StreamId(REGION, Origin("region-a-control", "1"), Lane.AUDIT)
     moved = []
     for run in runs:
         if is_of(run, region):
@@ -392,7 +392,7 @@ def test_gap_in_entries_is_rejected(tree: Tree) -> None:
 
 def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:
     """By its own good key, for a stream out of its reach."""
-    stream = StreamId(REGION, Origin("edge-a1-control", 1), Lane.AUDIT)
+    stream = StreamId(REGION, Origin("edge-a1-control", "1"), Lane.AUDIT)
     raw: Any = next(run for run in tree.runs() if is_of(run, ZONE_AUDIT)).events[0]
     run = event_pb2.Run(
         stream=stream_to_message(stream),

@@ -19,7 +19,7 @@ from souverix.transport.path import PathEstimate
 
 
 def fence(
-    token: int = 1, *, epoch: int = 1, controller: str = "zone-a1", incarnation: int = 1
+    token: int = 1, *, epoch: int = 1, controller: str = "zone-a1", incarnation: str = "1"
 ) -> nodelink_pb2.Fence:
     return nodelink_pb2.Fence(
         placement_epoch=epoch,

@@ -59,7 +59,7 @@ class SimulatedZone:
         #: The time between the last frame sent and the end of the most recent session.
         self.closed_after_s: float | None = None
         self._last_sent_s = 0.0
-        self._identity = Identity(plan.controller, plan.domain, 1)
+        self._identity = Identity(plan.controller, plan.domain, "1")
         self._signer = Ed25519Signer.load(layout.signing_key(plan.domain))
         root_key = Ed25519Signer.load(layout.root_key).public_key
         self._state = FederationState(plan.controller, Ed25519Verifier(), root_key)
@@ -77,7 +77,7 @@ class SimulatedZone:
             controller=plan.controller,
             replica="r1",
             domain=plan.domain,
-            incarnation=1,
+            incarnation="1",
             peer_role=PeerRole.PARENT,
             peers={layout.plan(plan.parent).controller: ""},
             sync_interval_ms=0,

@@ -98,7 +98,7 @@ def draft(proposal: Proposal, action: str, zone: str) -> None:
     elif action == "report":
         write(*report_key(zone), TrustReport(rotations=[{"id": str(state.next_offset)}]))
     elif action == "restore":
-        write(*rollback_record_key(ROOT, state.controller), LogRolledBack(incarnation=1))
+        write(*rollback_record_key(ROOT, state.controller), LogRolledBack(incarnation="1"))
     elif action == "disconnect":
         hop = Hop(state.controller, f"{zone}-control", zone)
         write(*get_link_key(hop), PeerLink(state="PEER_LINK_STATE_DOWN"))
@@ -189,7 +189,7 @@ def test_attention_conditions(steps: Steps) -> None:
 @example([("policy", "a"), ("declare", "a"), ("take over", "b")])
 def test_rollout_decisions(steps: Steps) -> None:
     root = root_controller()
-    state, origin = root.state, Origin(root.name, 1)
+    state, origin = root.state, Origin(root.name, "1")
     nodes = LiveColumns(state, Changes(), lambda: NOW_MS)
     engine = Engine(state, root.name, nodes)
 

@@ -20,9 +20,9 @@ HOUR_MS = 3_600_000
 def go_on(controller: MemoryController, times: int) -> None:
     """Records so many times that the log was set back."""
     key = log_rollback.rollback_record_key(ROOT, controller.name)
-    for incarnation in range(2, 2 + times):
+    for number in range(2, 2 + times):
         record = log_rollback.build_rollback_record(
-            controller.state, ROOT, incarnation, controller.now_ms
+            controller.state, ROOT, f"1-{number:016x}", controller.now_ms
         )
         write = partial(Proposal.write, body=record, principal="controller:root")
         controller.submit(partial(write, domain=ROOT, subject=key.subject, aspect=key.aspect))

@@ -12,11 +12,11 @@ from tests.federation_fixture import root_controller
 
 
 def stream_of(number: int) -> StreamId:
-    return StreamId(f"d{number}", Origin("stranger", 1), Lane.STATE)
+    return StreamId(f"d{number}", Origin("stranger", "1"), Lane.STATE)
 
 
 def audit_item(controller: str, record: audit_pb2.AuditRecord) -> AuditItem:
-    origin = Origin(controller, 1)
+    origin = Origin(controller, "1")
     raw = event_pb2.Event(audit=record).SerializeToString()
     write = Write(origin, 1, 0, "audit/x", AUDIT, (), (), "", "", False, (), raw)
     return AuditItem(StreamId("global", origin, Lane.AUDIT), write.sequence, write.raw)

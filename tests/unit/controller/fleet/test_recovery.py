@@ -66,7 +66,7 @@ def test_forged_context_does_not_cause_endless_replies(
     root: MemoryController, region: MemoryController, sibling: MemoryController
 ) -> None:
     key = Key("region", "recoveries/region", CATCH_UP_TARGET)
-    future = (Dot(Origin(root.name, 1), 10**9),)
+    future = (Dot(Origin(root.name, "1"), 10**9),)
     region.submit(lambda p: p.write(*key, CatchUpTarget(), principal="", context=future))
     report_restore(region, root)
 

@@ -42,7 +42,7 @@ async def test_known_node_is_welcomed_with_the_leaders_fencing_token(served: Con
     assert welcome.welcome.heartbeat_interval.ToMilliseconds() == 10_000
     assert welcome.welcome.silence_limit.ToMilliseconds() == 20_000
     fence = welcome.fence
-    assert (fence.placement_epoch, fence.controller, fence.incarnation) == (1, CONTROLLER, 1)
+    assert (fence.placement_epoch, fence.controller, fence.incarnation) == (1, CONTROLLER, "1")
     assert fence.fencing_token == served.replica.journal().fencing_token > 0
 
 

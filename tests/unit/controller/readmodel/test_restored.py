@@ -213,7 +213,7 @@ async def test_timestamp_cap_added_while_stopped_triggers_a_reread(
     life = Life(path, fleet.controller)
     capped = facts_pb2.Admission(
         controller=fleet.controller.name,
-        incarnation=1,
+        incarnation="1",
         lane=int(Lane.TELEMETRY),
         first_sequence=1,
         last_sequence=10_000,
@@ -234,7 +234,7 @@ async def test_timestamp_cap_added_while_stopped_triggers_a_reread(
 
 def made_anew_with(controller: MemoryController, capped: facts_pb2.Admission) -> LiveColumns:
     state = controller.replayed()
-    assert state.timestamp_caps.put("edge-a1", capped).origin == Origin(controller.name, 1)
+    assert state.timestamp_caps.put("edge-a1", capped).origin == Origin(controller.name, "1")
     rebuilt = LiveColumns(state, Changes(), lambda: controller.now_ms)
     rebuilt.start()
     while rebuilt.refresh_slice(1000):

@@ -5,7 +5,7 @@ import asyncio
 from controller.replica.durability import DurabilityTracker
 from federation.events.identifiers import Lane, Origin, StreamId
 
-STATE = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)
+STATE = StreamId("edge-a1", Origin("edge-a1-control", "1"), Lane.STATE)
 CONTROL = STATE._replace(lane=Lane.CONTROL)
 
 

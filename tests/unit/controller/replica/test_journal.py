@@ -42,7 +42,7 @@ from souverix.v1 import policy_pb2
 from tests.clock import Clock
 from tests.unit.controller.gated_log import GatedLog, Stands
 
-ME = Identity("edge-a1-control", "edge-a1", 1)
+ME = Identity("edge-a1-control", "edge-a1", "1")
 ROOT_KEY = bytes(32)
 
 

@@ -41,7 +41,7 @@ def receipt_of(writer: MemoryController, sequence: int) -> receipt_pb2.WriteRece
     return receipt_pb2.WriteReceipt(
         domain="region-a",
         controller=writer.name,
-        incarnation=1,
+        incarnation="1",
         positions=[
             receipt_pb2.WritePosition(domain="region-a", lane="LANE_CONTROL", sequence=sequence)
         ],

@@ -153,7 +153,7 @@ async def test_restarted_replica_retains_its_writes(make: Make) -> None:
     await one.stop()
     again = await make("r1").leader()
     assert dict(again.replica.state.table.items()) == table
-    assert again.replica.incarnation == 1
+    assert again.replica.incarnation == "1"
     assert await again.write("v2") == 2
 
 
@@ -324,16 +324,17 @@ async def test_log_rollback_starts_a_new_persistent_incarnation(make: Make, tmp_
     WitnessFile(tmp_path / "r1" / "witness.json").store(Witness(identity, ahead))
 
     again = await make("r1").leader()
-    assert again.replica.incarnation == 2
+    incarnation = again.replica.incarnation
+    assert incarnation > "1"
     assert await again.write("v2") == 1
     origins = {s.origin.incarnation for s in again.replica.state.streams}
-    assert origins == {1, 2}
+    assert origins == {"1", incarnation}
     current = await again.log.head()
     await again.stop()
     WitnessFile(tmp_path / "r1" / "witness.json").store(Witness(identity, current))
 
     third = await make("r1").leader()
-    assert third.replica.incarnation == 2
+    assert third.replica.incarnation == incarnation
     assert await third.write("v3") == 2
 
 
@@ -348,13 +349,13 @@ async def test_standby_adopts_the_leaders_new_incarnation(make: Make, tmp_path: 
     )
     one = await make("r1").leader()
     two = await make("r2").ready()
-    assert (one.replica.incarnation, two.replica.incarnation) == (2, 1)
+    assert one.replica.incarnation > two.replica.incarnation == "1"
     await one.write("v2")
     await one.stop()
 
     await two.leader()
 
-    assert two.replica.incarnation == 2
+    assert two.replica.incarnation == one.replica.incarnation
     assert await two.write("v3") == 2
 
 

@@ -178,7 +178,7 @@ async def test_receipt_identifies_where_and_by_whom_the_write_was_made(bench: Be
     assert (receipt.domain, receipt.controller, receipt.incarnation) == (
         "region-a",
         "region-a-control",
-        1,
+        "1",
     )
     assert receipt.commit_offset == bench.state.next_offset - 1
     assert list(receipt.durable_at) == ["region-a"]
@@ -235,7 +235,7 @@ async def test_validate_only_writes_nothing(bench: Bench) -> None:
     before = bench.state.next_offset
     receipt = await bench.receipt(bench.call(validate_only=True, request_id="r1"))
     assert (bench.versions(), bench.audited(), bench.state.next_offset) == ([], [], before)
-    assert (receipt.commit_offset, receipt.incarnation, list(receipt.durable_at)) == (0, 0, [])
+    assert (receipt.commit_offset, receipt.incarnation, list(receipt.durable_at)) == (0, "", [])
     assert not (await bench.receipt(bench.call(request_id="r1"))).repeated_request
 
 

@@ -176,8 +176,8 @@ async def test_quarantined_run_blocks_only_its_own_stream(childless: Tree) -> No
     child = PlayedChild(top, "zone-control", "zone")
     await child.begin()
     held = top.links.children["zone-control"]
-    bad = StreamId("zone", Origin("forger", 1), Lane.STATE)
-    good = StreamId("zone", Origin("honest", 1), Lane.STATE)
+    bad = StreamId("zone", Origin("forger", "1"), Lane.STATE)
+    good = StreamId("zone", Origin("honest", "1"), Lane.STATE)
 
     def run(stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.Run:
         seal = event_pb2.Seal(sequence=sequence, chain_hash=chain_hash, key_id="none")
@@ -226,7 +226,7 @@ async def test_link_survives_a_peer_certificate_change(
 async def test_gap_closes_the_session_so_that_positions_are_compared_again(childless: Tree) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
-    stream = stream_to_message(StreamId("zone", Origin("hasty", 1), Lane.STATE))
+    stream = stream_to_message(StreamId("zone", Origin("hasty", "1"), Lane.STATE))
     seal = event_pb2.Seal(sequence=5, chain_hash=b"x", key_id="none")
     run = event_pb2.Run(stream=stream, first_sequence=5, events=[b""], seal=seal)
     await child.send(runs=sync_pb2.Runs(runs=[run]))

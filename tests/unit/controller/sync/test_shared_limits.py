@@ -47,7 +47,7 @@ async def flood(parent: Controller, domain: str, frames: list[sync_pb2.Frame]) -
 
 def build_pruned_frame(domain: str) -> sync_pb2.Frame:
     """Returns a frame with one pruned event, which costs no flow-control credit."""
-    stream = stream_to_message(StreamId(domain, Origin(f"{domain}-control", 1), Lane.TELEMETRY))
+    stream = stream_to_message(StreamId(domain, Origin(f"{domain}-control", "1"), Lane.TELEMETRY))
     run = {"stream": stream, "first_sequence": 1, "events": [b""], "seal": {"sequence": 1}}
     return sync_pb2.Frame(runs={"runs": [run]})
 
@@ -122,7 +122,7 @@ async def test_fork_searches_of_one_child_are_serialized_and_limited(pair: Tree)
     root, uplink = pair["global"], pair["zone"].links.parent
     assert uplink is not None
     await root.clock.advance(seconds=30)
-    stream = stream_to_message(StreamId("global", Origin("global-control", 1), Lane.CONTROL))
+    stream = stream_to_message(StreamId("global", Origin("global-control", "1"), Lane.CONTROL))
 
     with stalled(root.replica, "read_commits") as read:
         for _ in range(MAX_CONCURRENT_READS):

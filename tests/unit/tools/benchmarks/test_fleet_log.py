@@ -31,7 +31,7 @@ async def test_generated_log_contains_the_nodes_in_their_zones(
     monkeypatch.setattr(under_test, "ZONES_A_REGION", 2)
     monkeypatch.setattr(fleet_log, "NODES_A_COMMIT", 3)
     path = tmp_path / "log.sqlite"
-    identity = Identity("global-control", "global", 1)
+    identity = Identity("global-control", "global", "1")
     events = await write_fleet_log(path, identity, Ed25519Signer.generate(), b"", fleet(10, NOW_S))
     assert events == 70
     state = FederationState("global-control", Ed25519Verifier(), b"")

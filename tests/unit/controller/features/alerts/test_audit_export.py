@@ -13,7 +13,7 @@ def entry(**record: object) -> audit_pb2.AuditEntry:
     made = audit_pb2.AuditEntry(
         domain="edge-a1",
         controller="region-a-control",
-        incarnation=2,
+        incarnation="2",
         sequence=7,
         record=audit_pb2.AuditRecord(**record),  # type: ignore[arg-type]
     )

@@ -290,7 +290,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     [conflict] = (await check.call("ListConflicts", states=["CONFLICT_STATE_OPEN"])).conflicts
     await check("MergeConflict", "merge", "-> 7", name=conflict.name)
 
-    stream, key = StreamId("z", Origin(zone.name, 1), Lane.TELEMETRY), Ed25519Signer.generate()
+    stream, key = StreamId("z", Origin(zone.name, "1"), Lane.TELEMETRY), Ed25519Signer.generate()
     events = [event_pb2.Event(stamp=1, subject="nodes/n9", inventory={}).SerializeToString()]
     sealed = seal(key, stream, 1, extend_chain(chain_start(stream), events))
     run = event_pb2.Run(

@@ -29,7 +29,7 @@ from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.waiting import until
 
 ZONE = "edge-zone-a1"
-STREAM = StreamId(ZONE, Origin("zone", 1), Lane.CONTROL)
+STREAM = StreamId(ZONE, Origin("zone", "1"), Lane.CONTROL)
 
 
 def items(at: Controller, later_ms: int = 0) -> list[Condition]:

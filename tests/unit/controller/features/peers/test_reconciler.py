@@ -98,7 +98,7 @@ async def test_a_quarantined_run_is_audited_with_its_reason(
     [record] = await until(lambda: top.audited("run.quarantined"), "the audit")
     assert record.reason == "SEAL_INVALID"
     assert record.source == f"controller:{zone.name}"
-    stream = StreamId("edge-zone-a1", Origin(zone.name, 1), Lane.CONTROL)
+    stream = StreamId("edge-zone-a1", Origin(zone.name, "1"), Lane.CONTROL)
     assert top.state.received(stream) == 0
 
 

@@ -20,6 +20,7 @@ from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.events.incarnations import get_generation_end, is_valid_generation
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, node_pb2, signing_key_pb2
@@ -77,10 +78,16 @@ async def test_seal_covers_all_applied_events_and_the_next_key_is_for_the_next_i
     sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
     [end] = sealed.streams
     assert (end.domain, end.lane, end.last_sequence) == (ZONE, int(Lane.STATE), 3)
-    assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (1000, 1, 0)
+    assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (
+        get_generation_end("1"),
+        1,
+        0,
+    )
     state = tree.region.state
     [title] = state.keys.entitlements(ZONE_CONTROL, fresh.key_id)
-    assert (title.domain, title.first_incarnation) == (ZONE, 1001)
+    assert title.domain == ZONE
+    assert is_valid_generation(title.first_incarnation)
+    assert title.first_incarnation > sealed.incarnation
     assert not state.validity.needs_rebuild
     [audited] = tree.region.audited("souverix.v1.SigningKeyService/RevokeController")
     assert audited.resource == f"domains/{ZONE}/controllers/{ZONE_CONTROL}"
@@ -89,7 +96,7 @@ async def test_seal_covers_all_applied_events_and_the_next_key_is_for_the_next_i
 async def test_validate_only_writes_nothing(tree: Tree) -> None:
     reply = await tree.region.api.revoke_controller(sealing(validate_only=True), as_caller())
     assert not reply.HasField("receipt")
-    assert tree.region.state.validity.restrictions.revoked_incarnation(ZONE_CONTROL) == 0
+    assert tree.region.state.validity.restrictions.revoked_incarnation(ZONE_CONTROL) == ""
 
 
 @pytest.mark.parametrize(
@@ -151,7 +158,7 @@ async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
 
 def zone_run(tree: Tree, signer: Ed25519Signer) -> event_pb2.Run:
     """The first event of the zone's state lane, under a key of choice."""
-    stream = StreamId(ZONE, Origin(ZONE_CONTROL, 1), Lane.STATE)
+    stream = StreamId(ZONE, Origin(ZONE_CONTROL, "1"), Lane.STATE)
     event = event_pb2.Event(
         stamp=1, subject="nodes/n1", node_spec=node_pb2.NodeSpec(display_name="held")
     ).SerializeToString()

@@ -25,7 +25,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
 from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
-from federation.rules.restrictions import incarnation_block
+from federation.events.incarnations import LAST_INCARNATION
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import CertificateRejected
@@ -243,12 +243,14 @@ async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: T
 
 async def test_revocation_in_a_region_cannot_block_key_creation_at_the_root(tree: Tree) -> None:
     root = tree["global"]
-    seal = facts_pb2.StreamSealed(controller="zone-control", domain="zone", incarnation=2**32 - 1)
+    seal = facts_pb2.StreamSealed(
+        controller="zone-control", domain="zone", incarnation=LAST_INCARNATION
+    )
     await tree["a"].write(Key("zone", "controllers/zone-control", STREAM_SEALED), seal)
     await until(lambda: count_exclusions(root.state, "global"), "the revocation")
     revocation = signing_key_pb2.RevokeControllerRequest(controller="a-control", reason="stolen")
     await root.stub.RevokeController(revocation, metadata=PRINCIPAL)
-    assert (await key_of(root, "global")).generation == incarnation_block(seal.incarnation) + 1
+    assert (await key_of(root, "global")).generation == 2
 
 
 async def test_secret_that_no_node_could_decrypt_is_rejected(tree: Tree) -> None:

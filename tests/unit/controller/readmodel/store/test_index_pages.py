@@ -24,7 +24,7 @@ PRUNED_RUN = event_pb2.Run(
     stream={
         "domain": "zone",
         "controller": "global-control",
-        "incarnation": 1,
+        "incarnation": "1",
         "lane": "LANE_STATE",
     },
     events=[b""],

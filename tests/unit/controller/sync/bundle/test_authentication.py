@@ -148,7 +148,7 @@ def test_a_proof_is_built_from_a_checkpoint_without_the_log(
     root: MemoryController, zone: MemoryController
 ) -> None:
     zone.signer = Ed25519Signer.generate()
-    grant = build_key_grant(root.state, CONTROLLER, DOMAIN, zone.signer.public_key)
+    grant = build_key_grant(root.state, CONTROLLER, DOMAIN, zone.signer.public_key, root.now_ms)
     grant.endorsement.CopyFrom(endorse(root, zone.signer))
     root.submit(
         lambda p: p.write(

@@ -1,0 +1,108 @@
+"""Incarnations, which distinguish the histories of one controller's log.
+
+An incarnation consists of a *key generation*, which the parent grants with a signing key, and a *restore number*, which
+the controller chooses when its log has been restored or repaired. For example, in ascending order:
+
+    1                                   a new controller
+    1-68c61714001f3a9c                  after a restore
+    1.revoked                           revoked, and waiting for a key; no stream has this incarnation
+    68d2f0c1b3e07754                    in the generation of its new key
+    68d2f0c1b3e07754-68e90a4c52d1c8e0   after another restore
+
+Invariant: no number is chosen twice, even by a controller that has forgotten its earlier choices. Both numbers have 64
+bits, which consist of the time in milliseconds and random bits. A wrong clock affects only their order, and a
+controller that is shown a higher incarnation of its own moves above it.
+
+An incarnation is the same string in memory, on the wire and in names, and is ordered as a string. Hot paths therefore
+never convert it, and neither SQLite nor JavaScript can round it. The empty string means "none", and sorts first.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+
+from federation.errors import WrongState
+
+#: The incarnation of a controller that has been neither restored nor revoked.
+FIRST_INCARNATION = "1"
+
+#: Matches a stream's incarnation. Trailing zeros may be omitted from a number, which does not affect the order.
+INCARNATION_PATTERN = re.compile(r"[1-9a-f][0-9a-f]{0,15}(?:-[0-9a-f]{1,16})?")
+
+_DIGITS = 16
+_LAST_NUMBER = "f" * _DIGITS
+
+#: The highest incarnation that a stream can have.
+LAST_INCARNATION = f"{_LAST_NUMBER}-{_LAST_NUMBER}"
+
+_RANDOM_BITS = 22
+
+#: A later clock (the year 2100) is ignored, so that it cannot use up the numbers.
+_MAX_TIME_MS = 15 << 38
+
+
+def is_valid_incarnation(text: str) -> bool:
+    """Returns whether a stream can have the incarnation `text`."""
+    return INCARNATION_PATTERN.fullmatch(text) is not None
+
+
+def is_valid_generation(text: str) -> bool:
+    """Returns whether `text` is a key generation."""
+    return is_valid_incarnation(text) and not is_restored(text)
+
+
+def get_generation(incarnation: str) -> str:
+    """Returns an incarnation's key generation, which is also the first incarnation of that generation."""
+    return incarnation.partition("-")[0]
+
+
+def is_restored(incarnation: str) -> bool:
+    """Returns whether an incarnation was started by a restore or a repair, rather than by a key grant."""
+    return "-" in incarnation
+
+
+def get_generation_end(incarnation: str) -> str:
+    """Returns the highest possible incarnation of the same key generation."""
+    return f"{get_generation(incarnation)}-{_LAST_NUMBER}"
+
+
+def get_waiting_incarnation(revoked_incarnation: str) -> str:
+    """Returns the placeholder for a revoked controller, which sorts between the revoked generation and the next."""
+    return f"{get_generation(revoked_incarnation)}.revoked"
+
+
+def move_to_generation(incarnation: str, generation: str) -> str:
+    """Returns the incarnation in `generation` that has the same restore number, if any."""
+    return generation + incarnation.removeprefix(get_generation(incarnation))
+
+
+def choose_restored_incarnation(previous: str, wall_ms: int, entropy: bytes) -> str:
+    """Returns an unused incarnation that is higher than `previous` and has the same key generation.
+
+    The random bits are a hash of all arguments. Raises `WrongState` if there is no higher restore number.
+    """
+    generation, _, number = previous.partition("-")
+    return f"{generation}-{_choose_number(number, wall_ms, entropy)}"
+
+
+def choose_generation(previous: str, wall_ms: int, entropy: bytes) -> str:
+    """Returns an unused key generation that is higher than the incarnation `previous`.
+
+    The random bits are a hash of all arguments. Raises `WrongState` if there is no higher generation.
+    """
+    return _choose_number(get_generation(previous), wall_ms, entropy)
+
+
+def _choose_number(previous: str, wall_ms: int, entropy: bytes) -> str:
+    digest = hashlib.sha256(f"{previous}/{wall_ms}/".encode() + entropy).digest()
+    random_bits = int.from_bytes(digest[:4], "big")
+    floor = int(previous.ljust(_DIGITS, "0"), 16)
+    if floor >> _RANDOM_BITS < wall_ms < _MAX_TIME_MS:
+        number = wall_ms << _RANDOM_BITS | random_bits % (1 << _RANDOM_BITS)
+    else:
+        # The time does not help to make the number unique, so all 32 random bits are used.
+        number = floor + 1 + random_bits
+    if number > int(_LAST_NUMBER, 16):
+        raise WrongState(f"cannot start a new incarnation: no number is left after {previous}")
+    return f"{number:0{_DIGITS}x}"
