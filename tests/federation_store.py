@@ -140,6 +140,7 @@ def contents(state: FederationState) -> dict[str, object]:
         "open": state.conflicts.open_keys,
         "confirmed": (state.confirmations.confirmed_sequences, state.confirmations.unconfirmed),
         "dropped": state.dropped.missing,
+        "voided": (state.voided.events.missing, state.voided.streams, state.voided.grants),
         "lost changes": state.lost_changes,
         "requests": [
             (digest, state.requests.unpack(packed))

@@ -130,9 +130,10 @@ def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
 def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
     """Describes a dropped event so that an operator can redo the change."""
     write_time = Timestamp(seconds=min(hlc_to_ms(event.stamp) // 1000, _LAST_SECOND))
+    request = f", request {event.request_id}" if event.request_id else ""
     return (
         f"{event.aspect} of {event.subject}, by {event.principal} at {event.controller}, "
-        f"{write_time.ToJsonString()}"
+        f"{write_time.ToJsonString()}{request}"
     )
 
 

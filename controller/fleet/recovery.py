@@ -37,16 +37,18 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
 from controller.fleet.state_view import StateView, get_authority_table
 from federation.errors import InRecoveryMode, InvalidWrite
-from federation.events.aspects import CATCH_UP_TARGET
+from federation.events.aspects import CATCH_UP_TARGET, STREAM_SEALED
 from federation.events.identifiers import Identity, Key, Lane, Origin, StreamId
 from federation.events.merge import context_after
 from federation.rules.authority import AuthorityTable
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
+from federation.writes import deferred_revocations
 from federation.writes.domains import WriteEvent
 from federation.writes.proposal import Proposal, is_preempted
-from souverix.internal.v1.facts_pb2 import CatchUpTarget, LogRolledBack
+from federation.writes.stream_revocation import build_cut
+from souverix.internal.v1.facts_pb2 import CatchUpTarget, LogRolledBack, StreamSealed
 from souverix.v1 import audit_pb2
 from souverix.v1.authority_pb2 import AuthorityRecord
 
@@ -136,6 +138,8 @@ def has_due_records(state: FederationState, identity: Identity) -> bool:
         or must_resume(state, identity.domain)
         or _has_caught_up(state, identity.domain)
         or any(_children_awaiting_target(state, identity))
+        or any(_iter_due_cuts(state, identity))
+        or any(_iter_due_revocation_targets(state, identity))
     )
 
 
@@ -158,6 +162,10 @@ def write_due_records(proposal: Proposal) -> None:
         _write_record(proposal, record, "recovery.ended", "caught up with the parent")
     elif waiting_child := next(_children_awaiting_target(state, identity), None):
         _write_catch_up_target(proposal, *waiting_child)
+    elif revocation := next(_iter_due_cuts(state, identity), None):
+        _write_cut(proposal, revocation)
+    elif revocation := next(_iter_due_revocation_targets(state, identity), None):
+        deferred_revocations.write_target(proposal, revocation)
 
 
 def record_restore(proposal: Proposal) -> None:
@@ -176,11 +184,39 @@ def record_restore(proposal: Proposal) -> None:
 def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None:
     """Records an administrator's confirmation of the membership, which ends recovery mode.
 
+    This also ends the streams of the controllers that were revoked in recovery mode.
+
     If `replace_key` is set, the controller's domains get fresh secret keys. Errors raised by `write` are propagated.
     """
     identity = proposal.identity
     record = _build_completed_record(proposal, replace_key=replace_key)
     write(*log_rollback.rollback_record_key(identity.domain, identity.controller), record)
+    for revocation in deferred_revocations.list_own_deferred(proposal.state):
+        subject, cut = f"controllers/{revocation.controller}", build_cut(proposal.state, revocation)
+        write(revocation.domain, subject, STREAM_SEALED, cut)
+
+
+def _iter_due_cuts(state: FederationState, identity: Identity) -> Iterator[StreamSealed]:
+    return deferred_revocations.iter_due_cuts(state, is_recovering=is_recovering(state, identity))
+
+
+def _iter_due_revocation_targets(
+    state: FederationState, identity: Identity
+) -> Iterator[StreamSealed]:
+    if not is_recovering(state, identity):
+        yield from deferred_revocations.iter_due_targets(state, identity)
+
+
+def _write_cut(proposal: Proposal, revocation: StreamSealed) -> None:
+    deferred_revocations.write_cut(proposal, revocation)
+    entry = audit_pb2.AuditRecord(
+        principal=f"controller:{proposal.identity.controller}",
+        action="revocation.completed",
+        resource=f"controllers/{revocation.controller}",
+        outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
+        message="ended the event streams of a controller that was revoked in recovery mode",
+    )
+    write_audit(proposal, entry, domain=revocation.domain)
 
 
 def _get_current_record(proposal: Proposal) -> LogRolledBack:

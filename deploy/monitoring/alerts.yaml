@@ -111,11 +111,11 @@ groups:
           description: "For details, run: souverixctl get attention --kind recovery-mode"
 
       - alert: SouverixEventsLost
-        expr: max(souverix_attention_items{souverix_attention_kind="events-dropped"}) > 0
+        expr: max(souverix_attention_items{souverix_attention_kind="events-dropped", souverix_attention_severity="high"}) > 0
         for: 30m
         labels: {severity: critical}
         annotations:
-          summary: "Events were dropped after a restore and have not been recovered"
+          summary: "Events were dropped after a restore or voided by a revocation"
           description: "For details, run: souverixctl get attention --kind events-dropped"
 
       - alert: SouverixControllerDisconnected

@@ -254,6 +254,11 @@ class AuthorityTable:
             return max(self.get_term(domain), write.term)
         return write.term
 
+    def list_upstream_controllers(self, controller: str) -> tuple[str, ...]:
+        """Returns the controllers upstream of `controller`, nearest first. An unknown controller has none."""
+        domain = self.find_domain_served_by(controller)
+        return self.controllers_on_path(domain)[1:] if domain else ()
+
     def is_within(self, domain: str, ancestor: str) -> bool:
         """Returns whether `domain` is `ancestor` or one of its descendants."""
         if domain == ancestor:

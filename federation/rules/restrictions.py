@@ -53,6 +53,13 @@ class _Revocation(NamedTuple):
     domain: str
     incarnation: str
     positions: dict[StreamId, facts_pb2.StreamEnd]
+    #: The record, if it only locks the controller out (see `federation.writes.deferred_revocations`).
+    deferred: facts_pb2.StreamSealed | None
+
+    def covers(self, stream: StreamId, is_within: IsWithin) -> bool:
+        return stream.origin.incarnation <= self.incarnation and is_within(
+            stream.domain, self.domain
+        )
 
 
 @dataclass(slots=True)
@@ -97,7 +104,10 @@ class StreamRestrictions:
     def add_revocation(self, record: facts_pb2.StreamSealed) -> None:
         """Adds a revocation, which specifies the last valid event in each of a controller's streams."""
         entry = _Revocation(
-            record.domain, record.incarnation, index_stream_ends(record.controller, record.streams)
+            record.domain,
+            record.incarnation,
+            index_stream_ends(record.controller, record.streams),
+            record if record.deferred_by else None,
         )
         revocations = self._revocations.setdefault(record.controller, [])
         if entry not in revocations:
@@ -145,9 +155,7 @@ class StreamRestrictions:
             return None
         lowest_limit: StreamLimit | None = None
         for revocation in revocations:
-            if stream.origin.incarnation > revocation.incarnation or not is_within(
-                stream.domain, revocation.domain
-            ):
+            if revocation.deferred is not None or not revocation.covers(stream, is_within):
                 continue
             end = revocation.positions.get(stream)
             limit = (
@@ -157,6 +165,29 @@ class StreamRestrictions:
             )
             lowest_limit = limit if lowest_limit is None else min(lowest_limit, limit)
         return lowest_limit
+
+    def list_deferred(self) -> list[facts_pb2.StreamSealed]:
+        """Returns the deferred revocations whose streams no other revocation has ended yet."""
+        return [
+            revocation.deferred
+            for revocations in self._revocations.values()
+            for revocation in revocations
+            if revocation.deferred is not None
+            and not any(
+                other.deferred is None
+                and other.domain == revocation.domain
+                and other.incarnation >= revocation.incarnation
+                for other in revocations
+            )
+        ]
+
+    def list_deferring_controllers(self, stream: StreamId, is_within: IsWithin) -> list[str]:
+        """Returns the authors of the deferred revocations that cover a stream."""
+        return [
+            revocation.deferred.deferred_by
+            for revocation in self._revocations.get(stream.origin.controller, ())
+            if revocation.deferred is not None and revocation.covers(stream, is_within)
+        ]
 
     def revoked_incarnation(self, controller: str) -> str:
         """Returns the highest revoked incarnation of a controller, or an empty string."""

@@ -5,7 +5,7 @@ reappends them. If its log was restored a second time, however, it may no longer
 though they were once durable on this controller.
 
 This controller cannot distinguish the two cases, so it publishes a record of the dropped events and updates the record
-as they are recovered.
+as they are recovered. `federation.state.voided_events` uses the same record for events that a revocation has voided.
 """
 
 from __future__ import annotations
@@ -14,16 +14,22 @@ import heapq
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from federation.events.aspects import KEY_SUCCESSION
+from federation.events.aspects import AUDIT, KEY_SUCCESSION
 from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
 
-#: Maximum number of dropped events tracked per domain (about 4 MB). The oldest are evicted first.
+#: Number of dropped events per domain (about 4 MB) that remain after an eviction, which starts at a quarter more.
 MAX_TRACKED_EVENTS = 10_000
 
-#: Maximum number of events listed in one record, which keeps its audit entry readable.
-MAX_LISTED_EVENTS = 20
+#: Size at which a record stops listing events, so that it fits in an event. This is about 1,000 writes.
+MAX_LISTED_BYTES = 96 * 1024
+
+#: Length up to which a record's list is filled with automatic events, such as node reports.
+MAX_EXAMPLES = 20
+
+#: Longer names are truncated. Only a compromised controller writes them.
+MAX_NAME_LENGTH = 512
 
 
 class EventIdentity(NamedTuple):
@@ -34,11 +40,28 @@ class EventIdentity(NamedTuple):
     subject: str
     aspect: Aspect
     principal: str
+    request_id: str
+
+
+def is_client_write(event: EventIdentity | facts_pb2.DroppedEvent) -> bool:
+    """Returns whether an event is a change that a client may have to repeat, rather than an automatic record."""
+    return event.aspect != AUDIT and (
+        bool(event.request_id) or not event.principal.startswith(("controller:", "node:"))
+    )
+
+
+def _get_priority(event: EventIdentity) -> tuple[bool, bool, int]:
+    return is_client_write(event), event.aspect.contested, event.stamp
 
 
 def _get_event_identity(write: Write) -> EventIdentity:
     return EventIdentity(
-        write.origin.controller, write.stamp, write.subject, write.aspect, write.principal
+        write.origin.controller,
+        write.stamp,
+        write.subject[:MAX_NAME_LENGTH],
+        write.aspect,
+        write.principal[:MAX_NAME_LENGTH],
+        write.request_id[:MAX_NAME_LENGTH],
     )
 
 
@@ -46,21 +69,25 @@ class DroppedEvents:
     """Other controllers' events that were dropped from this log and have not been recovered."""
 
     def __init__(self) -> None:
-        #: The missing events of each domain, in the order dropped. A domain's entry remains when it becomes empty.
+        #: The missing events of each domain. A domain's entry remains when it becomes empty.
         self.missing: dict[str, dict[EventIdentity, None]] = {}
         #: Incremented on every change, so that checkpoints can skip unchanged data.
         self.change_count = 0
+        #: The serialized records of the domains that have not changed since `build_record`.
+        self._records: dict[str, bytes] = {}
 
     def add(self, domain: str, writes: Iterable[Write | None]) -> None:
-        """Starts tracking events that a truncation has dropped."""
+        """Starts tracking events that have lost their effect."""
         missing = self.missing.setdefault(domain, {})
         for write in filter(None, writes):
             if write.aspect == KEY_SUCCESSION:
                 # Key rotations are never reappended. The writer republishes them as new events if needed.
                 continue
             missing[_get_event_identity(write)] = None
-            if len(missing) > MAX_TRACKED_EVENTS:
-                del missing[next(iter(missing))]
+        if len(missing) > MAX_TRACKED_EVENTS * 5 // 4:
+            kept = heapq.nlargest(MAX_TRACKED_EVENTS, missing, key=_get_priority)
+            self.missing[domain] = dict.fromkeys(kept)
+        self._records.pop(domain, None)
         self.change_count += 1
 
     def record_applied(self, domain: str, writes: Iterable[Write | None]) -> None:
@@ -69,15 +96,22 @@ class DroppedEvents:
         if missing:
             for identity in missing.keys() & map(_get_event_identity, filter(None, writes)):
                 del missing[identity]
+                self._records.pop(domain, None)
                 self.change_count += 1
 
     def build_record(self, domain: str) -> facts_pb2.DroppedEvents:
-        """Builds a domain's record, listing up to `MAX_LISTED_EVENTS`: desired-state writes first, then the newest."""
-        missing = self.missing[domain]
-        listed_events = heapq.nlargest(
-            MAX_LISTED_EVENTS, missing, key=lambda event: (event.aspect.contested, event.stamp)
-        )
-        return _to_message(domain, len(missing), listed_events)
+        """Builds a domain's record. It lists the clients' writes, newest first, and then examples of other events."""
+        if domain in self._records:
+            return facts_pb2.DroppedEvents.FromString(self._records[domain])
+        missing, size_bytes = self.missing[domain], 0
+        record = facts_pb2.DroppedEvents(domain=domain, count=min(len(missing), MAX_TRACKED_EVENTS))
+        for event in sorted(missing, key=_get_priority, reverse=True):
+            has_examples = len(record.events) >= MAX_EXAMPLES and not is_client_write(event)
+            if has_examples or size_bytes >= MAX_LISTED_BYTES:
+                break
+            size_bytes += record.events.add(**event._asdict()).ByteSize()
+        self._records[domain] = record.SerializeToString()
+        return record
 
     def serialize(self) -> bytes:
         """Serializes all missing events for a checkpoint."""
@@ -96,6 +130,7 @@ class DroppedEvents:
                     event.subject,
                     aspect_by_name(event.aspect),
                     event.principal,
+                    event.request_id,
                 )
                 for event in record.events
             )

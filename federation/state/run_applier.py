@@ -14,6 +14,7 @@ from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import AppliedCommit
+from federation.state.voided_events import VoidedEvents
 
 
 class MergeFunctions(NamedTuple):
@@ -37,6 +38,7 @@ class RunApplier:
     keys: KeyRing
     authority: AuthorityTable
     validity: ValidityChecker
+    voided: VoidedEvents
     #: Streams to recheck whenever control records change.
     blocked: set[StreamId] = field(default_factory=set)
     #: The streams that have a `quarantine_reason`.
@@ -65,6 +67,9 @@ class RunApplier:
             self.quarantined.discard(stream)
         while waiting:
             reason = self._apply_run(stream, state, waiting[0], applied_commit, merges)
+            if stream in self.voided.streams:
+                applied_count = max(0, state.applied + 1 - waiting[0].first_sequence)
+                self.voided.events.record_applied(stream.domain, waiting[0].writes[:applied_count])
             state.waiting_reason = reason
             if reason:
                 break
@@ -82,6 +87,7 @@ class RunApplier:
             if reason != previous_reason:
                 applied_commit.quarantined.append((stream, reason))
             if reason in FINAL_REASONS:
+                self.voided.add_unapplied(stream, state)
                 waiting.clear()
                 self.blocked.discard(stream)
 

@@ -56,7 +56,7 @@ from federation.rules.restrictions import (
 )
 from federation.rules.streams import ReceivedRun, StreamState, decode_run
 from federation.rules.truncation import ReappendQueue, parse_truncations
-from federation.rules.validity import ValidityChecker
+from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, RecentAudits, as_audit_item
 from federation.state.applied import AuditItem as AuditItem
 from federation.state.confirmations import Confirmations
@@ -70,6 +70,7 @@ from federation.state.run_applier import MergeFunctions, RunApplier
 from federation.state.stream_directory import StreamDirectory
 from federation.state.table import Aspects, SubjectTable
 from federation.state.timestamp_caps import TimestampCaps
+from federation.state.voided_events import VoidedEvents
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, signing_key_pb2
 
@@ -128,13 +129,16 @@ class FederationState:
         #: Local events that a fork repair dropped and that must be reappended.
         self.reappend_queue = ReappendQueue()
         self.dropped = DroppedEvents()
+        self.voided = VoidedEvents()
         #: For each domain, the timestamp of the authority record that started the master-of-record's tenure.
         self.term_start_timestamps: dict[str, int] = {}
         #: True if a newly applied control record may have unblocked a stream.
         self._needs_recheck = False
         #: Detects events that have been invalidated retroactively.
         self.validity = ValidityChecker(controller, self.keys, self.authority, self.streams)
-        self._applier = RunApplier(controller, self.keys, self.authority, self.validity)
+        self._applier = RunApplier(
+            controller, self.keys, self.authority, self.validity, self.voided
+        )
         #: Streams to recheck whenever control records change.
         self.blocked = self._applier.blocked
         #: The streams that have a `quarantine_reason`.
@@ -279,6 +283,7 @@ class FederationState:
         if commit.clock < self.clock:
             self.timestamp_caps.handle_clock_regression(self.own_streams(), commit)
         self.clock = commit.clock
+        voided_grant_count = len(self.voided.grants)
         truncations, truncated_late = self.validity.truncations, self.validity.truncated_late
         for run, dropped_by in truncations.runs(commit):
             stream = stream_from_message(run.stream)
@@ -301,6 +306,16 @@ class FederationState:
             decisions = self.validity.restrictions.decisions(stream)
             self.evidence.add(stream, rejected_run, offset, commit.time_ms, decisions)
             applied_commit.quarantined.append((stream, rejected_run.reason))
+            # A revoked controller could invent any number of domains.
+            if rejected_run.reason in FINAL_REASONS and self.authority.get_path(stream.domain):
+                self.voided.add(stream, decode_run(self.decoder, stream, rejected_run.run).writes)
+        if self.voided.grants and (
+            applied_commit.authority_changed
+            or len(self.voided.grants) > voided_grant_count
+            or not self.blocked.isdisjoint(applied_commit.streams)
+        ):
+            blocked_streams = {stream: self.streams[stream] for stream in self.blocked}
+            self.voided.add_dependents(blocked_streams, self.authority)
         if commit.HasField("repair"):
             self._apply_repair(commit, applied_commit)
         applied_commit.keys = list(dict.fromkeys(applied_commit.keys))

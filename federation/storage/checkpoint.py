@@ -78,6 +78,7 @@ class CheckpointRecorder:
         self._confirmations_version = 0
         self._lost_changes: set[tuple[str, str]] = set()
         self._dropped_events_version = 0
+        self._voided_events_version = 0
         self._stored_request_count = 0
         self._requests_dropped = 0
         self._stored_audit_count = 0
@@ -119,6 +120,7 @@ class CheckpointRecorder:
         self._open_conflicts = dict(state.conflicts.open_keys)
         self._confirmations_version = state.confirmations.change_count
         self._lost_changes = set(state.lost_changes)
+        self._voided_events_version = state.voided.events.change_count
         self._dropped_events_version = state.dropped.change_count
         self._stored_request_count = state.requests.total_count
         self._requests_dropped = state.requests.evicted_count // REQUESTS_PER_PART
@@ -163,6 +165,9 @@ class CheckpointRecorder:
         if state.dropped.change_count != self._dropped_events_version:
             self._dropped_events_version = state.dropped.change_count
             delta.put["dropped"] = state.dropped.serialize()
+        if state.voided.events.change_count != self._voided_events_version:
+            self._voided_events_version = state.voided.events.change_count
+            delta.put["voided"] = state.voided.serialize()
         self._put_requests(delta)
         self._put_audits(delta)
         return delta

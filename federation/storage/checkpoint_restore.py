@@ -73,6 +73,8 @@ class _Restorer:
             state.lost_changes.update((entry.domain, entry.subject) for entry in lost.subjects)
         for dropped_events in self._read_parts("dropped", snapshot_pb2.AllDroppedEvents):
             state.dropped.restore(dropped_events)
+        for voided_events in self._read_parts("voided", snapshot_pb2.VoidedEvents):
+            state.voided.restore(voided_events)
         self._restore_requests()
         self._restore_audits()
         return stream_numbers

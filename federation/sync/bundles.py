@@ -34,8 +34,11 @@ class BundleSelection:
         state: FederationState,
         is_selected: Callable[[StreamId], bool],
         peer_positions: Mapping[StreamId, int],
+        needs_arrival_times: Callable[[StreamId], bool] = lambda _: False,
     ) -> None:
-        self._outbox = Outbox(state, is_selected, 0, max_deferred_bytes=None)
+        self._outbox = Outbox(
+            state, is_selected, 0, max_deferred_bytes=None, needs_arrival_times=needs_arrival_times
+        )
         for stream, sequence in peer_positions.items():
             self._outbox.record_peer_position(stream, min(sequence, state.received(stream)))
         self._outbox.reposition()

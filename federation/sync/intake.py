@@ -104,6 +104,7 @@ class Inbox:
             events=run.events[:],
             seal=run.seal,
             removed_stamp=run.removed_stamp,
+            arrivals=run.arrivals,
         )
         return stream, sanitized_run
 

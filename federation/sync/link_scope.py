@@ -113,6 +113,13 @@ class LinkScope:
             stream.lane is not Lane.AUDIT or self._is_in_child_subtree(stream.origin.controller)
         )
 
+    def needs_arrival_times(self, stream: StreamId) -> bool:
+        """Returns whether the peer is a child that could revoke the stream's writer (`federation.sync.arrivals`)."""
+        return (
+            self.peer_role is PeerRole.CHILD
+            and self.peer in self.table.list_upstream_controllers(stream.origin.controller)
+        )
+
     def is_from_downstream(self, stream: StreamId) -> bool:
         """Returns whether the stream's writer is in the child's subtree. Returns True for an unknown writer."""
         domain = self.table.find_domain_served_by(stream.origin.controller)

@@ -17,7 +17,7 @@ from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receipt import MAX_RUN_BYTES, Receipt
 from federation.writes.run_verification import RunVerification, try_decode_run
 from souverix.internal.v1 import event_pb2, facts_pb2
 
@@ -44,6 +44,9 @@ def receive_on_link(
     stream, state = stream_from_message(run.stream), proposal.state
     if scope.is_retired or (stream not in state.streams and not _has_valid_ids(stream)):
         return Receipt.DECLINED
+    if run.arrivals and (scope.peer_role is PeerRole.CHILD or run.ByteSize() > MAX_RUN_BYTES):
+        # A compromised child could backdate its events to protect them from a revocation.
+        run.ClearField("arrivals")
     if stream.domain == scope.child_domain or stream.domain in scope.ancestors:
         return proposal.receive(scope.peer, run, verification)
     if _has_collision_record(proposal, scope, stream.domain):

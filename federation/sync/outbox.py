@@ -107,9 +107,15 @@ class _JoinedRun:
     #: longer be verified.
     is_pruned: bool = False
     removed_stamp: int = 0
+    #: When the events first arrived, or None if the peer does not need to know.
+    arrivals: list[event_pb2.Arrival] | None = None
 
-    def append(self, events: list[bytes], size: int, run: event_pb2.Run) -> None:
-        """Appends `events`, which must be a suffix of `run`."""
+    def append(self, events: list[bytes], size: int, run: event_pb2.Run, time_ms: int) -> None:
+        """Appends `events`, which must be a suffix of `run`. `time_ms` is the time of the run's commit."""
+        if self.arrivals is not None:
+            self.arrivals += run.arrivals or [
+                event_pb2.Arrival(last_sequence=run.seal.sequence, time_ms=time_ms)
+            ]
         if (
             not self.is_pruned
             and self.size - (self.split_points[-1].size if self.split_points else 0) >= PART_BYTES
@@ -126,6 +132,9 @@ class _JoinedRun:
             self.stream, self.first_sequence, split.seal, self.events[: split.events], split.size
         )
         self.first_sequence += split.events
+        if self.arrivals is not None:
+            count = sum(each.last_sequence < self.first_sequence for each in self.arrivals)
+            part.arrivals, self.arrivals = self.arrivals[:count], self.arrivals[count:]
         self.events = self.events[split.events :]
         self.size -= split.size
         self.split_points = [
@@ -180,7 +189,8 @@ class Outbox:
 
     The outbox reads ahead until `max_deferred_bytes` of events are deferred. If that is None, nothing is deferred and
     events are sent in log order. `transport` is None for a bundle. `get_domains` returns the only domains in which
-    `is_selected` can match a stream, and defaults to all domains.
+    `is_selected` can match a stream, and defaults to all domains. The streams that match `needs_arrival_times` are sent
+    with `Run.arrivals`.
     """
 
     def __init__(
@@ -191,6 +201,7 @@ class Outbox:
         max_deferred_bytes: int | None,
         transport: Transport | None = None,
         get_domains: Callable[[], Collection[str]] | None = None,
+        needs_arrival_times: Callable[[StreamId], bool] = lambda _: False,
     ) -> None:
         #: None for a bundle file.
         self._transport = transport
@@ -203,6 +214,7 @@ class Outbox:
         self._max_deferred_bytes = max_deferred_bytes
         self._state = state
         self._is_selected = is_selected
+        self._needs_arrival_times = needs_arrival_times
         #: Maximum events per joined run, or 0 for the default.
         self.batch_events = batch_events
         #: Lanes that the peer is currently throttling.
@@ -300,6 +312,7 @@ class Outbox:
                     events=run.events,
                     seal=run.seal,
                     removed_stamp=run.removed_stamp,
+                    arrivals=run.arrivals,
                 )
 
     def next_read(self) -> ReadLog | None:
@@ -354,7 +367,7 @@ class Outbox:
                 send_limit = send_limits.get(stream)
                 if send_limit is None:
                     send_limit = send_limits[stream] = self._send_limit(stream)
-                self._join(stream, run, send_limit, batches, has_backlog)
+                self._join(stream, run, commit.time_ms, send_limit, batches, has_backlog)
         # Routine control events need not overtake the rest of their batch, which saves the peer a second commit.
         is_routine_control = read_request.first_offset >= self.routine_from and any(
             stream.lane is Lane.CONTROL for stream in batches
@@ -435,6 +448,7 @@ class Outbox:
         self,
         stream: StreamId,
         run: event_pb2.Run,
+        time_ms: int,
         send_limit: float,
         batches: dict[StreamId, _JoinedRun],
         has_backlog: bool,
@@ -474,8 +488,10 @@ class Outbox:
             batch = None
         if batch is None:
             batch = batches[stream] = _JoinedRun(stream, first_sequence, seal, is_pruned=is_pruned)
+            if self._needs_arrival_times(stream):
+                batch.arrivals = []
             self.unacknowledged.add(stream)
-        batch.append(events, size_bytes, run)
+        batch.append(events, size_bytes, run, time_ms)
         self.sent[stream] = sequence
 
     def _flush(
@@ -502,5 +518,6 @@ class Outbox:
                 events=run.events,
                 seal=run.seal,
                 removed_stamp=run.removed_stamp,
+                arrivals=run.arrivals,
             )
         return RunsFrame(frame, sum(run.size for run in joined_runs), is_backlog)

@@ -114,6 +114,7 @@ class SyncSession:
             MAX_DEFERRED_BYTES[settings.peer_role],
             self.transport,
             self.scope.get_branch,
+            self.scope.needs_arrival_times,
         )
         self._pending_read: ReadLog | None = None
         self._credit = FlowControl()

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from federation.events.aspects import CONFIRMATION, DROPPED_EVENTS
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
-from federation.events.identifiers import Key, StreamId
+from federation.events.identifiers import Key, Origin, StreamId
 from federation.state.conflicts import UnrecordedConflict
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import (
@@ -15,7 +16,7 @@ from federation.state.timestamp_caps import (
     caps_for_future_events,
     original_time_ms,
 )
-from federation.writes.proposal import Proposal
+from federation.writes.proposal import Proposal, is_preempted
 from souverix.internal.v1 import facts_pb2
 
 
@@ -61,23 +62,44 @@ def conflicts_to_record(state: FederationState, controller: str) -> list[Unrecor
 def iter_pending_drop_records(
     state: FederationState, own_domain: str
 ) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
-    """Yields the dropped-event records that are missing or out of date.
-
-    A record is stored in the events' domain, or in `own_domain` if this controller may not write there.
-    """
+    """Yields the records of dropped and voided events that are missing or out of date."""
     if state.authority.get_path(own_domain) is None:
         return
-    for domain in state.dropped.missing:
-        record_domain = domain if state.authority.is_within(domain, own_domain) else own_domain
-        key = Key(record_domain, f"drops/{state.controller}/{domain}", DROPPED_EVENTS)
-        record, stored_write = state.dropped.build_record(domain), state.winner(key)
-        stored_record = (
-            stored_write.body()
-            if stored_write is not None
-            else facts_pb2.DroppedEvents(domain=domain)
-        )
-        if stored_record != record:
-            yield key, record
+    for events, suffix in ((state.dropped, ""), (state.voided.events, "/voided")):
+        for domain in events.missing:
+            record = events.build_record(domain)
+            record.voided = bool(suffix)
+            subject = f"drops/{state.controller}/{domain}{suffix}"
+            key = Key(
+                _find_record_domain(state, own_domain, subject, record), subject, DROPPED_EVENTS
+            )
+            stored_record = key.read(state)
+            is_outdated = record.count > 0 if stored_record is None else stored_record != record
+            if is_outdated and not is_preempted(
+                state, key, Origin(state.controller, state.get_own_incarnation())
+            ):
+                yield key, record
+
+
+def _find_record_domain(
+    state: FederationState, own_domain: str, subject: str, record: facts_pb2.DroppedEvents
+) -> str:
+    """Returns the domain for a record of dropped events: preferably theirs, unless the record already has another.
+
+    If a revocation has voided their domain, a writer's domain is used, because every child can read `own_domain`.
+    """
+    candidates = chain(
+        (
+            domain
+            for domain in state.domains_of_subject.get(subject, ())
+            for write in state.siblings(Key(domain, subject, DROPPED_EVENTS))
+            if write.origin.controller == state.controller
+        ),
+        [record.domain],
+        (state.keys.find_domain(event.controller) or "" for event in record.events),
+    )
+    is_within = state.authority.is_within
+    return next((domain for domain in candidates if is_within(domain, own_domain)), own_domain)
 
 
 def find_pending_timestamp_caps(

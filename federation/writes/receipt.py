@@ -15,6 +15,7 @@ from federation.errors import InvalidWrite
 from federation.events.codec import Write
 from federation.events.identifiers import Origin, StreamId
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
+from federation.rules.restrictions import STREAM_SEALED
 from federation.state.state import FederationState
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
@@ -106,6 +107,9 @@ def check_received_run(
     if run.seal.sequence <= head.received:
         return _check_duplicate(peer, stream, run, head, state)
     if run.first_sequence > head.received + 1:
+        if peer == stream.origin.controller and _is_closed(peer, stream, head, state):
+            # The preceding run was rejected too. Keep this one as evidence, so that its writes are reported.
+            return RunDecision(Receipt.QUARANTINED, run, STREAM_SEALED)
         return RunDecision(Receipt.GAP, run)
     is_own_stream = stream.origin.controller == writer.controller
     keys = state.keys
@@ -141,11 +145,30 @@ def check_received_run(
     rejection_reason = _permanent_rejection_reason(stream, run, state)
     if rejection_reason:
         return RunDecision(Receipt.QUARANTINED, run, rejection_reason)
+    if _is_closed(peer, stream, head, state):
+        return RunDecision(Receipt.QUARANTINED, run, STREAM_SEALED)
     if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_UNAPPLIED_BYTES:
         return RunDecision(Receipt.NO_SPACE, run)
     if stream not in state.streams and not _can_add_stream(stream, state, verified=verified):
         return RunDecision(Receipt.NO_SPACE, run)
     return RunDecision(Receipt.ACCEPTED, run, "", verification.writes, verified)
+
+
+def _is_closed(peer: str, stream: StreamId, head: StreamHead, state: FederationState) -> bool:
+    """Returns whether a revocation forbids `peer` to extend the local stream.
+
+    While a revocation is deferred, only upstream controllers may extend the stream. The controllers upstream of the
+    revocation's author rely on the author to enforce this, and still accept the events that it received earlier.
+    """
+    restrictions, tree = state.validity.restrictions, state.authority
+    if not restrictions.affects(stream):
+        return False
+    if (limit := state.limit(stream)) is not None:
+        return head.received >= limit.last
+    return peer not in tree.list_upstream_controllers(state.controller) and any(
+        state.controller not in tree.list_upstream_controllers(author)
+        for author in restrictions.list_deferring_controllers(stream, tree.is_within)
+    )
 
 
 def _can_add_stream(stream: StreamId, state: FederationState, *, verified: bool) -> bool:
@@ -311,4 +334,5 @@ def trim_run(run: event_pb2.Run, after_sequence: int) -> event_pb2.Run:
         events=run.events[after_sequence + 1 - run.first_sequence :],
         seal=run.seal,
         removed_stamp=run.removed_stamp,
+        arrivals=run.arrivals,
     )

@@ -92,6 +92,59 @@ def last_valid_position(stream_state: StreamState) -> Position:
     return stream_state.received, stream_state.chain_hash
 
 
+def get_valid_positions(
+    state: FederationState, controller: str, domain: str
+) -> dict[StreamId, Position]:
+    """Returns the last valid event of each stream that `controller` wrote in the subtree of `domain`."""
+    positions = {}
+    for stream in streams_in_subtree(state, controller, domain):
+        stream_state, limit = state.streams[stream], state.limit(stream)
+        if limit is not None and stream_state.applied == limit.last:
+            positions[stream] = limit.last, limit.chain_hash
+        else:
+            positions[stream] = last_valid_position(stream_state)
+    return positions
+
+
+def may_lack_events(state: FederationState, controller: str, *, is_recovering: bool) -> bool:
+    """Returns whether this controller may still have to recover events of `controller` from upstream.
+
+    Recovery mode can end before the streams of a controller that was revoked during it are complete.
+    """
+    return is_recovering or any(
+        (revocation.deferred_by, revocation.controller) == (state.controller, controller)
+        for revocation in state.validity.restrictions.list_deferred()
+    )
+
+
+def decide_revocation(
+    state: FederationState, controller: str, domain: str, reason: str, *, is_recovering: bool
+) -> facts_pb2.StreamSealed:
+    """Builds a revocation that keeps the controller's existing events. Raises `InvalidWrite` if `reason` is empty.
+
+    If this controller may lack some of them, the revocation is deferred (see `federation.writes.deferred_revocations`).
+    """
+    if may_lack_events(state, controller, is_recovering=is_recovering):
+        revocation = build_revocation(state, controller, domain, {}, reason)
+        revocation.deferred_by = state.controller
+        return revocation
+    positions = get_valid_positions(state, controller, domain)
+    return build_revocation(state, controller, domain, positions, reason)
+
+
+def build_cut(state: FederationState, deferred: facts_pb2.StreamSealed) -> facts_pb2.StreamSealed:
+    """Builds the revocation that ends the streams of a deferred one. It does not cover a key granted since then."""
+    controller, domain = deferred.controller, deferred.domain
+    positions = {
+        stream: position
+        for stream, position in get_valid_positions(state, controller, domain).items()
+        if stream.origin.incarnation <= deferred.incarnation
+    }
+    cut = build_revocation(state, controller, domain, positions, deferred.reason or "unknown")
+    cut.incarnation = deferred.incarnation
+    return cut
+
+
 def build_revocation(
     state: FederationState,
     controller: str,
@@ -131,6 +184,14 @@ def build_revocation(
                 chain_hash=chain_hash or earlier_hash,
             )
     return revocation
+
+
+def count_voided_events(state: FederationState, revocation: facts_pb2.StreamSealed) -> int:
+    """Returns how many of the revoked controller's events in this log are invalid under a new revocation."""
+    if revocation.deferred_by:
+        return 0
+    streams = streams_in_subtree(state, revocation.controller, revocation.domain)
+    return sum(map(state.received, streams)) - sum(end.last_sequence for end in revocation.streams)
 
 
 def build_key_grant(

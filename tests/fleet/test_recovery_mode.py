@@ -109,7 +109,10 @@ def test_a_stolen_zone_never_gets_a_password_that_was_set_after_its_lockout(
     assert (password_on(honest_node), password_on(stolen_node)) == ("later", "original")
     assert keys_of(stolen) == {stolen_key} != {domain_key(root)}
     assert members(root) == {"honest": "TRUSTED", "stolen": "RETIRED"}
-    assert "planted" not in root.ctl("get audit --domain stolen -o json").out
+    entries = root.ctl("get audit --domain stolen -o json").json["entries"]
+    assert {each["record"]["action"] for each in entries if "planted" in str(each)} <= {
+        "events.voided"
+    }
     assert "secret_key.published" in root.ctl("get audit --domain stolen -o json").out
 
 

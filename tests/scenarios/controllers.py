@@ -134,6 +134,8 @@ class Controller(MemoryController):
 
     def reconcile(self, latest_ms: int) -> None:
         """Writes what a leader writes without a request. `latest_ms` is the latest time of any clock."""
+        if self.submit(lambda proposal: proposal.signing_blocked):
+            return
         for write in (
             write_transfers,
             partial(write_caps, latest_ms=latest_ms),

@@ -15,6 +15,7 @@ from cryptography import x509
 from controller.fleet.declared_secrets import secrets_in_domain
 from controller.fleet.enrollment.enrollments import read_issued_certificate
 from controller.fleet.enrollment.errors import EnrollmentRejected
+from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import exists
 from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, read_domain_trust, trust_key
 from controller.fleet.twin.domain import is_known_domain
@@ -26,12 +27,7 @@ from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.stream_revocation import (
-    build_key_grant,
-    build_revocation,
-    last_valid_position,
-    streams_in_subtree,
-)
+from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from souverix.agent.v1 import join_pb2
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.certificates import compute_certificate_key_hash, to_der
@@ -88,9 +84,9 @@ def write_controller_replacement(
             "directory, and use a new key if you pass --ca-key",
             domain=domain,
         )
-    streams = streams_in_subtree(state, controller, domain)
-    positions = {stream: last_valid_position(state.streams[stream]) for stream in streams}
-    revocation = build_revocation(state, controller, domain, positions, reason)
+    revocation = decide_revocation(
+        state, controller, domain, reason, is_recovering=is_recovering(state, proposal.identity)
+    )
     grant = build_key_grant(
         state, controller, domain, signing_key, proposal.wall_ms, is_replacement=True
     )

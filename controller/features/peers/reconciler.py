@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from controller.fleet import log_rollback
 from controller.fleet.audit.entries import add_conflict_changes, write_audit
@@ -55,6 +55,9 @@ MAX_CONFLICTS_PER_COMMIT = 64
 MAX_OBSERVED_PER_COMMIT = 20
 OBSERVED_INTERVAL_S = 1.0
 
+#: Maximum number of dropped or voided events in one audit entry, which keeps the entry readable.
+EVENTS_PER_AUDIT_ENTRY = 20
+
 
 class FederationReconciler(Reconciler[str]):
     """Runs the federation's background work, with one queue key per kind of work.
@@ -71,7 +74,7 @@ class FederationReconciler(Reconciler[str]):
         self._pending_audit = PendingAudit(self.state)
         replica.store.register_fold("untold", self._pending_audit)
         self._next_observed_s = 0.0
-        #: The value of `DroppedEvents.change_count` when all dropped events were last fully recorded.
+        #: The value of `_drop_changes` when all dropped and voided events were last fully recorded.
         self._drops_reported = 0
         self._subscriptions = contextlib.ExitStack()
         self._subscriptions.enter_context(replica.changes.listen(self._pending_audit.record_commit))
@@ -94,19 +97,24 @@ class FederationReconciler(Reconciler[str]):
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all kinds of work if a commit may have created any."""
+        if applied.authority_changed or self._drop_changes != self._drops_reported:
+            self.queue.add("dropped events")
         if (
             applied.authority_changed
             or self._pending_audit.unaudited
             or self.state.conflicts.unrecorded
             or self.state.lost_changes
-            or self.state.dropped.change_count != self._drops_reported
             or self.state.confirmations.unconfirmed
             or self.state.reappend_queue.masked_writes
             or find_pending_timestamp_caps(self.state, self._own_domain)
             or self.replica.membership_copies.has_work()
             or applied.select_keys(AUTHORITY_RELEASE)
         ):
-            self.enqueue_initial()
+            for kind in self._handlers:
+                if (
+                    kind != "dropped events"
+                ):  # Comparing their records is too slow for every commit.
+                    self.queue.add(kind)
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Runs the handler for the kind of work identified by `key`."""
@@ -173,18 +181,23 @@ class FederationReconciler(Reconciler[str]):
             )
             self.audit(proposal, self._own_domain, record)
 
+    @property
+    def _drop_changes(self) -> int:
+        return self.state.dropped.change_count + self.state.voided.events.change_count
+
     def _record_drops(self) -> ReconcileResult:
-        """Schedules a write if the records of events dropped after a restore are out of date."""
+        """Schedules a write if the records of dropped or voided events are out of date."""
         if any(iter_pending_drop_records(self.state, self._own_domain)):
             return self._write_drops
-        self._drops_reported = self.state.dropped.change_count
+        self._drops_reported = self._drop_changes
         return None
 
     def _write_drops(self, proposal: Proposal) -> None:
-        """Records and audits the events that were dropped after a restore, until the commit is full."""
+        """Records and audits the dropped and voided events, until the commit is full."""
         for key, drop_record in iter_pending_drop_records(self.state, self._own_domain):
             proposal.write(*key, drop_record, principal=self.principal)
-            self.audit(proposal, key.domain, _build_drop_audit_record(drop_record))
+            for entry in _iter_drop_audit_records(drop_record, key.read(self.state)):
+                self.audit(proposal, key.domain, entry)
             if proposal.is_full:
                 return
 
@@ -262,23 +275,37 @@ def _transfer_details(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
     }
 
 
-def _build_drop_audit_record(drop_record: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
-    resource = f"domains/{drop_record.domain}"
+def _iter_drop_audit_records(
+    drop_record: facts_pb2.DroppedEvents, previous_record: facts_pb2.DroppedEvents | None
+) -> Iterator[audit_pb2.AuditRecord]:
+    """Yields the audit entries for a changed record of dropped or voided events.
+
+    Voided events accumulate over all revocations, so only those that `previous_record` did not list are named.
+    """
+    resource, verb = f"domains/{drop_record.domain}", "voided" if drop_record.voided else "dropped"
     if not drop_record.count:
-        message = "all events that were dropped from the log have been recovered"
-        return audit_pb2.AuditRecord(action="events.recovered", resource=resource, message=message)
-    examples = {
-        f"event.{index:02}": log_rollback.format_dropped_event(event)
-        for index, event in enumerate(drop_record.events, 1)
-    }
-    return audit_pb2.AuditRecord(
-        action="events.dropped",
-        resource=resource,
-        reason="EVENTS_DROPPED",
-        message="events were dropped after a restore and can be recovered only from the controller "
-        "that wrote them",
-        details={"count": log_rollback.format_dropped_count(drop_record), **examples},
-    )
+        message = f"all events that were {verb} have been recovered"
+        yield audit_pb2.AuditRecord(action="events.recovered", resource=resource, message=message)
+        return
+    names = list(map(log_rollback.format_dropped_event, drop_record.events))
+    message = "events were dropped after a restore and can be recovered only from the controller that wrote them"
+    if drop_record.voided:
+        message = "events have no effect because a controller was revoked"
+        known_events = previous_record.events if previous_record else ()
+        known_names = set(map(log_rollback.format_dropped_event, known_events))
+        names = [name for name in names if name not in known_names]
+    for start in range(0, len(names), EVENTS_PER_AUDIT_ENTRY):
+        page = enumerate(names[start : start + EVENTS_PER_AUDIT_ENTRY], 1)
+        yield audit_pb2.AuditRecord(
+            action=f"events.{verb}",
+            resource=resource,
+            reason="EVENTS_DROPPED",
+            message=message,
+            details={
+                "count": log_rollback.format_dropped_count(drop_record),
+                **{f"event.{index:02}": name for index, name in page},
+            },
+        )
 
 
 def _build_conflict_audit_record(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:

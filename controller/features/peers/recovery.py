@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 
 from controller.auth.caller import Caller
 from controller.features.domains.governance import write_retirement
-from controller.features.peers.signing_keys import find_last_valid_positions
 from controller.fleet import log_rollback, recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
@@ -23,13 +22,22 @@ from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from controller.sync.links import Links
+from controller.sync.log_search import search_log
 from controller.sync.pending_grants import find_lost_children
 from federation.errors import InvalidField, NotFound, WrongState
-from federation.events.aspects import CATCH_UP_TARGET, LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
+from federation.events.aspects import (
+    CATCH_UP_TARGET,
+    LOG_ROLLED_BACK,
+    REVOCATION_TARGET,
+    SECRET_KEY,
+    STREAM_SEALED,
+)
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
+from federation.sync.arrivals import find_positions_before
 from federation.sync.grants import Grant, admit
+from federation.writes.deferred_revocations import list_own_deferred
 from federation.writes.proposal import FULL_BYTES
 from federation.writes.stream_revocation import build_revocation
 from federation.writes.transfers import authority_key
@@ -51,6 +59,8 @@ class RecoveryReconciler(Reconciler[str]):
 
     _is_catching_up = False
     _was_recovering = False
+    #: The controllers whose streams this controller must catch up with before it ends them.
+    _revoked_controllers: frozenset[str] = frozenset()
 
     def enqueue_initial(self) -> None:
         """Queues a reconciliation."""
@@ -60,7 +70,10 @@ class RecoveryReconciler(Reconciler[str]):
         """Queues a reconciliation if a commit may require a new recovery record."""
         if (
             applied.authority_changed
-            or applied.select_keys(LOG_ROLLED_BACK, CATCH_UP_TARGET)
+            or applied.select_keys(LOG_ROLLED_BACK, CATCH_UP_TARGET, REVOCATION_TARGET)
+            or any(
+                stream.origin.controller in self._revoked_controllers for stream in applied.streams
+            )
             or published_key(self.replica.identity.domain) in applied.select_keys(SECRET_KEY)
             or (
                 self._is_catching_up
@@ -75,6 +88,7 @@ class RecoveryReconciler(Reconciler[str]):
         self._is_catching_up = (
             recovery.unfinished_recovery_record(state, identity.domain) is not None
         )
+        self._revoked_controllers = frozenset(each.controller for each in list_own_deferred(state))
         self._log_mode_change()
         if not recovery.has_due_records(state, identity):
             return None
@@ -200,6 +214,7 @@ class MembershipConfirmation(ServicePart):
             members=members,
             lost_exclusion_count=lost_exclusion_count(state, self._own_domain),
             etag=self._compute_etag(members),
+            deferred_revocations=sorted({each.controller for each in list_own_deferred(state)}),
         )
         record = log_rollback.get_latest_record(state, self._own_domain)
         if record is not None and record.HasField("start_time"):
@@ -323,8 +338,9 @@ class MembershipConfirmation(ServicePart):
             if member in excluded_members or (
                 member.excluded and member.domain in restored_domains
             ):
-                positions = await find_last_valid_positions(
-                    self._replica, member.controller, member.domain, since_ms
+                positions = await search_log(
+                    self._replica,
+                    find_positions_before(state, member.controller, member.domain, since_ms),
                 )
                 revocations.append(
                     build_revocation(state, member.controller, member.domain, positions, reason)

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.scope import UNKNOWN_DOMAIN, find_root_domain
-from controller.eventlog.errors import LogError
 from controller.features.peers.key_rotation import KeyRotation
 from controller.fleet.recovery import require_not_recovering
 from controller.fleet.state_view import StateView
@@ -20,22 +19,25 @@ from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.root_of_trust import succession_key
 from controller.pki.signing import Ed25519Signer, check_public_key
 from controller.replica.replica import Replica
+from controller.replica.retention import get_effective_retention
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import require_parent, write_as_parent
+from controller.sync.log_search import search_log
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import compute_key_id
-from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.root_succession import InvalidRootChain, RootChainMismatch, check_chain
+from federation.sync.arrivals import find_positions_before
 from federation.writes.stream_revocation import (
     Position,
     build_key_grant,
     build_revocation,
-    last_valid_position,
+    count_voided_events,
+    decide_revocation,
+    may_lack_events,
     require_downstream_domain,
-    streams_in_subtree,
 )
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import TrustError
@@ -101,10 +103,24 @@ class SigningKeyService(ServicePart):
             raise InvalidWrite(
                 "void_since must be after 1970-01-01; omit it to keep all applied events valid"
             )
-        positions = await find_last_valid_positions(self._replica, controller, domain, since_ms)
+        cut_positions: dict[StreamId, Position] = {}
+        if since_ms is not None:
+            search = find_positions_before(state, controller, domain, since_ms)
+            cut_positions = await search_log(self._replica, search)
+        # A retry is answered from the stored revocation.
+        revocation = STREAM_SEALED.read(state, domain, subject) or facts_pb2.StreamSealed()
+        lacks_events = may_lack_events(state, controller, is_recovering=self._replica.is_recovering)
 
         def decide(context: WriteContext) -> None:
-            revocation = build_revocation(state, controller, domain, positions, request.reason)
+            nonlocal revocation
+            is_recovering, reason = self._replica.is_recovering, request.reason
+            if since_ms is None:
+                revocation = decide_revocation(
+                    state, controller, domain, reason, is_recovering=is_recovering
+                )
+            else:
+                self._check_retention(domain, context.proposal.wall_ms - since_ms)
+                revocation = build_revocation(state, controller, domain, cut_positions, reason)
             context.write(domain, subject, STREAM_SEALED, revocation)
             if request.public_key:
                 check_public_key("public_key", request.public_key)
@@ -118,19 +134,30 @@ class SigningKeyService(ServicePart):
                 )
                 _write_grant(context, grant)
 
-        received_count = sum(state.streams[stream].received for stream in positions)
-        invalidated_count = received_count - sum(
-            last_sequence for last_sequence, _ in positions.values()
-        )
-
         def fill_reply(_: StateView, reply: signing_key_pb2.RevokeControllerResponse) -> None:
-            reply.stream_count = sum(last_sequence > 0 for last_sequence, _ in positions.values())
-            reply.voided_event_count = invalidated_count
+            reply.recovering = bool(revocation.deferred_by) if since_ms is None else lacks_events
+            reply.stream_count = len(revocation.streams)
+            reply.voided_event_count = count_voided_events(state, revocation)
 
         parent, resource = require_parent(state, domain), f"domains/{domain}/{subject}"
         return await write_as_parent(
             self._replica, request, caller, parent, resource, decide, fill_reply
         )
+
+    def _check_retention(self, domain: str, age_ms: int) -> None:
+        """Raises `InvalidField` if a subtree's values from `age_ms` ago may have been pruned."""
+        for subdomain in self._state.authority.list_subtree(domain):
+            retention = get_effective_retention(
+                self._replica.config.history, self._state, subdomain
+            )
+            days = min(retention.reports_days, retention.state_days)
+            if age_ms > days * 86_400_000 and not retention.hold:
+                raise InvalidField(
+                    "void_since",
+                    f"is older than the {days:g}-day history retention of domain {subdomain}, so the "
+                    "values from that time cannot be restored; choose a later time, and undo earlier "
+                    "changes manually",
+                )
 
     async def grant_signing_key(
         self, request: signing_key_pb2.GrantSigningKeyRequest, caller: Caller
@@ -242,51 +269,6 @@ class SigningKeyService(ServicePart):
         return require_downstream_domain(
             state, find_root_domain(state, self._own_domain), controller
         )
-
-
-async def find_last_valid_positions(
-    replica: Replica, controller: str, domain: str, void_since_ms: int | None
-) -> dict[StreamId, Position]:
-    """Returns, for each of a controller's streams, the last event that stays valid when the controller is revoked.
-
-    Args:
-        replica: The local replica.
-        controller: The ID of the controller to revoke.
-        domain: The domain that the controller serves.
-        void_since_ms: Events that arrived at or after this time (since the epoch) become invalid. If None, all
-            currently valid events stay valid.
-
-    Raises:
-        LogError: If the event log cannot be read.
-    """
-    positions: dict[StreamId, Position] = {}
-    for stream in streams_in_subtree(replica.state, controller, domain):
-        stream_state = replica.state.streams[stream]
-        positions[stream] = last_valid_position(stream_state)
-        limit = replica.state.limit(stream)
-        if limit is not None and stream_state.applied == limit.last:
-            # The chain hash of the last valid event is now stored only in the earlier revocation.
-            positions[stream] = (limit.last, limit.chain_hash)
-        if void_since_ms is not None:
-            cutoff_sequence = stream_state.index.last_before(void_since_ms)
-            if cutoff_sequence < positions[stream][0]:
-                positions[stream] = (
-                    cutoff_sequence,
-                    await _read_chain_hash(replica, stream, cutoff_sequence),
-                )
-    return positions
-
-
-async def _read_chain_hash(replica: Replica, stream: StreamId, last_sequence: int) -> bytes:
-    """Reads the chain hash of the event run that ends at sequence number `last_sequence`. Raises `LogError`."""
-    if last_sequence == 0:
-        return b""
-    offset = replica.state.streams[stream].index.find_offset(last_sequence)
-    commits = await replica.read_commits(offset, 1) if offset is not None else []
-    for run in commits[0].runs if commits else ():
-        if run.seal.sequence == last_sequence and stream_from_message(run.stream) == stream:
-            return run.seal.chain_hash
-    raise LogError(f"event {last_sequence} of {stream} not found at its indexed log offset")
 
 
 def _write_grant(context: WriteContext, grant: facts_pb2.KeyGrant) -> None:

@@ -122,7 +122,10 @@ class BundleExporter:
             await self._put_payload(payload.digest)
         await self._put_sboms()
         selection = BundleSelection(
-            self._replica.state, peer.scope.is_sent, self._options.peer_positions
+            self._replica.state,
+            peer.scope.is_sent,
+            self._options.peer_positions,
+            peer.scope.needs_arrival_times,
         )
         state_report = self._build_state_report()
         if not (peer.is_parent or peer is AUDITOR_PEER):

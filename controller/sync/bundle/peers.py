@@ -26,6 +26,9 @@ class BundleScope(Protocol):
     def is_accepted(self, stream: StreamId) -> bool:
         """Returns whether the peer may deliver a stream."""
 
+    def needs_arrival_times(self, stream: StreamId) -> bool:
+        """Returns whether the peer is told when the stream's events first arrived."""
+
 
 class AuditScope:
     """The scope of an audit export: all audit events, and the control events needed to verify them."""
@@ -36,6 +39,10 @@ class AuditScope:
 
     def is_accepted(self, stream: StreamId) -> bool:
         """Returns False, because auditors never send events."""
+        return False
+
+    def needs_arrival_times(self, stream: StreamId) -> bool:
+        """Returns False, because auditors never revoke a controller."""
         return False
 
 

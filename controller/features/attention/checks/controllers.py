@@ -31,6 +31,7 @@ from controller.fleet.twin.progress import is_revoked
 from federation.events import aspects
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
+from federation.state.dropped_events import is_client_write
 from souverix.formatting import format_exact_duration
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, authority_pb2
@@ -259,8 +260,8 @@ def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
 EVENTS_DROPPED = AttentionKind(
     attention_pb2.ATTENTION_KIND_EVENTS_DROPPED,
     weight=25,
-    title="Events are missing in {domain} after a restore",
-    group_title="{count} controllers in {domain} dropped events that have not been recovered",
+    title="Events are missing in {domain} after a restore or revocation",
+    group_title="{count} controllers in {domain} dropped or voided events",
     group_next_step="get attention --kind events-dropped --domain {domain}",
 )
 
@@ -273,7 +274,7 @@ MAX_LISTED_DROPS = 3
 
 @subject_check("drops")
 def check_dropped_events(context: CheckContext, domain: str, subject: str) -> CheckResult:
-    """Checks a controller's record of dropped events. The item ends when they are recovered, or after 30 days."""
+    """Checks a controller's record of dropped or voided events. The item ends on their recovery, or after 30 days."""
     write = context.state_view.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
     if write is None or not (drop_record := write.body()).events:
         return CheckResult()
@@ -281,16 +282,29 @@ def check_dropped_events(context: CheckContext, domain: str, subject: str) -> Ch
     if context.now_ms >= (end_ms := since_ms + DROPPED_EVENTS_ITEM_TTL_MS):
         return CheckResult()
     event_list = "; ".join(map(format_dropped_event, drop_record.events[:MAX_LISTED_DROPS]))
+    event_list += "; …" if drop_record.count > MAX_LISTED_DROPS else ""
+    severity, count = Severity.HIGH, format_dropped_count(drop_record)
+    if drop_record.voided:
+        advice = "Repeat the legitimate changes"
+        if not any(map(is_client_write, drop_record.events)):
+            severity, advice = Severity.LOW, "All of them are automatic records"
+        message = (
+            f"{write.origin.controller} voided {count} of the events in domain {drop_record.domain} "
+            f"because a controller was revoked: {event_list}. {advice}"
+        )
+    else:
+        message = (
+            f"{write.origin.controller} dropped events from domain {drop_record.domain} after a restore and "
+            f"has not recovered {count} of them: {event_list}. If they are still missing after the "
+            "controller that wrote them has reconnected, reapply the changes"
+        )
     condition = Condition(
         EVENTS_DROPPED,
         domain,
         subject,
-        Severity.HIGH,
+        severity,
         since_ms,
-        f"{write.origin.controller} dropped events from domain {drop_record.domain} after a restore and "
-        f"has not recovered {format_dropped_count(drop_record)} of them: "
-        f"{event_list}{'; …' if drop_record.count > MAX_LISTED_DROPS else ''}. If they are still missing after the "
-        "controller that wrote them has reconnected, reapply the changes",
+        message,
         f"souverixctl get audit --domain {domain} --reason-code EVENTS_DROPPED -o yaml",
     )
     return CheckResult((condition,), end_ms)

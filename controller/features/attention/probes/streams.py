@@ -53,7 +53,11 @@ def check_streams(
     for stream in sorted(state.blocked.union(state.quarantined, state.evidence)):
         if (progress := state.streams.get(stream)) is None:
             continue
-        rejected_count = state.evidence.count_undecided(stream)
+        # The events of a revoked controller need no decision, and are reported as voided.
+        rejected_count = sum(
+            not run.discarded and run.reason != STREAM_SEALED
+            for run in state.evidence.get(stream, {}).values()
+        )
         is_quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or rejected_count > 0
         if not (progress.waiting or is_quarantined) or is_blocked_by_collision(state, stream):
             continue

@@ -72,6 +72,12 @@ def confirm_membership(session: Session, **option_values: Any) -> None:
             "are missing from the backup; wait for the children that you trust, unless you have "
             "already exchanged bundles with them"
         )
+    if reply.deferred_revocations:
+        session.output.warn(
+            f"confirming completes the revocation of {', '.join(reply.deferred_revocations)}, and "
+            "invalidates the events that have not been recovered; if this controller has a parent, let "
+            "it sync first"
+        )
     if reply.lost_exclusion_count:
         session.output.warn(
             f"the event log is missing {format_count(reply.lost_exclusion_count, 'exclusion')} made after "

@@ -111,7 +111,7 @@ def rotate_key(session: Session, **option_values: Any) -> None:
 @option(
     "--void-since TIME",
     "Invalidate events received at or after this time, given as a timestamp or a relative duration "
-    "such as 6h. Default: events that are already applied stay valid.",
+    "such as 6h, within the history retention period. Default: events that are already applied stay valid.",
     type=time_ago,
 )
 @option(
@@ -135,6 +135,18 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     reply = send(session, request, option_values)
     streams, events = reply.stream_count, reply.voided_event_count
     outcome = f"{controller}: {format_count(streams, 'stream')} revoked, {format_count(events, 'event')} invalidated"
+    if reply.recovering and request.HasField("void_since"):
+        session.output.warn(
+            "the revoking controller is still recovering from a restore. --void-since also invalidates "
+            f"the older events of {controller} that it has not recovered from its parent, even if they "
+            "are durable upstream, and the count omits them; review them with `souverixctl get "
+            "attention --kind events-dropped` after the next sync"
+        )
+    elif reply.recovering:
+        outcome = (
+            f"{controller}: locked out; its streams end when the restored controller has caught up "
+            "with its parent, or its membership is confirmed"
+        )
     if option_values["validate_only"]:
         session.output.note(f"dry run result: {outcome}")
     present_write(session, reply, outcome)

@@ -18,7 +18,7 @@ from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.state.dropped_events import MAX_LISTED_EVENTS
+from federation.state.dropped_events import MAX_EXAMPLES
 from federation.state.state import FederationState
 from federation.writes.repair import truncate
 from souverix.v1 import policy_pb2
@@ -73,12 +73,12 @@ async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> No
 
 
 def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    remembered = MAX_LISTED_EVENTS + 5
+    remembered = MAX_EXAMPLES + 5
     monkeypatch.setattr("federation.state.dropped_events.MAX_TRACKED_EVENTS", remembered)
     root = root_controller()
     zone = controller_below(root, "zone", ZONE)
     for number in range(remembered + 5):
-        zone.write_policy(ZONE, "v1", subject=f"policies/p{number}")
+        zone.write_policy(ZONE, "v1", subject=f"policies/p{number}", principal="controller:zone")
     root.receive_from(zone)
     root.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
 
@@ -91,5 +91,5 @@ def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.Monkey
     restored = store.restored(FederationState(*arguments)).dropped
     assert restored.missing == root.state.dropped.missing
     record = restored.build_record(ZONE)
-    assert (record.count, len(record.events)) == (remembered, MAX_LISTED_EVENTS)
+    assert (record.count, len(record.events)) == (remembered, MAX_EXAMPLES)
     assert record.events[0].subject == f"policies/p{remembered + 4}"

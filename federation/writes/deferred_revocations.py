@@ -1,0 +1,101 @@
+"""Completes the revocations that a controller issued in recovery mode.
+
+A revocation voids every event that its author has not received, and a restored author lacks events that are durable
+upstream. Such an author therefore revokes in three steps, which work over both sessions and bundles:
+
+1. It writes a *deferred* revocation. This locks the controller out, but does not end its streams. The author now
+   accepts that controller's events only from upstream (see `federation.writes.receipt`).
+2. The author's parent, once it is not in recovery mode itself, lists its own positions in a `RevocationTarget`.
+3. When the author has applied those positions, it *cuts* the streams with an ordinary revocation.
+
+An administrator's confirmation of the membership replaces step 2. Each step is derived from the replicated state, so a
+new leader or a rebuilt controller continues the procedure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from federation.events.aspects import REVOCATION_TARGET, STREAM_SEALED
+from federation.events.identifiers import Identity, Key
+from federation.events.merge import context_after
+from federation.rules.keys import index_stream_ends
+from federation.state.state import FederationState
+from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.stream_revocation import build_cut
+from souverix.internal.v1.facts_pb2 import RevocationTarget, StreamSealed
+
+
+def list_own_deferred(state: FederationState) -> list[StreamSealed]:
+    """Returns the revocations whose streams this controller has yet to cut."""
+    revocations = state.validity.restrictions.list_deferred()
+    return [revocation for revocation in revocations if revocation.deferred_by == state.controller]
+
+
+def iter_due_cuts(state: FederationState, *, is_recovering: bool) -> Iterator[StreamSealed]:
+    """Yields this controller's deferred revocations for which it has caught up with its parent.
+
+    The root has no parent, so its revocations are due whenever it is not in recovery mode.
+    """
+    for revocation in list_own_deferred(state):
+        upstream = _list_upstream(state, revocation)
+        if _has_reached_target(state, revocation) if upstream else not is_recovering:
+            yield revocation
+
+
+def write_cut(proposal: Proposal, revocation: StreamSealed) -> None:
+    """Ends the streams of a deferred revocation, on behalf of its principal. Raises `SigningKeyNotActive`."""
+    key = Key(revocation.domain, f"controllers/{revocation.controller}", STREAM_SEALED)
+    original = proposal.winner(key)
+    principal = original.principal if original else f"controller:{revocation.deferred_by}"
+    proposal.write(*key, build_cut(proposal.state, revocation), principal=principal)
+
+
+def iter_due_targets(state: FederationState, identity: Identity) -> Iterator[StreamSealed]:
+    """Yields the children's deferred revocations that need a target from this controller.
+
+    A target is replaced if this controller no longer has its events, because the child could then never reach it.
+    """
+    for revocation in state.validity.restrictions.list_deferred():
+        if (
+            _list_upstream(state, revocation)[:1] == (identity.controller,)
+            and not _has_reached_target(state, revocation)
+            and not is_preempted(state, _get_target_key(revocation), identity.origin)
+        ):
+            yield revocation
+
+
+def write_target(proposal: Proposal, revocation: StreamSealed) -> None:
+    """Lists the local positions in the streams of a child's deferred revocation. Raises `SigningKeyNotActive`."""
+    state, key = proposal.state, _get_target_key(revocation)
+    target = RevocationTarget(streams=build_cut(state, revocation).streams)
+    # A value written by the revoked controller could carry an arbitrarily large causal context.
+    own_writes = tuple(
+        write for write in state.siblings(key) if write.origin.controller == state.controller
+    )
+    principal = f"controller:{state.controller}"
+    proposal.write(*key, target, principal=principal, context=context_after(own_writes))
+
+
+def _list_upstream(state: FederationState, revocation: StreamSealed) -> tuple[str, ...]:
+    """Returns the controllers upstream of a deferred revocation's author, nearest first."""
+    return state.authority.list_upstream_controllers(revocation.deferred_by)
+
+
+def _get_target_key(revocation: StreamSealed) -> Key[RevocationTarget]:
+    name = f"{revocation.deferred_by}.{revocation.controller}.{revocation.incarnation}"
+    return Key(revocation.domain, f"revocation-targets/{name}", REVOCATION_TARGET)
+
+
+def _has_reached_target(state: FederationState, revocation: StreamSealed) -> bool:
+    """Returns whether the author's parent has written a target whose events are all applied here."""
+    return any(
+        all(
+            stream in state.streams and state.streams[stream].applied >= end.last_sequence
+            for stream, end in index_stream_ends(
+                revocation.controller, write.body().streams
+            ).items()
+        )
+        for write in state.siblings(_get_target_key(revocation))
+        if write.origin.controller in _list_upstream(state, revocation)
+    )

@@ -1,0 +1,133 @@
+"""A revocation voids only what the operator asked for, even at a restored controller, and reports what it voids."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policies
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+
+REVOKE_ZONE = "federation revoke-controller zone-control --reason stolen"
+
+
+def restore_region(fleet: Fleet) -> tuple[Controller, Controller, str]:
+    """Restores a partitioned region to before two writes of its stopped zone. Also returns a time between them."""
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    backup = region.back_up()
+    create_policy(zone, "zone/first", durable_at="global", request_id="request-1")
+    fleet.advance(seconds=2)
+    between = datetime.now(UTC).isoformat()
+    fleet.advance(seconds=2)
+    create_policy(zone, "zone/second", durable_at="global", request_id="request-2")
+    zone.stop()
+    fleet.partition(region)
+    region.restore(backup)
+    fleet.advance(seconds=3)
+    return region, zone, between
+
+
+def voided_requests(at: Controller) -> set[str]:
+    """Returns the request IDs in a controller's own reports."""
+    return {
+        name.partition(", request ")[2]
+        for entry in audit_entries(at, "events.voided")
+        if entry.record.principal == f"controller:{at.id}"
+        for name in entry.record.details.values()
+    } - {""}
+
+
+@pytest.mark.parametrize("transport", ["session", "bundles"])
+def test_a_restored_region_keeps_the_writes_that_are_durable_at_the_root(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, transport: str
+) -> None:
+    share_logs_between_replicas(monkeypatch)
+    root = fleet.root
+    region, _, _ = restore_region(fleet)
+
+    assert "locked out" in region.ctl(REVOKE_ZONE).out
+    if transport == "session":
+        with fail_over_to_standby(region):
+            fleet.advance(seconds=3)
+        fleet.heal(region)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+    else:
+        for source, target in ((region, root), (root, region), (region, root)):
+            source.send_bundle(target)
+            fleet.advance(seconds=3)
+
+    for controller in (root, region):
+        assert policies(controller, "zone").keys() == {"first", "second"}
+        assert len(audit_entries(controller, "revocation.completed")) == 1
+        assert not controller.attention("EVENTS_DROPPED")
+        assert not controller.attention("STREAM_QUARANTINED")
+    assert "revoked by user:" in root.attention("CONTROLLER_REVOKED")[0].cause
+    assert_log_verifies(root)
+
+
+def test_a_zone_is_locked_out_before_its_streams_end(fleet: Fleet) -> None:
+    region, zone, _ = restore_region(fleet)
+    region.ctl(REVOKE_ZONE)
+    fleet.partition(zone)
+    zone.start()
+    create_policy(zone, "zone/late", request_id="request-3")
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert not policies(region, "zone")
+
+    fleet.heal(region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    for controller in (fleet.root, region, zone):
+        assert policies(controller, "zone").keys() == {"first", "second"}
+    [item] = region.attention("EVENTS_DROPPED")
+    assert "request-3" in item.cause
+    assert not region.attention("STREAM_QUARANTINED")
+
+
+@pytest.mark.parametrize("cut_by", ["confirmation", "void-since"])
+def test_the_root_reports_what_an_early_cut_voids(fleet: Fleet, cut_by: str) -> None:
+    region, _, _ = restore_region(fleet)
+    if cut_by == "confirmation":
+        region.ctl(REVOKE_ZONE)
+        assert "completes the revocation of zone-control" in region.confirm_membership().err
+    else:
+        assert "even if they are durable upstream" in region.ctl(REVOKE_ZONE, "--void-since=1s").err
+
+    fleet.heal(region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert policies(fleet.root, "zone") == policies(region, "zone") == {}
+    assert voided_requests(fleet.root) == {"request-1", "request-2"}
+    item, *_ = fleet.root.attention("EVENTS_DROPPED")
+    assert "request-1" in fleet.root.ctl(item.next_step.removeprefix("souverixctl ")).out
+
+
+@pytest.mark.parametrize("transport", ["session", "bundles"])
+def test_recovered_events_keep_their_first_arrival_time(fleet: Fleet, transport: str) -> None:
+    region, _, between = restore_region(fleet)
+    if transport == "session":
+        fleet.heal(region)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+    else:
+        fleet.root.send_bundle(region, "--full")
+
+    region.ctl(REVOKE_ZONE, "--void-since", between)
+    fleet.heal(region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    for controller in (fleet.root, region):
+        assert policies(controller, "zone").keys() == {"first"}
+        assert voided_requests(controller) == {"request-2"}
+
+
+def test_a_cutoff_older_than_the_retention_period_is_rejected(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+
+    output = fleet.root.ctl(REVOKE_ZONE, "--void-since=31d", code=None)
+
+    assert "30-day history retention of domain zone" in output.err
+    create_policy(zone, "zone/sip", durable_at="global")

@@ -1,0 +1,145 @@
+"""Tests the reports of voided events, and the rules for deferred revocations."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import STREAM_SEALED
+from federation.state.state import FederationState
+from federation.sync.link_scope import LinkScope
+from federation.sync.name_claims import receive_on_link
+from federation.sync.settings import PeerRole
+from federation.writes import deferred_revocations
+from federation.writes.pending_records import iter_pending_drop_records
+from federation.writes.receipt import Receipt
+from federation.writes.stream_revocation import decide_revocation
+from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.federation_store import MemoryStore
+
+Tree = tuple[MemoryController, MemoryController, MemoryController]
+
+
+@pytest.fixture
+def tree() -> Tree:
+    root = root_controller()
+    region = controller_below(root, "region-control", "region")
+    zone = controller_below(region, "zone-control", "zone")
+    root.receive_from(region)
+    return root, region, zone
+
+
+def reported_requests(at: MemoryController) -> set[str]:
+    records = iter_pending_drop_records(at.state, at.identity.domain)
+    return {event.request_id for _, record in records for event in record.events} - {""}
+
+
+def send_last_run(sender: MemoryController, receiver: MemoryController) -> Receipt:
+    return receiver.submit(lambda p: p.receive(sender.name, sender.commits[-1].runs[0]))
+
+
+def revoke_zone(region: MemoryController, *, is_recovering: bool) -> None:
+    revocation = decide_revocation(
+        region.state, "zone-control", "zone", "stolen", is_recovering=is_recovering
+    )
+    key = "zone", "controllers/zone-control", STREAM_SEALED
+    region.submit(lambda p: p.write(*key, revocation, principal="user:test"))
+
+
+def test_an_honest_zone_is_reported_until_it_is_registered_again(tree: Tree) -> None:
+    root, region, zone = tree
+    zone.write_policy("zone", "v1", request_id="honest")
+    site = controller_below(zone, "site-control", "site")
+    site.write_policy("site", "v1", request_id="indirect")
+    for parent, child in ((zone, site), (region, zone), (root, region)):
+        parent.receive_from(child)
+
+    root.expel(region.name, {})
+    assert reported_requests(root) == {"honest", "indirect"}
+
+    root.declare("zone", "region", zone)
+    assert not reported_requests(root)
+
+
+def test_all_batches_that_arrive_after_a_revocation_are_reported(tree: Tree) -> None:
+    _, region, zone = tree
+    region.expel(zone.name)
+
+    for request_id in ("first", "second"):
+        zone.write_policy("zone", "v1", request_id=request_id)
+        assert send_last_run(zone, region) is Receipt.QUARANTINED
+
+    assert reported_requests(region) == {"first", "second"}
+
+
+def test_client_writes_outlast_automatic_events_and_a_restart(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("federation.state.dropped_events.MAX_TRACKED_EVENTS", 32)
+    _, region, zone = tree
+    request_ids = {f"request-{number}" for number in range(30)}
+    for request_id in request_ids:
+        zone.write_policy("zone", "v1", request_id=request_id)
+    for _ in range(30):
+        zone.write_policy("zone", "v1", principal="controller:zone-control")
+    region.receive_from(zone)
+    region.expel(zone.name, {})
+
+    arguments = (region.name, region.state.keys.verifier, region.root_signer.public_key)
+    store, state = MemoryStore(), FederationState(*arguments, region.state.validity.preloaded)
+    store.follow(state)
+    for commit in region.commits:
+        store.record_commit(state.apply(commit.offset, commit))
+    store.store(lambda: True)
+    region.state = store.restored(FederationState(*arguments))
+
+    assert reported_requests(region) == request_ids
+
+
+def test_a_deferred_revocation_may_overtake_the_events_that_its_author_has(tree: Tree) -> None:
+    root, region, zone = tree
+    zone.write_policy("zone", "v1")
+    region.receive_from(zone)
+    revoke_zone(region, is_recovering=True)
+
+    send_last_run(region, root)
+    root.receive_from(region)
+
+    assert list(root.state.iter_subjects("zone", "policies"))
+
+
+def test_a_replacement_waits_for_the_parents_events_and_keeps_its_new_key(tree: Tree) -> None:
+    root, region, zone = tree
+    zone.write_policy("zone", "v1")
+    send_last_run(zone, root)
+    revoke_zone(region, is_recovering=True)
+    revoke_zone(region, is_recovering=False)
+    new_key = Ed25519Signer.generate()
+    region.grant_key(zone.name, new_key.public_key)
+    assert send_last_run(zone, region) is Receipt.QUARANTINED
+    root.receive_from(region)
+    [deferred] = deferred_revocations.iter_due_targets(root.state, root.identity)
+    root.submit(lambda p: deferred_revocations.write_target(p, deferred))
+    send_last_run(root, region)
+    assert not any(deferred_revocations.iter_due_cuts(region.state, is_recovering=False))
+
+    region.receive_from(root)
+    [due] = deferred_revocations.iter_due_cuts(region.state, is_recovering=False)
+    region.submit(lambda p: deferred_revocations.write_cut(p, due))
+
+    state = region.state
+    assert not deferred_revocations.list_own_deferred(state)
+    assert not any(iter_pending_drop_records(state, "region"))
+    assert list(state.iter_subjects("zone", "policies"))
+    assert not state.keys.is_revoked(zone.name, "zone", new_key.key_id, state.authority)
+
+
+def test_a_child_cannot_backdate_the_arrival_of_its_events(tree: Tree) -> None:
+    root, region, _ = tree
+    region.write_policy("region", "v1")
+    [run] = region.commits[-1].runs
+    run.arrivals.add(last_sequence=1, time_ms=1)
+    scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, region.name, "region")
+
+    assert root.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.ACCEPTED
+    assert not root.commits[-1].runs[0].arrivals
