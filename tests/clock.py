@@ -31,6 +31,9 @@ FREE_TURNS, TURN_NS = 1_000, 100_000
 #: Where the virtual monotonic clock starts. With a fixed value, timers round alike and fire in one order in every run.
 UPTIME_NS = 100_000 * 10**9
 
+#: Real time after which a running thread no longer holds back the results of others. It may be waiting for them.
+THREAD_PATIENCE_S = 1.0
+
 _real_ns = time.monotonic_ns
 
 
@@ -64,6 +67,7 @@ class Clock:
         #: Work in threads, oldest first, each with the future that its caller awaits.
         self._in_threads: dict[asyncio.Future[Any], asyncio.Future[Any]] = {}
         self._waiting_threads = 0
+        self._blocked_threads: set[asyncio.Future[Any]] = set()
         self._idle_waiters: list[asyncio.Future[None]] = []
         selector = loop._selector  # noqa: SLF001 asyncio has no hook for a loop that waits
         self._select = selector.select
@@ -177,6 +181,17 @@ class Clock:
             result.set_result(work.result())
         return True
 
+    def _wait_for_threads(self) -> Any:
+        """Waits for events while a thread is still working, so that the order of results does not depend on speed."""
+        running = {work for work in self._in_threads if not work.done()}
+        self._blocked_threads &= running
+        working_count = len(running) - self._waiting_threads - len(self._blocked_threads)
+        if self._runs_in_real_time or working_count <= 0:
+            return []
+        if not (events := self._select(THREAD_PATIENCE_S)):
+            self._blocked_threads = running
+        return events
+
     def _wait_for_events(self, timeout_s: float | None) -> Any:
         """Takes the place of the loop's `select`. `timeout_s` is the time until the next timer, or None without one."""
         if timeout_s == 0:
@@ -187,6 +202,8 @@ class Clock:
             return self._select(0)
         self._turns = 0
         if events := self._select(0):
+            return events
+        if events := self._wait_for_threads():
             return events
         if self._deliver_thread_result():
             return []

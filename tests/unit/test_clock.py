@@ -100,3 +100,16 @@ def test_a_thread_that_outlives_the_clock_still_delivers_its_result() -> None:
         release.set()
         runner.run(runner.get_loop().shutdown_default_executor())
         assert result.result() is True
+
+
+@pytest.mark.usefixtures("clock")
+async def test_a_fast_thread_does_not_overtake_a_slow_one() -> None:
+    finished: list[float] = []
+
+    async def work(real_duration_s: float) -> None:
+        await asyncio.to_thread(threading.Event().wait, real_duration_s)
+        finished.append(real_duration_s)
+
+    await asyncio.gather(work(0.02), work(0))
+
+    assert finished == [0.02, 0]
