@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from unittest.mock import ANY
 
 import pytest
 
@@ -18,9 +19,18 @@ PROPAGATION_TIME_S = 20
 
 
 def rows(at: Controller, user: str = "") -> dict[str, list[str]]:
-    """Returns the table's cells by controller ID."""
+    """Returns the table's cells by controller ID, without the VERIFIED column."""
+    table = read_table(at, user)
+    return {name: [*cells, domains] for name, *cells, _verified, domains in table}
+
+
+def verified_column(at: Controller) -> list[str]:
+    return [cells[-2] for cells in read_table(at)]
+
+
+def read_table(at: Controller, user: str = "") -> list[list[str]]:
     lines = at.ctl("get controllers", user=user).out.splitlines()[1:]
-    return {name: cells for name, *cells in (re.split(r"  +", line.strip()) for line in lines)}
+    return [re.split(r"  +", line.strip()) for line in lines]
 
 
 def test_leader_and_lag_columns_reflect_a_partition(fleet: Fleet) -> None:
@@ -34,6 +44,7 @@ def test_leader_and_lag_columns_reflect_a_partition(fleet: Fleet) -> None:
         zone.id: ["LOCAL", *CONNECTED, "0s", "edge"],
     }
     assert list(rows(root).items()) == list(healthy.items())
+    assert re.fullmatch(r"- [\d.]+m?s -", " ".join(verified_column(root)))
     assert rows(zone)[region.id] == healthy[region.id]
     assert "lease file lock  fencing token " in root.ctl("federation status").out
 
@@ -69,6 +80,8 @@ def test_the_lag_of_an_air_gapped_zone_includes_the_time_in_transit(fleet: Fleet
     root.send_bundle(zone)
     assert rows(zone, root.admin)[root.id] == ["GLOBAL", *UNKNOWN, "0s", "global"]
 
+    assert verified_column(root) == ["-", "unknown"]
+
     files = zone.export_bundle(root)
     fleet.advance(seconds=130)
     root.ctl("bundle import", *files)
@@ -101,6 +114,7 @@ def test_a_zone_user_sees_neither_the_parent_nor_a_sibling(fleet: Fleet) -> None
             "syncLag": "0s",
             "logKind": "sqlite",
             "leader": "r1",
+            "verification": {"verifyTime": ANY},
         }
     ]
 
