@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import gc
 import logging
+import math
 import signal
+import time
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
@@ -43,6 +45,7 @@ from controller.features import (
 from controller.features.moves.switch import DomainMoved, complete_switch
 from controller.pki.credentials import load_oidc_authenticator, load_signer, read_credentials
 from controller.pki.signing import Ed25519Signer
+from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.replica.configured_log import open_log
 from controller.replica.data_format import check_data_format
 from controller.replica.journal import RebuildRequired
@@ -54,6 +57,9 @@ from federation.rules.restrictions import KnownInvalidations
 from souverix.settings.open_files import allow_connections
 
 _log = logging.getLogger(__name__)
+
+#: If a rebuilt state store is corrupt again within this time, the process exits, so that its supervisor backs off.
+MIN_REPAIR_INTERVAL_S = 60.0
 
 #: Features in installation order. A feature must follow every feature whose components it looks up with `Host.get`.
 FEATURES: tuple[Feature, ...] = (
@@ -160,6 +166,8 @@ async def run_replica(
             return
         finally:
             host.failure.remove_done_callback(cancel_block)
+        # The first task to fail may have wrapped the store's error.
+        host.replica.store.raise_if_corrupt()
         raise host.failure.result()
 
 
@@ -186,7 +194,7 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, on_signal)
     known_invalidations: KnownInvalidations | None = None
-    is_restart = False
+    is_restart, repaired_s = False, -math.inf
     while not stop.is_set():
         config = await asyncio.to_thread(complete_switch, config)
         if is_restart:
@@ -202,10 +210,15 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
         except asyncio.CancelledError:
             if not (is_assembling and stop.is_set()):
                 raise
-        except (RebuildRequired, DomainMoved) as restart:
+        except (RebuildRequired, DomainMoved, StoreFileCorrupt) as restart:
             known_invalidations = (
                 restart.known_invalidations if isinstance(restart, RebuildRequired) else None
             )
+            if isinstance(restart, StoreFileCorrupt):
+                if time.monotonic() - repaired_s < MIN_REPAIR_INTERVAL_S:
+                    raise
+                # Force a replay, because a failing disk may not have stored the corruption marker.
+                known_invalidations, repaired_s = KnownInvalidations(), time.monotonic()
             task = asyncio.current_task()
             if task is not None:
                 task.uncancel()

@@ -118,5 +118,9 @@ def partial_write(subject: str) -> Iterator[None]:
         ) from error
 
 
+class CheckpointCorrupt(Exception):
+    """A read has found damage in the replica's checkpoint."""
+
+
 class SlowWatcher(Exception):
     """The watcher fell too far behind and must resume the watch or relist."""

@@ -19,6 +19,7 @@ from grpc_status import rpc_status
 from controller.errors.exceptions import (
     OUTCOME_UNKNOWN,
     AccessDenied,
+    CheckpointCorrupt,
     ForwardedStatus,
     JournalClosed,
     JournalOverloaded,
@@ -111,6 +112,8 @@ def error_to_status(error: BaseException) -> status_pb2.Status:
         return _build_status(Code.RESOURCE_EXHAUSTED, "SLOW_WATCHER", str(error), {})
     if isinstance(error, CommitTooLarge):
         return _build_status(Code.INVALID_ARGUMENT, "TOO_LARGE", str(error), {})
+    if isinstance(error, CheckpointCorrupt):
+        return _build_status(Code.INTERNAL, core.CorruptStore.reason, str(error), {})
     if isinstance(error, LogCorrupt):
         return _build_status(Code.INTERNAL, "CORRUPT_LOG", str(error), {})
     if isinstance(error, LogError):

@@ -80,6 +80,15 @@ def close_on_error(connection: sqlite3.Connection) -> Iterator[sqlite3.Connectio
         raise
 
 
+def has_schema(connection: sqlite3.Connection, schema: str) -> bool:
+    """Return whether the file's tables are defined by exactly the statements in `schema`. Raises sqlite3.Error."""
+    rows = connection.execute(
+        "SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*'"
+    )
+    statements = {statement.strip().encode() for statement in schema.split(";")} - {b""}
+    return {sql for (sql,) in rows} == statements
+
+
 def open_read_only(path: Path) -> sqlite3.Connection:
     """Open a SQLite file for reading without writing to its directory. Raises sqlite3.Error."""
     uri, journal = path.absolute().as_uri(), path.with_name(path.name + "-wal")

@@ -7,7 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from controller.eventlog.encoding import ChainVerifier, encode_commit, encode_head
+from controller.eventlog.encoding import (
+    ChainVerifier,
+    add_checksum,
+    encode_commit,
+    encode_head,
+    encode_record,
+)
 from controller.eventlog.errors import LogCorrupt, LogRequestRejected
 from controller.eventlog.etcd.client import (
     Etcd,
@@ -60,10 +66,12 @@ class EtcdImporter:
             delete_range(layout.commits_prefix, layout.commit_key(start.next_offset)),
             delete_range(layout.commit_key(head.next_offset), prefix_end(layout.commits_prefix)),
             delete_range(layout.records, prefix_end(layout.records)),
-            put(layout.token_base, b"%d" % token),
+            put(layout.token_base, add_checksum("token base", b"%d" % token)),
         )
         for name, record in records.items():
-            await self._write(claim, put(layout.records + name.encode(), record))
+            await self._write(
+                claim, put(layout.records + name.encode(), encode_record(name, record))
+            )
         copied_head = start
         while commits := await source.read(copied_head.next_offset, MAX_COMMIT_BYTES):
             for batch in _split_batches(commits):
@@ -117,7 +125,7 @@ class EtcdImporter:
         """Writes a batch of commits, reads it back for verification, and returns the resulting head."""
         layout, chain_hash, writes = self._layout, previous_head.hash, []
         for offset, commit in batch:
-            writes.append(put(layout.commit_key(offset), encode_commit(chain_hash, commit)))
+            writes.append(put(layout.commit_key(offset), encode_commit(offset, chain_hash, commit)))
             chain_hash = hash_after(chain_hash, commit)
         await self._write(claim, *writes)
         first_offset, end_offset = previous_head.next_offset, previous_head.next_offset + len(batch)

@@ -15,10 +15,15 @@ from pathlib import Path
 from controller.eventlog.disk import disk_unwritable_reason
 from controller.eventlog.embedded_etcd import QUOTA_BYTES
 from controller.eventlog.encoding import (
+    add_checksum,
+    damaged_log,
     decode_head,
+    decode_record,
     encode_commit,
     encode_head,
+    encode_record,
     extract_previous_hash,
+    verify_checksum,
 )
 from controller.eventlog.errors import (
     CommitTooLarge,
@@ -133,7 +138,7 @@ class EtcdLog:
             existing_head = await self._etcd.range(key)
             if existing_head.kvs:
                 base = (await self._etcd.range(self._layout.token_base)).kvs
-                self._token_base = int(base[0].value) if base else 0
+                self._token_base = int(verify_checksum("token base", base[0].value)) if base else 0
                 return decode_head(existing_head.kvs[0].value)
             if (await self._etcd.range(self._layout.incoming)).kvs:
                 raise LogUnavailable(
@@ -178,7 +183,7 @@ class EtcdLog:
             )
         new_head = expected.after(commit)
         key = self._layout.commit_key(expected.next_offset)
-        encoded_commit = encode_commit(expected.hash, commit)
+        encoded_commit = encode_commit(expected.next_offset, expected.hash, commit)
         conditions = [
             self._leadership_condition(leadership),
             value_is(self._layout.head, encode_head(expected)),
@@ -269,9 +274,9 @@ class EtcdLog:
         with as_log_errors():
             reply = await self._etcd.range(self._layout.commit_key(offset))
             if reply.kvs:
-                return extract_previous_hash(reply.kvs[0].value)
+                return extract_previous_hash(offset, reply.kvs[0].value)
             await self._reader.require_not_trimmed(offset)
-        raise LogCorrupt(f"commit {offset} is missing")
+        raise damaged_log(f"commit {offset} is missing")
 
     async def start(self) -> Head:
         """Implements StoredLog.start."""
@@ -359,14 +364,20 @@ class EtcdLog:
         """Implements StoredLog.publish_archived_offset."""
         self._check_disk_space()
         with as_log_errors():
-            await self._etcd.put(self._layout.archived_prefix + replica.encode(), b"%d" % offset)
+            await self._etcd.put(
+                self._layout.archived_prefix + replica.encode(),
+                add_checksum("archived offset", b"%d" % offset),
+            )
 
     async def archived_offsets(self) -> dict[str, int]:
         """Implements StoredLog.archived_offsets."""
         prefix = self._layout.archived_prefix
         with as_log_errors():
             reply = await self._etcd.range(prefix, prefix_end(prefix))
-        return {kv.key[len(prefix) :].decode(): int(kv.value) for kv in reply.kvs}
+        return {
+            kv.key[len(prefix) :].decode(): int(verify_checksum("archived offset", kv.value))
+            for kv in reply.kvs
+        }
 
     async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         """Implements Log.put_record."""
@@ -375,7 +386,7 @@ class EtcdLog:
         with as_log_errors():
             reply = await self._etcd.txn(
                 [self._leadership_condition(leadership)],
-                [put(self._layout.records + name.encode(), record)],
+                [put(self._layout.records + name.encode(), encode_record(name, record))],
                 [get(leader_key)],
             )
         if not reply.succeeded:
@@ -385,14 +396,19 @@ class EtcdLog:
         """Implements Log.get_record."""
         with as_log_errors():
             reply = await self._etcd.range(self._layout.records + name.encode())
-        return reply.kvs[0].value if reply.kvs else b""
+        return decode_record(name, reply.kvs[0].value) if reply.kvs else b""
 
     async def records(self) -> dict[str, bytes]:
         """Implements StoredLog.records."""
         prefix = self._layout.records
         with as_log_errors():
             reply = await self._etcd.range(prefix, prefix_end(prefix))
-        return {kv.key[len(prefix) :].decode(): kv.value for kv in reply.kvs}
+        stored = {kv.key[len(prefix) :].decode(errors="replace"): kv.value for kv in reply.kvs}
+        return {name: decode_record(name, value) for name, value in stored.items()}
+
+    async def drop_cache(self) -> None:
+        """Implements StoredLog.drop_cache."""
+        await self._reader.close()
 
     def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow."""

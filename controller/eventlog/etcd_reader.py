@@ -12,8 +12,8 @@ from array import array
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 
-from controller.eventlog.encoding import ChainVerifier, decode_head
-from controller.eventlog.errors import LogRequestRejected, Trimmed
+from controller.eventlog.encoding import ChainVerifier, damaged_log, decode_head
+from controller.eventlog.errors import LogCorrupt, LogRequestRejected, Trimmed
 from controller.eventlog.etcd.client import Etcd, prefix_end
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import (
@@ -104,11 +104,19 @@ class CommitReader:
         self._sizes.record(offset, size_bytes)
 
     async def read_page(self, first_offset: int, max_bytes: int = PAGE_BYTES) -> pb.RangeResponse:
-        """Read about `max_bytes` of stored commits starting at `first_offset`. Raises EtcdError, Trimmed."""
+        """Read about `max_bytes` of stored commits from `first_offset`. Raises EtcdError, LogCorrupt, Trimmed."""
         page = await self._fetch_page(first_offset, max_bytes)
         if not page.kvs or self._layout.parse_offset(page.kvs[0].key) != first_offset:
             await self.require_not_trimmed(first_offset)
+        if not page.kvs:
+            await self._require_end(first_offset, page.header.revision)
         return page
+
+    async def _require_end(self, offset: int, revision: int) -> None:
+        """Raise LogCorrupt if the head was already beyond `offset` at a revision that had no such commit."""
+        for head in (await self._etcd.range(self._layout.head)).kvs:
+            if head.mod_revision <= revision and decode_head(head.value).next_offset > offset:
+                raise damaged_log(f"commit {offset} is missing")
 
     async def require_not_trimmed(self, offset: int) -> None:
         """Raise Trimmed if the commit at `offset` has been trimmed from etcd. Also raises EtcdError."""
@@ -183,7 +191,7 @@ class CommitReader:
             return ()
         try:
             kvs = (await prefetch).kvs
-        except (EtcdError, Trimmed):
+        except (EtcdError, LogCorrupt, Trimmed):
             return ()
         if not kvs:
             return ()

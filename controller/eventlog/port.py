@@ -210,6 +210,9 @@ class StoredLog(Log, Protocol):
     async def publish_archived_offset(self, replica: str, offset: int) -> None:
         """Publish how far `replica` has archived the log. Raises LogUnavailable, LogRequestRejected."""
 
+    async def drop_cache(self) -> None:
+        """Discard cached data, so that the next reads return what is stored now."""
+
     async def records(self) -> dict[str, bytes]:
         """Return all metadata records, by name. Raises LogUnavailable."""
 

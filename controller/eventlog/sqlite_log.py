@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from controller.eventlog import sqlite_file
+from controller.eventlog.acknowledged_head import AcknowledgedHead
 from controller.eventlog.disk import (
     close_on_error,
     disk_unwritable_reason,
@@ -34,6 +35,7 @@ from controller.eventlog.disk import (
 )
 from controller.eventlog.encoding import (
     ChainVerifier,
+    damaged_log,
     decode_head,
     encode_commit,
     encode_head,
@@ -110,6 +112,9 @@ class SqliteLog:
     def __init__(self, path: Path, fresh_identity: str) -> None:
         self._path = path
         self._lock_path = path.with_name(path.name + ".lock")
+        self._acknowledged = AcknowledgedHead(path)
+        #: Whether the log was opened without its last acknowledged commits, and has not been appended to since.
+        self.has_lost_commits = False
         self._fresh_identity = fresh_identity
         self._identity: str | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="sqlite-log")
@@ -203,7 +208,7 @@ class SqliteLog:
 
     async def archived_offsets(self) -> dict[str, int]:
         """Implements StoredLog.archived_offsets."""
-        query = "SELECT replica, log_offset FROM archived"
+        query = "SELECT replica, ifnull(CAST(log_offset AS INTEGER), 0) FROM archived"
         return dict(await self._run(lambda: self._connection.execute(query).fetchall()))
 
     async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
@@ -212,14 +217,15 @@ class SqliteLog:
 
     async def get_record(self, name: str) -> bytes:
         """Implements Log.get_record."""
-        query = "SELECT record FROM records WHERE name = ?"
-        row = await self._run(lambda: self._connection.execute(query, (name,)).fetchone())
-        return row[0] if row else b""
+        return await self._run(lambda: sqlite_file.read_record(self._connection, name)) or b""
 
     async def records(self) -> dict[str, bytes]:
         """Implements StoredLog.records."""
-        query = "SELECT name, record FROM records"
-        return dict(await self._run(lambda: self._connection.execute(query).fetchall()))
+        return await self._run(lambda: sqlite_file.read_records(self._connection))
+
+    async def drop_cache(self) -> None:
+        """Implements StoredLog.drop_cache."""
+        await self._run(lambda: self._connection.execute("PRAGMA shrink_memory").close())
 
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
         """Implements Log.follow."""
@@ -284,6 +290,8 @@ class SqliteLog:
                 if self._is_read_only:
                     raise LogUnavailable(f"{self._path}: the disk is not writable") from error
                 raise as_log_error(self._path, error) from error
+            except UnicodeDecodeError as error:  # SQLite's error message quotes the damaged schema.
+                raise damaged_log(f"{self._path}: the SQLite schema is invalid") from error
             except OSError as error:
                 raise LogUnavailable(f"{self._path}: {error}") from error
 
@@ -309,9 +317,14 @@ class SqliteLog:
             if not is_unwritable_error(error, self._path.parent) or not self._path.exists():
                 raise
             self._connect_read_only(error)
-        return self._read_head()
+        # Read the head last, because another process may be appending.
+        acknowledged_offset = self._acknowledged.load(self.identity)
+        head = self._read_head()
+        self.has_lost_commits = head.next_offset < acknowledged_offset
+        return head
 
     def _disconnect(self) -> None:
+        self._acknowledged.close()
         if self._open_connection is not None:
             self._open_connection.close()
             self._open_connection = None
@@ -332,7 +345,7 @@ class SqliteLog:
         """Open the log read-only on an unwritable disk. Re-raises `write_error` if the log cannot be read."""
         try:
             with close_on_error(open_read_only(self._path)) as connection:
-                self._identity = connection.execute("SELECT identity FROM log").fetchone()[0]
+                self._identity = sqlite_file.verify_file(connection)
         except sqlite3.OperationalError:
             raise write_error from None
         self._open_connection, self._is_read_only = connection, True
@@ -346,15 +359,17 @@ class SqliteLog:
                 old_connection.close()
 
     def _read_head(self) -> Head:
-        return decode_head(self._connection.execute("SELECT head FROM log").fetchone()[0])
+        return decode_head(sqlite_file.read_field(self._connection, "head"))
 
     def _append(self, leadership: Leadership, expected_head: Head, commit: bytes) -> Head:
         """Append a commit, retrying if the outcome is unknown. The head check prevents duplicates."""
         new_head = expected_head.after(commit)
-        encoded_commit = encode_commit(expected_head.hash, commit)
+        encoded_commit = encode_commit(expected_head.next_offset, expected_head.hash, commit)
         for attempt in range(1, COMMIT_ATTEMPTS + 1):
             try:
                 self._propose(leadership, expected_head, new_head, encoded_commit)
+                self._acknowledged.store(self.identity, new_head.next_offset)
+                self.has_lost_commits = False
                 return new_head
             except sqlite3.Error as error:
                 is_rejected = attempt == 1 and is_definitely_not_written(error)
@@ -390,13 +405,14 @@ class SqliteLog:
 
     def _check_leadership(self, leadership: Leadership) -> None:
         """Raise Fenced if the fencing token is stale, and persist a pending election. Requires an open transaction."""
-        (token,) = self._connection.execute("SELECT token FROM log").fetchone()
+        token = sqlite_file.read_token(self._connection)
         if (
             self._pending_election is not None
             and token < leadership.token == self._pending_election[0]
         ):
             self._connection.execute(
-                "UPDATE log SET token = ?, candidate = ?", self._pending_election
+                "UPDATE log SET token = ?, candidate = ?",
+                (sqlite_file.encode_token(leadership.token), self._pending_election[1]),
             )
         elif token != leadership.token:
             raise Fenced(
@@ -412,8 +428,10 @@ class SqliteLog:
     def _read(self, chain: ChainVerifier, max_bytes: int) -> list[CommitAt]:
         commits: list[CommitAt] = []
         remaining_bytes = max_bytes
+        end_offset = self._read_head().next_offset
         rows = self._connection.execute(
-            "SELECT log_offset, stored FROM commits WHERE log_offset >= ? ORDER BY log_offset",
+            "SELECT log_offset, ifnull(CAST(stored AS BLOB), x'') FROM commits"
+            " WHERE log_offset >= ? ORDER BY log_offset",
             (chain.next_offset,),
         )
         with closing(rows):
@@ -426,6 +444,8 @@ class SqliteLog:
                 remaining_bytes -= len(stored_commit)
         if not commits:
             self._require_not_trimmed(chain.next_offset)
+            if chain.next_offset < end_offset:
+                raise damaged_log(f"commit {chain.next_offset} is missing")
         return commits
 
     def _require_not_trimmed(self, offset: int) -> None:
@@ -434,8 +454,8 @@ class SqliteLog:
             raise Trimmed(start)
 
     def _read_start(self) -> Head:
-        head, start = self._connection.execute("SELECT head, start FROM log").fetchone()
-        return decode_head(start) if start else Head(0, EMPTY_HASH, decode_head(head).nonce)
+        start = sqlite_file.read_field(self._connection, "start")
+        return decode_head(start) if start else Head(0, EMPTY_HASH, self._read_head().nonce)
 
     def _trim(self, leadership: Leadership, expected_head: Head, new_start: Head) -> None:
         connection = self._connection
@@ -460,19 +480,19 @@ class SqliteLog:
     def _put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         with transaction(self._connection):
             self._check_leadership(leadership)
-            self._connection.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (name, record))
+            sqlite_file.write_record(self._connection, name, record)
 
     def _hash_before(self, offset: int) -> bytes:
         stored_commit = self._read_stored_commit(offset)
         if stored_commit is not None:
-            return extract_previous_hash(stored_commit)
+            return extract_previous_hash(offset, stored_commit)
         head = self._read_head()
         if offset == head.next_offset:
             return head.hash
         if offset > head.next_offset:
             raise IndexError(f"offset {offset} is beyond the end of the log ({head.next_offset})")
         self._require_not_trimmed(offset)
-        raise LogCorrupt(f"commit {offset} is missing")
+        raise damaged_log(f"commit {offset} is missing")
 
     def _try_exclusive_lock(self, cleanup: ExitStack) -> int | None:
         if (lock := self._try_lock(fcntl.LOCK_EX)) is not None:
@@ -496,7 +516,7 @@ class SqliteLog:
 
     def _elect(self, candidate_id: str) -> int:
         """Allocate the next fencing token. The caller must hold the lock."""
-        (last_token,) = self._connection.execute("SELECT token FROM log").fetchone()
+        last_token = sqlite_file.read_token(self._connection)
         token: int = max(last_token, self._pending_election[0] if self._pending_election else 0) + 1
         self._pending_election = (token, candidate_id)
         with suppress(sqlite3.OperationalError), transaction(self._connection):

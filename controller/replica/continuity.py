@@ -39,6 +39,7 @@ from controller.eventlog.errors import LogLost, LogReplaced
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.local_log import find_local_logs, is_shared
 from controller.eventlog.port import EMPTY_HASH, Head, Log
+from controller.eventlog.sqlite_log import SqliteLog
 from controller.eventlog.witness import (
     Continuity,
     Witness,
@@ -126,6 +127,7 @@ class ContinuityGuard:
         self._witness = get_witness_file(config.controller.data_dir)
         store = log.store if isinstance(log, ArchivedLog) else log
         self._etcd = store if isinstance(store, EtcdLog) else None
+        self._sqlite = store if isinstance(store, SqliteLog) else None
         self._persisted: Witness | None = None
         self._logged_error = ""
         self._mismatch = ""
@@ -137,7 +139,8 @@ class ContinuityGuard:
         head, continuity = await open_log_and_check_continuity(witness, self._log, self._config)
         self.applied_head = Head(0, EMPTY_HASH, head.nonce)
         if witness is not None and continuity is Continuity.SAME:
-            if await self._is_election_rolled_back(witness.fencing_token):
+            has_lost_commits = self._sqlite is not None and self._sqlite.has_lost_commits
+            if has_lost_commits or await self._is_election_rolled_back(witness.fencing_token):
                 return Continuity.REWOUND
             self.fencing_token = witness.fencing_token
         return continuity

@@ -357,6 +357,7 @@ class Replica:
             await run_until_failure(
                 self.continuity.run(),
                 self._watch_for_restores(),
+                self.store.watch(),
                 self.nodes.run(),
                 self.freshness.run(),
                 self._run_elections(),

@@ -155,7 +155,8 @@ def _rows(store: Path, tags: list[tuple[str, str]]) -> Iterator[tuple[Any, ...]]
         meta = dict(held.execute("SELECT name, value FROM meta"))
         decompress = Compression(meta.get("summaries_dictionary", b"")).unpack
         for domain, subject, data in held.execute(
-            "SELECT name, subjects.subject, data FROM summaries JOIN subjects ON subjects.id = summaries.owner"
+            "SELECT name, subjects.subject, data FROM summaries_pointers AS pointers"
+            " JOIN summaries_entries AS entries ON entries.id = entry JOIN subjects ON subjects.id = pointers.owner"
             " JOIN domains ON domains.id = subjects.domain"
         ):
             node, (summary, _) = subject.removeprefix("nodes/"), unpack(domain, decompress(data))

@@ -75,7 +75,7 @@ class ZoneLogWriter:
             self.event_bytes += len(write.raw)
         built = proposal.build(os.urandom(16), "r1", 1)
         self.state.apply(built.commit.offset, built.commit, built.prepared)
-        stored = encode_commit(self.head.hash, built.data)
+        stored = encode_commit(self.head.next_offset, self.head.hash, built.data)
         offset = self.head.next_offset
         self.head = self.head.after(built.data)
         self.events += len(batch)

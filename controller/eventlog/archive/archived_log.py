@@ -269,6 +269,14 @@ class ArchivedLog:
         self.last_storage, self._is_full = usage, usage.used_fraction >= 1
         return usage
 
+    async def prepare_verification(self) -> None:
+        """Drop all caches, and verify the data that reading every commit does not reach. Raises LogCorrupt."""
+        self._content_cache.clear()
+        await self.store.drop_cache()
+        await self.store.records()
+        for segment in self.untrimmed_segments():
+            await self._load_content(segment.first)
+
     # Moving commits into the archive.
 
     @property
@@ -436,7 +444,7 @@ class ArchivedLog:
             raise LogCorrupt(
                 f"commit {offset} is missing from the archive in {self.directory.path} (the store "
                 f"starts at commit {self._start.next_offset}); copy the missing *.segment files from "
-                "another replica's archive or from a backup"
+                "another replica's archive or from a backup, and replace any that differ"
             )
         content = self._content_cache.get(segment.first)
         if content is None or content.segment != segment:

@@ -107,7 +107,10 @@ class ArchiveDirectory:
                 f"{path}: {error}; copy it from another replica's archive or from a backup"
             ) from error
         if content.segment != segment:
-            raise LogCorrupt(f"the content of segment {path} does not match its file name")
+            raise LogCorrupt(
+                f"the content of segment {path} does not match its file name; copy it from "
+                "another replica's archive or from a backup"
+            )
         return data, content
 
     def add(self, data: bytes) -> None:

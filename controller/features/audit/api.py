@@ -11,6 +11,7 @@ import grpc
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
+from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import HashUnknown, LogCorrupt
 from controller.features.audit.following import AuditFollower
 from controller.features.audit.query import AuditQuery
@@ -145,7 +146,7 @@ class AuditService(ServicePart):
     ) -> AsyncIterator[audit_pb2.VerifyAuditResponse]:
         """Verifies the entire log. Streams progress updates, then one verdict per event stream, then a summary.
 
-        Raises `ServiceError` if too many verifications are running.
+        Raises `ServiceError` if too many verifications are running, and `StoreFileCorrupt` if the store is damaged.
         """
         if self._running_verifications >= MAX_VERIFICATIONS:
             raise ServiceError(
@@ -180,6 +181,7 @@ class AuditService(ServicePart):
             state, replica.signer, replica.verifier, is_wanted, gap_finder
         )
         yield _progress_response(verification)
+        await replica.store.scrub()
         async for _ in self._verify_pages(verification):
             yield _progress_response(verification)
         verdicts = verification.verdicts()
@@ -215,6 +217,11 @@ class AuditService(ServicePart):
         unreadable commit.
         """
         log = self._replica.log
+        if isinstance(log, ArchivedLog):
+            try:
+                await log.prepare_verification()
+            except LogCorrupt as error:
+                verification.record_error(str(error))
         max_bytes = VERIFY_READ_BYTES
         while verification.next_offset < verification.end_offset:
             try:

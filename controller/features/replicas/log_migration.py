@@ -156,7 +156,7 @@ def _retire_old_store(data_dir: Path, marker: MovedLog) -> None:
     witness = file.load()
     if witness is None or witness.identity == marker.source_identity:
         file.store(Witness(marker.target_identity, marker.heads[1]))
-    for suffix in ("-wal", "-shm", ""):
+    for suffix in ("-wal", "-shm", "-head", ""):
         with suppress(FileNotFoundError):
             old_path = data_dir / f"{marker.source}{suffix}"
             old_path.rename(data_dir / f"{marker.source}{MOVED_SUFFIX}{suffix}")

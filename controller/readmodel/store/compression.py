@@ -8,6 +8,8 @@ from itertools import islice
 
 import zstandard
 
+from controller.readmodel.store.checksums import put_meta
+
 #: The zstd level. Gives a good ratio at about 10 µs per row; higher levels are not worth their cost.
 COMPRESSION_LEVEL = 3
 
@@ -96,5 +98,5 @@ class ColumnCodec:
             return
         samples = list(islice(values, MAX_SAMPLES))
         if len(samples) >= MIN_SAMPLES and (dictionary := train_dictionary(samples)):
-            connection.execute("INSERT INTO meta VALUES (?, ?)", (self._meta_name, dictionary))
+            put_meta(connection, self._meta_name, dictionary)
             self.load({self._meta_name: dictionary})

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain, islice
 from pathlib import Path
 
+from controller.errors.exceptions import CheckpointCorrupt
 from controller.eventlog.disk import close_on_error, is_unwritable_error, open_read_only
 
 
@@ -30,12 +31,12 @@ class StoreInUse(StoreError):
         )
 
 
-class StoreFileCorrupt(StoreError):
-    """Raised when the store file is corrupt. The process must exit, and rebuilds the file from the log on restart."""
+class StoreFileCorrupt(StoreError, CheckpointCorrupt):
+    """Raised when the store file is corrupt. The replica must restart, which rebuilds the file from the log."""
 
     def __init__(self, path: Path, error: Exception) -> None:
         super().__init__(
-            f"state store {path} is corrupt: {error}; restart the controller to rebuild it from the event log"
+            f"state store {path} is corrupt: {error}; the replica restarts to rebuild it from the event log"
         )
 
 
@@ -163,6 +164,8 @@ class StoreConnections:
                 f"page_size = {PAGE_BYTES}",
                 "journal_mode = WAL",
                 "synchronous = NORMAL",
+                "temp_store = MEMORY",
+                "cell_size_check = ON",
                 f"cache_size = -{CACHE_KIB}",
                 f"journal_size_limit = {JOURNAL_BYTES}",
             ):

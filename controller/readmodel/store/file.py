@@ -8,6 +8,8 @@ lose the latest batches, but never part of a batch. Lost batches are replayed fr
 
 A report changes only a node's actual state and its summary. Both are stored in ring tables, so that a report does not
 rewrite the page that contains the node's row.
+
+Every read verifies checksums (see `checksums`), and raises one of `CORRUPTION_ERRORS` if the file is damaged.
 """
 
 from __future__ import annotations
@@ -15,13 +17,17 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from itertools import chain
+from itertools import chain, compress, repeat
+from operator import xor
 from pathlib import Path
 from typing import Any, NamedTuple
+from zlib import crc32
 
-from controller.eventlog.disk import is_unwritable_error
+from controller.eventlog.disk import has_schema, is_unwritable_error
 from controller.fleet.node_flags import compute_flags
 from controller.fleet.twin.history import Transitions, trim_transitions
+from controller.readmodel.store import checksums
+from controller.readmodel.store.checksums import name_seed, read_meta, subject_seed
 from controller.readmodel.store.compression import ColumnCodec, Compression
 from controller.readmodel.store.connections import StoreConnections
 from controller.readmodel.store.ring_table import RingTable
@@ -39,14 +45,14 @@ from federation.storage.stored_writes import (
 )
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 7
+SCHEMA_VERSION = 8
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
 
 _SCHEMA = """
-CREATE TABLE meta (name TEXT PRIMARY KEY, value BLOB NOT NULL) STRICT, WITHOUT ROWID;
-CREATE TABLE parts (name TEXT PRIMARY KEY, data BLOB NOT NULL) STRICT;
+CREATE TABLE meta (name TEXT PRIMARY KEY, checksum INTEGER NOT NULL, value BLOB NOT NULL) STRICT, WITHOUT ROWID;
+CREATE TABLE parts (name TEXT PRIMARY KEY, checksum INTEGER NOT NULL, data BLOB NOT NULL) STRICT;
 CREATE TABLE domains (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE) STRICT;
 CREATE TABLE subjects (
     id INTEGER PRIMARY KEY,
@@ -54,6 +60,10 @@ CREATE TABLE subjects (
     subject TEXT NOT NULL,
     pinned INTEGER NOT NULL,
     mark INTEGER NOT NULL,
+    key_checksum INTEGER NOT NULL,
+    link_checksum INTEGER NOT NULL,
+    aspects_checksum INTEGER NOT NULL,
+    history_checksum INTEGER NOT NULL,
     link BLOB,
     aspects BLOB NOT NULL,
     history BLOB,
@@ -63,18 +73,38 @@ CREATE TABLE subjects (
 
 #: Multi-row statements. "{rows}" is replaced with the value placeholders.
 _PUT_SUBJECTS = """
-INSERT INTO subjects (domain, subject, pinned, mark, link, aspects) VALUES {rows}
+INSERT INTO subjects (
+    domain, subject, pinned, mark, key_checksum, link_checksum, aspects_checksum, history_checksum, link, aspects
+) VALUES {rows}
 ON CONFLICT (domain, subject) DO UPDATE SET pinned = excluded.pinned, mark = excluded.mark,
-    link = excluded.link, aspects = excluded.aspects
-WHERE (pinned, mark, aspects) != (excluded.pinned, excluded.mark, excluded.aspects)
+    key_checksum = excluded.key_checksum, link_checksum = excluded.link_checksum,
+    aspects_checksum = excluded.aspects_checksum, link = excluded.link, aspects = excluded.aspects
+WHERE (key_checksum, aspects_checksum, aspects) != (excluded.key_checksum, excluded.aspects_checksum, excluded.aspects)
 """
 
 _PUT_HISTORIES = """
-UPDATE subjects SET history = column3 FROM (VALUES {rows}) WHERE domain = column1 AND subject = column2
+UPDATE subjects SET history = column3, history_checksum = column4 FROM (VALUES {rows})
+WHERE domain = column1 AND subject = column2
 """
 
-#: The two columns that together contain all aspects of a subject.
-_ASPECT_COLUMNS = "aspects, (SELECT data FROM reports WHERE owner = id)"
+_PUT_PART = """
+INSERT INTO parts VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET checksum = excluded.checksum, data = excluded.data
+"""
+
+#: Two range scans skip the index pages. Each part is then looked up by name, which proves that a write can find it.
+_STARTUP_PARTS = """
+SELECT name, checksum, data FROM parts
+WHERE name IN (SELECT name FROM parts WHERE name < ? UNION ALL SELECT name FROM parts WHERE name > ?)
+"""
+
+#: Equals the subject's seed, unless the key or the flags are damaged.
+_SEED = "key_checksum - 2 * mark - pinned"
+
+#: Pairs of a value and its checksum. A missing value reads as empty, and the checksum of an empty value is the seed.
+_ASPECTS = "aspects, aspects_checksum"
+_LINK = "ifnull(link, x''), link_checksum"
+_HISTORY = "ifnull(history, x''), history_checksum"
+_RING_VALUE = f"ifnull(data, x''), ifnull(checksum, {_SEED})"
 
 
 class Provenance(NamedTuple):
@@ -113,6 +143,8 @@ class StoreBatch(NamedTuple):
     parts: CheckpointDelta
     #: Summaries that reflect the state after `rows` are written.
     summaries: SummaryProducer
+    #: The number of subjects in the state. The file can have more only if a damaged index has caused a duplicate.
+    subject_count: int
 
 
 class IndexRow(NamedTuple):
@@ -129,6 +161,8 @@ class IndexRow(NamedTuple):
 class _EncodedSubject(NamedTuple):
     domain: str
     subject: str
+    #: The seed of the checksums.
+    seed: int
     is_pinned: bool
     flags: int
     link: bytes | None
@@ -136,16 +170,34 @@ class _EncodedSubject(NamedTuple):
     #: The actual state, which `aspects` then omits. Empty if there is none, or if the subject is pinned.
     report: bytes
 
+    def to_columns(self, packed_aspects: bytes) -> tuple[object, ...]:
+        """Returns the values for `_PUT_SUBJECTS` that follow the key."""
+        _, _, seed, is_pinned, flags, link, _, report = self
+        return (
+            int(is_pinned),
+            flags,
+            seed + 2 * flags + is_pinned,
+            crc32(link, seed) if link else seed,
+            crc32(packed_aspects, seed ^ bool(report)),  # A lost report invalidates this checksum.
+            seed,  # The checksum of an empty history.
+            link,
+            packed_aspects,
+        )
+
 
 def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubject:
     has_conflict = any(len(siblings) > 1 for siblings in aspects.values())
     is_pinned = has_conflict or subject.partition("/")[0] not in EVICTABLE_KINDS
+    seed = subject_seed(domain, subject)
     if is_pinned:
-        return _EncodedSubject(domain, subject, is_pinned, 0, None, pack_aspects(aspects), b"")
+        return _EncodedSubject(
+            domain, subject, seed, is_pinned, 0, None, pack_aspects(aspects), b""
+        )
     link = aspects.get(LINK_STATE)
     return _EncodedSubject(
         domain,
         subject,
+        seed,
         is_pinned,
         compute_flags(domain, aspects),
         link[0].raw if link else None,
@@ -156,21 +208,29 @@ def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubj
 def read_startup_parts(
     connection: sqlite3.Connection, compression: Compression
 ) -> dict[str, bytes]:
-    """Returns the checkpoint parts that a restore needs. Raises `sqlite3.Error` or `ValueError` on corruption."""
-    # Two range scans skip the index pages, whereas NOT LIKE would visit all of them.
-    rows = connection.execute(
-        "SELECT name, data FROM parts WHERE name < ? UNION ALL SELECT name, data FROM parts WHERE name > ?",
-        (INDEX_PAGE_PREFIX, f"{INDEX_PAGE_PREFIX}~"),
-    )
-    return {name: compression.unpack(data) for name, data in rows}
+    """Returns the checkpoint parts that a restore needs."""
+    rows = connection.execute(_STARTUP_PARTS, (INDEX_PAGE_PREFIX, f"{INDEX_PAGE_PREFIX}~"))
+    parts = checksums.verify_named_rows(connection, "parts", rows.fetchall())
+    return {name: compression.unpack(data) for name, data in parts.items()}
 
 
 def read_index_page(connection: sqlite3.Connection, compression: Compression, name: str) -> Columns:
-    """Returns a stream index page. Raises `CorruptStore`, `sqlite3.Error` or `ValueError` on corruption."""
-    row = connection.execute("SELECT data FROM parts WHERE name = ?", (name,)).fetchone()
+    """Returns a stream index page. Raises `CorruptStore` if it is missing or damaged."""
+    row = connection.execute("SELECT data, checksum FROM parts WHERE name = ?", (name,)).fetchone()
     if row is None:
         raise CorruptStore(f"checkpoint part {name} is missing")
-    return unpack_columns(compression.unpack(row[0]))
+    packed = checksums.verify(name, row[0], name_seed(name), row[1])
+    return unpack_columns(compression.unpack(packed))
+
+
+class _SubjectPage(NamedTuple):
+    """Consecutive subjects with verified keys, by column."""
+
+    ids: Sequence[int]
+    domains: Sequence[str]
+    subjects: Sequence[str]
+    seeds: Sequence[int]
+    columns: Sequence[Sequence[Any]]
 
 
 class StoreFile:
@@ -184,6 +244,12 @@ class StoreFile:
         self._summaries = RingTable("summaries", self._connections)
         self._domains: dict[str, int] = {}
         self._decoder = EventDecoder()
+        self._schema = (
+            _SCHEMA + checksums.TOTALS_SCHEMA + self._reports.schema + self._summaries.schema
+        )
+        #: Subjects are never deleted, so their row IDs run from 1 to this number.
+        self._subject_count = 0
+        self._tracked_connection: sqlite3.Connection | None = None
 
     @property
     def _corruption_marker(self) -> Path:
@@ -191,19 +257,21 @@ class StoreFile:
         return self.path.with_name(self.path.name + ".damaged")
 
     def open(self, provenance: Provenance) -> LogPosition | None:
-        """Opens the file, recreating it if it is unreadable or has a different provenance.
+        """Opens the file, recreating it if it has a different format or provenance.
 
         Returns:
             The log position that the file reflects, or None if the file is empty.
 
         Raises:
             StoreInUse: If another process has locked the file.
+            CorruptStore: If the file is damaged. Call `recreate` to continue.
             sqlite3.Error: If the file cannot be created.
         """
         self._connections.lock()
-        position = None
-        with suppress(sqlite3.DatabaseError):
+        try:
             position = self._connect(provenance)
+        except checksums.CORRUPTION_ERRORS as error:
+            raise CorruptStore(str(error)) from error
         if position is None:
             self.recreate(provenance)
         return position
@@ -239,40 +307,46 @@ class StoreFile:
     # Reading.
 
     def load(self, domain: str, subject: str) -> tuple[bytes, int]:
-        """Returns a subject's serialized aspects and its flags.
-
-        Raises `KeyError` if the subject is not stored, and `sqlite3.Error` or `ValueError` if the file is corrupt.
-        """
-        row = self._select_one(f"{_ASPECT_COLUMNS}, mark", domain, subject)
-        if row is None:
-            raise KeyError(f"{subject} not found in domain {domain}")
-        return self._join_aspects(row[0], row[1]), row[2]
+        """Returns a subject's serialized aspects and its flags. Raises `KeyError` if the subject is not stored."""
+        return self._load_rows(domain, [subject])[subject]
 
     def load_all(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
-        """Returns the serialized aspects of the given subjects. Raises `sqlite3.Error` or `ValueError` on
-        corruption.
-        """
-        placeholders = ", ".join("?" * len(subjects))
-        rows = self._connections.reader.execute(
-            f"SELECT subject, {_ASPECT_COLUMNS} FROM subjects WHERE domain = ? AND subject IN ({placeholders})",  # noqa: S608 placeholders only
-            (self._domains.get(domain, -1), *subjects),
-        )
-        return {subject: self._join_aspects(aspects, report) for subject, aspects, report in rows}
+        """Returns the serialized aspects of the given subjects."""
+        return {subject: row[0] for subject, row in self._load_rows(domain, subjects).items()}
 
-    def _join_aspects(self, aspects: bytes, report: bytes | None) -> bytes:
-        data = self._codec.reader.unpack(aspects)
-        return data if report is None else data + self._reports.codec.reader.unpack(report)
+    def _load_rows(self, domain: str, subjects: Sequence[str]) -> dict[str, tuple[bytes, int]]:
+        rows = self._connections.reader.execute(
+            f"SELECT subject, mark, {_SEED}, {_ASPECTS}, data, checksum FROM subjects {self._reports.join}"  # noqa: S608 constants
+            f" WHERE domain = ? AND subject IN ({', '.join('?' * len(subjects))})",
+            (self._domains.get(domain, -1), *subjects),
+        ).fetchall()
+        loaded = {}
+        for subject, flags, stored_seed, aspects, checksum, report, report_checksum in rows:
+            seed = subject_seed(domain, subject)
+            checksums.verify(subject, b"", seed, stored_seed)
+            checksums.verify(subject, aspects, seed ^ bool(report), checksum)
+            data = self._codec.reader.unpack(aspects)
+            if report:
+                checksums.verify(subject, report, seed, report_checksum)
+                data += self._reports.codec.reader.unpack(report)
+            loaded[subject] = data, flags
+        return loaded
 
     def history(self, domain: str, subject: str) -> bytes | None:
-        """Returns a subject's serialized transitions, if any. Raises `sqlite3.Error` or `ValueError` on corruption."""
-        row = self._select_one("history", domain, subject)
-        return self._codec.reader.unpack(row[0]) if row is not None and row[0] is not None else None
+        """Returns a subject's serialized transitions, which may be empty, or None if the subject is not stored."""
+        return self._read_history(self._connections.reader, self._codec.reader, domain, subject)
 
-    def _select_one(self, columns: str, domain: str, subject: str) -> Any:
-        return self._connections.reader.execute(
-            f"SELECT {columns} FROM subjects WHERE domain = ? AND subject = ?",  # noqa: S608 constant column names
+    def _read_history(
+        self, connection: sqlite3.Connection, compression: Compression, domain: str, subject: str
+    ) -> bytes | None:
+        row = connection.execute(
+            f"SELECT {_HISTORY} FROM subjects WHERE domain = ? AND subject = ?",  # noqa: S608 constants
             (self._domains.get(domain, -1), subject),
         ).fetchone()
+        if row is None:
+            return None
+        packed = checksums.verify(subject, row[0], subject_seed(domain, subject), row[1])
+        return packed and compression.unpack(packed)
 
     def parts(self) -> dict[str, bytes]:
         """Returns all parts of the checkpoint, except for stream index pages."""
@@ -284,66 +358,88 @@ class StoreFile:
 
     def index(self, after_id: int, limit: int) -> list[IndexRow]:
         """Returns a page of subjects, in the order in which they were added."""
-        names = {row_id: name for name, row_id in self._domains.items()}
-        rows = self._connections.writer.execute(
-            "SELECT id, domain, subject, mark, CASE WHEN pinned THEN aspects END FROM subjects WHERE id > ?"
-            " ORDER BY id LIMIT ?",
-            (after_id, limit),
-        )
-        return [
-            IndexRow(
-                row_id,
-                names[domain],
-                subject,
-                mark,
-                self._codec.writer.unpack(aspects) if aspects is not None else None,
-            )
-            for row_id, domain, subject, mark, aspects in rows
-        ]
+        columns = f"mark, iif(pinned, aspects, x''), iif(pinned, aspects_checksum, {_SEED})"
+        if (page := self._read_page(columns, after_id, limit)) is None:
+            return []
+        marks, values, value_checksums = page.columns
+        checksums.verify_column("subjects", values, page.seeds, value_checksums)
+        unpack = self._codec.writer.unpack
+        aspects = [unpack(value) if value else None for value in values]
+        return list(map(IndexRow, page.ids, page.domains, page.subjects, marks, aspects))
 
     def links(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
         """Returns a page of (row ID, domain, subject, link event) for evictable subjects."""
-        return self._read_page(
-            "SELECT id, domain, subject, link FROM subjects WHERE id > ? AND NOT pinned"
-            " ORDER BY id LIMIT ?",
-            after_id,
-            limit,
-        )
+        while (page := self._read_page(f"NOT pinned, {_LINK}", after_id, limit)) is not None:
+            is_evictable, values, value_checksums = page.columns
+            checksums.verify_column("links", values, page.seeds, value_checksums)
+            if any(is_evictable):
+                links = [value or None for value in values]
+                rows = zip(page.ids, page.domains, page.subjects, links, strict=True)
+                return list(compress(rows, is_evictable))
+            after_id = page.ids[-1]
+        return []
 
     def summaries(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
-        """Returns a page of (row ID, domain, subject, summary). A missing or corrupt summary is None."""
-        rows = self._read_page(
-            "SELECT id, domain, subject, (SELECT data FROM summaries WHERE owner = id) FROM subjects"
-            " WHERE id > ? ORDER BY id LIMIT ?",
-            after_id,
-            limit,
-        )
-        return [
-            (row_id, domain, subject, self._unpack_summary(data))
-            for row_id, domain, subject, data in rows
-        ]
-
-    def _unpack_summary(self, data: bytes | None) -> bytes | None:
-        try:
-            return None if data is None else self._summaries.codec.writer.unpack(data)
-        except ValueError:
-            return None
+        """Returns a page of (row ID, domain, subject, summary). A missing summary is None."""
+        if (page := self._read_page(_RING_VALUE, after_id, limit, self._summaries.join)) is None:
+            return []
+        values, value_checksums = page.columns
+        checksums.verify_column("summaries", values, page.seeds, value_checksums)
+        unpack = self._summaries.codec.writer.unpack
+        summaries = [unpack(value) if value else None for value in values]
+        return list(zip(page.ids, page.domains, page.subjects, summaries, strict=True))
 
     def _read_page(
-        self, query: str, after_id: int, limit: int
-    ) -> list[tuple[int, str, str, bytes | None]]:
+        self, columns: str, after_id: int, limit: int, join: str = ""
+    ) -> _SubjectPage | None:
+        """Reads columns of the next subjects, or returns None at the end. Raises `CorruptStore` if a row is lost."""
+        expected_ids = tuple(range(after_id + 1, min(after_id + limit, self._subject_count) + 1))
+        if not expected_ids:
+            return None
+        rows = self._connections.writer.execute(
+            f"SELECT subjects.id, domain, subject, {_SEED}, {columns} FROM subjects {join}"  # noqa: S608 constants
+            " WHERE subjects.id > ? ORDER BY subjects.id LIMIT ?",
+            (after_id, limit),
+        )
+        ids, domain_ids, subjects, stored_seeds, *values = zip(*rows, strict=True)
+        if ids != expected_ids:
+            raise CorruptStore("table subjects has missing or duplicate rows")
         names = {number: name for name, number in self._domains.items()}
-        rows = self._connections.writer.execute(query, (after_id, limit))
-        return [(number, names[domain], subject, data) for number, domain, subject, data in rows]
+        domains = list(map(names.__getitem__, domain_ids))
+        seeds = checksums.subject_seeds(domains, subjects)
+        checksums.verify_column("keys", repeat(b""), seeds, stored_seeds)
+        return _SubjectPage(ids, domains, subjects, seeds, values)
+
+    def scrub(self, page_rows: int) -> Iterator[bool]:
+        """Verifies every stored value. Yields True between pages, where the caller may write a batch."""
+        self._connections.writer.execute("PRAGMA shrink_memory")  # Empties SQLite's page cache.
+        read_meta(self._connections.writer)
+        self.parts()
+        checksums.verify_subject_totals(self._connections.writer)
+        after_id, columns = 0, f"{_ASPECTS}, {_RING_VALUE}, {_LINK}, {_HISTORY}"
+        while page := self._read_page(columns, after_id, page_rows, self._reports.join):
+            aspects, aspects_checksums, *others = page.columns
+            seeds = map(xor, page.seeds, map(bool, others[0]))
+            checksums.verify_column("subjects", aspects, seeds, aspects_checksums)
+            for values, value_checksums in zip(others[::2], others[1::2], strict=True):
+                checksums.verify_column("subjects", values, page.seeds, value_checksums)
+            self.summaries(after_id, page_rows)
+            after_id = page.ids[-1]
+            yield True
+        name = INDEX_PAGE_PREFIX
+        while rows := self._connections.writer.execute(
+            "SELECT name, checksum, data FROM parts WHERE name > ? AND name < ? ORDER BY name LIMIT ?",
+            (name, f"{INDEX_PAGE_PREFIX}~", page_rows),
+        ).fetchall():
+            for name, checksum, data in rows:
+                checksums.verify(name, data, name_seed(name), checksum)
+            yield True
 
     def set_summary_format(self, format_id: str) -> None:
         """Deletes all summaries that were stored in another format."""
         connection = self._connections.writer
-        stored_format = connection.execute(
-            "SELECT value FROM meta WHERE name = 'summaries'"
-        ).fetchone()
-        if stored_format != (format_id.encode(),):
-            connection.execute("BEGIN IMMEDIATE")
+        if read_meta(connection).get("summaries") != format_id.encode():
+            self._begin()
             self._summaries.clear()
             self._put_meta(summaries=format_id.encode())
             connection.execute("COMMIT")
@@ -351,16 +447,19 @@ class StoreFile:
     # Writing.
 
     def write(self, batch: StoreBatch) -> dict[tuple[str, str], int]:
-        """Writes a batch atomically and returns the flags of its subjects. Raises `sqlite3.Error` on failure."""
+        """Writes a batch atomically and returns the flags of its subjects. Raises `sqlite3.Error`, `CorruptStore`."""
         self._connections.reopen_for_writing()
         connection = self._connections.writer
         subjects = [_encode_subject(*row) for row in batch.rows]
-        connection.execute("BEGIN IMMEDIATE")
+        self._begin()
         try:
             self._put_subjects(subjects)
+            subject_count = self._count_subjects()
+            if not self._subject_count <= subject_count <= batch.subject_count:
+                raise CorruptStore("table subjects has missing or duplicate rows")
             self._summaries.put(
                 [
-                    (self._get_or_add_domain(domain), subject, data)
+                    (self._get_or_add_domain(domain), subject, subject_seed(domain, subject), data)
                     for domain, subject, data in batch.summaries()
                 ]
             )
@@ -371,10 +470,8 @@ class StoreFile:
             self._connections.write_rows(_PUT_HISTORIES, histories)
             encoded = ((name, encode()) for name, encode in batch.parts.encode.items())
             for name, data in chain(batch.parts.put.items(), encoded):
-                connection.execute(
-                    "INSERT OR REPLACE INTO parts VALUES (?, ?)",
-                    (name, self._codec.writer.pack(data)),
-                )
+                packed = self._codec.writer.pack(data)
+                connection.execute(_PUT_PART, (name, crc32(packed, name_seed(name)), packed))
             for name in batch.parts.dropped:
                 connection.execute("DELETE FROM parts WHERE name = ?", (name,))
             self._put_meta(
@@ -387,7 +484,20 @@ class StoreFile:
                 connection.execute("ROLLBACK")
             self._load_metadata()
             raise
+        self._subject_count = subject_count
         return {(row.domain, row.subject): row.flags for row in subjects}
+
+    def _begin(self) -> None:
+        """Starts a write transaction that maintains the checksum totals."""
+        connection = self._connections.writer
+        if connection is not self._tracked_connection:
+            checksums.track_totals(connection)
+            self._tracked_connection = connection
+        connection.execute("BEGIN IMMEDIATE")
+
+    def _count_subjects(self) -> int:
+        [(count,)] = self._connections.writer.execute("SELECT ifnull(max(id), 0) FROM subjects")
+        return int(count)
 
     def _put_subjects(self, subjects: Sequence[_EncodedSubject]) -> None:
         """Writes the subjects with their reports, and drops their outdated summaries."""
@@ -396,29 +506,20 @@ class StoreFile:
         rows = {(self._get_or_add_domain(row.domain), row.subject): row for row in subjects}
         self._connections.write_rows(
             _PUT_SUBJECTS,
-            (
-                (*key, row.is_pinned, row.flags, row.link, pack(row.aspects))
-                for key, row in rows.items()
-            ),
+            (key + row.to_columns(pack(row.aspects)) for key, row in rows.items()),
         )
         self._reports.drop(key for key, row in rows.items() if not row.report)
-        self._reports.put([(*key, row.report) for key, row in rows.items() if row.report])
+        self._reports.put([(*key, row.seed, row.report) for key, row in rows.items() if row.report])
         self._summaries.drop(rows)
 
     def _merge_history(
         self, domain: str, subject: str, new_writes: Sequence[Write]
     ) -> tuple[Any, ...]:
-        history_key = (self._get_or_add_domain(domain), subject)
-        row = self._connections.writer.execute(
-            "SELECT history FROM subjects WHERE domain = ? AND subject = ?", history_key
-        ).fetchone()
-        writes: list[Write] = []
-        if row is not None and row[0] is not None:
-            writes = unpack_history(self._codec.writer.unpack(row[0]), self._decoder)
-        return (
-            *history_key,
-            self._codec.writer.pack(pack_history(trim_transitions([*writes, *new_writes]))),
-        )
+        stored = self._read_history(self._connections.writer, self._codec.writer, domain, subject)
+        writes = unpack_history(stored, self._decoder) if stored else []
+        packed = self._codec.writer.pack(pack_history(trim_transitions([*writes, *new_writes])))
+        checksum = crc32(packed, subject_seed(domain, subject))
+        return self._get_or_add_domain(domain), subject, packed, checksum
 
     def _get_or_add_domain(self, name: str) -> int:
         domain_id = self._domains.get(name)
@@ -431,40 +532,46 @@ class StoreFile:
         return domain_id
 
     def _put_meta(self, **values: bytes) -> None:
-        self._connections.writer.executemany(
-            "INSERT OR REPLACE INTO meta VALUES (?, ?)", list(values.items())
-        )
+        for name, value in values.items():
+            checksums.put_meta(self._connections.writer, name, value)
 
     # Opening and creating the file.
 
     def _connect(self, provenance: Provenance) -> LogPosition | None:
-        if not self.path.exists() or self._corruption_marker.exists():
+        if not self.path.exists():
             return None
+        if self._corruption_marker.exists():
+            raise CorruptStore("the file was found to be corrupt while it was in use")
         self._connections.open()
         if self._connections.writer.execute("PRAGMA user_version").fetchone() != (SCHEMA_VERSION,):
             return None
+        if not has_schema(self._connections.writer, self._schema):
+            raise CorruptStore("the schema is damaged")
         meta = self._load_metadata()
         if meta.get("grounds") != repr(tuple(provenance)).encode() or "log_hash" not in meta:
             return None
+        checksums.verify_subject_totals(self._connections.writer)
+        self._subject_count = self._count_subjects()
         return LogPosition(int.from_bytes(meta["next_offset"], "big"), meta["log_hash"])
 
     def _create(self, provenance: Provenance, connect: Callable[[], None]) -> None:
         connect()
         with closing(self._connections.writer.cursor()) as cursor:
             cursor.execute("BEGIN IMMEDIATE")
-            for statement in (_SCHEMA + self._reports.schema + self._summaries.schema).split(";"):
+            for statement in self._schema.split(";"):
                 cursor.execute(statement)
             cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-            cursor.execute(
-                "INSERT INTO meta VALUES ('grounds', ?)", (repr(tuple(provenance)).encode(),)
-            )
+            cursor.execute("INSERT INTO totals DEFAULT VALUES")
+            checksums.track_totals(self._connections.writer)
+            self._put_meta(grounds=repr(tuple(provenance)).encode())
             cursor.execute("COMMIT")
+        self._subject_count = 0
         self._load_metadata()
 
     def _load_metadata(self) -> Mapping[str, bytes]:
         """Reloads the metadata, the domains and the dictionaries from the file."""
         connection = self._connections.writer
-        meta = dict(connection.execute("SELECT name, value FROM meta"))
+        meta = read_meta(connection)
         self._domains = dict(connection.execute("SELECT name, id FROM domains"))
         for codec in (self._codec, self._reports.codec, self._summaries.codec):
             codec.load(meta)

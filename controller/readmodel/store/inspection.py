@@ -9,8 +9,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
-from google.protobuf.message import DecodeError
-
+from controller.readmodel.store import checksums
 from controller.readmodel.store.compression import Compression
 from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.file import (
@@ -20,14 +19,14 @@ from controller.readmodel.store.file import (
     read_startup_parts,
 )
 from controller.readmodel.store.store import MERGE_RULES_DIGEST
-from federation.errors import CorruptStore
 from federation.rules.packed_columns import Columns
 from federation.state.state import FederationState
 from federation.storage.checkpoint_restore import restore
 from federation.storage.stored_writes import unpack_aspects
 
 _PINNED_SUBJECTS = """
-SELECT name, subject, aspects FROM subjects JOIN domains ON domain = domains.id WHERE pinned ORDER BY subjects.id
+SELECT name, subject, aspects, aspects_checksum FROM subjects LEFT JOIN domains ON domain = domains.id
+WHERE pinned ORDER BY subjects.id
 """
 
 
@@ -49,7 +48,7 @@ def _open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)) as connection:
             connection.execute("BEGIN")
             yield connection
-    except (sqlite3.Error, CorruptStore, DecodeError, ValueError, KeyError) as error:
+    except checksums.CORRUPTION_ERRORS as error:
         raise StoreError(f"failed to read state store {path}: {error}") from error
 
 
@@ -62,11 +61,13 @@ def _load_index_page(path: Path, compression: Compression, name: str) -> Columns
 def _load_state(
     path: Path, connection: sqlite3.Connection, empty_state: FederationState
 ) -> FederationState:
-    meta, roots = dict(connection.execute("SELECT name, value FROM meta")), empty_state.keys.roots
+    other_version = StoreError("the state store was written by a different Souverix version")
+    if connection.execute("PRAGMA user_version").fetchone() != (SCHEMA_VERSION,):
+        raise other_version
+    meta, roots = checksums.read_meta(connection), empty_state.keys.roots
     provenance = Provenance(*ast.literal_eval(meta["grounds"].decode()))
-    version = connection.execute("PRAGMA user_version").fetchone()[0]
-    if (version, provenance.merge_rules) != (SCHEMA_VERSION, MERGE_RULES_DIGEST):
-        raise StoreError("the state store was written by a different Souverix version")
+    if provenance.merge_rules != MERGE_RULES_DIGEST:
+        raise other_version
     if (provenance.controller, provenance.root_key) != (empty_state.controller, roots.fingerprint):
         raise StoreError(
             f"the state store was written by controller {provenance.controller} with a different "
@@ -86,7 +87,9 @@ def _load_state(
         read_startup_parts(connection, compression),
         partial(_load_index_page, path, compression),
     )
-    for domain, subject, packed in connection.execute(_PINNED_SUBJECTS):
+    checksums.verify_subject_totals(connection)
+    for domain, subject, packed, checksum in connection.execute(_PINNED_SUBJECTS):
+        checksums.verify(subject, packed, checksums.subject_seed(domain, subject), checksum)
         aspects = unpack_aspects(compression.unpack(packed), state.decoder)
         state.table.mutable_aspects(domain, subject).update(aspects)
     return state

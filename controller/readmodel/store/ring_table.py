@@ -11,6 +11,7 @@ again, and the rest are deleted.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from zlib import crc32
 
 from controller.readmodel.store.compression import ColumnCodec
 from controller.readmodel.store.connections import StoreConnections
@@ -23,9 +24,14 @@ ENTRIES_PER_VALUE = 3
 RECLAIMED_PER_APPEND = 4
 
 _SCHEMA = """
-CREATE TABLE {name}_entries (id INTEGER PRIMARY KEY, owner INTEGER NOT NULL, data BLOB NOT NULL) STRICT;
+CREATE TABLE {name}_entries (
+    id INTEGER PRIMARY KEY, owner INTEGER NOT NULL, checksum INTEGER NOT NULL, data BLOB NOT NULL
+) STRICT;
 CREATE TABLE {name}_pointers (owner INTEGER PRIMARY KEY, entry INTEGER NOT NULL) STRICT;
-CREATE VIEW {name} AS SELECT {name}_pointers.owner, data FROM {name}_pointers JOIN {name}_entries ON id = entry;
+"""
+
+_JOIN = """
+LEFT JOIN {name}_pointers ON {name}_pointers.owner = subjects.id LEFT JOIN {name}_entries ON {name}_entries.id = entry
 """
 
 _MEASURE = """
@@ -34,13 +40,14 @@ SELECT (SELECT ifnull(min(id), 0) FROM {name}_entries), (SELECT ifnull(max(id), 
 """
 
 _COPY_CURRENT = """
-INSERT INTO {name}_entries (owner, data)
-SELECT owner, data FROM {name}_entries CROSS JOIN {name}_pointers USING (owner) WHERE id < ? AND entry = id
+INSERT INTO {name}_entries (owner, checksum, data)
+SELECT owner, checksum, data FROM {name}_entries CROSS JOIN {name}_pointers USING (owner) WHERE id < ? AND entry = id
 """
 
 _APPEND = """
-INSERT INTO {name}_entries (owner, data)
-SELECT id, column3 FROM (VALUES {{rows}}) JOIN subjects ON domain = column1 AND subject = column2 WHERE NOT pinned
+INSERT INTO {name}_entries (owner, checksum, data)
+SELECT id, column3, column4 FROM (VALUES {{rows}})
+JOIN subjects ON domain = column1 AND subject = column2 WHERE NOT pinned
 """
 
 _UPDATE_POINTERS = """
@@ -57,21 +64,22 @@ DELETE FROM {name}_pointers WHERE owner IN
 class RingTable:
     """Holds at most one value for each unpinned row of `subjects`. Call its methods within a transaction.
 
-    Read the current values from the view `name`, whose column `owner` is the subject's row ID, and decompress `data`
-    with `codec`.
+    To read the current values, add `join` to a query of `subjects`, verify `checksum`, and decompress `data` with
+    `codec`.
     """
 
     def __init__(self, name: str, connections: StoreConnections) -> None:
         self.schema = _SCHEMA.format(name=name)
+        self.join = _JOIN.format(name=name)
         self.codec = ColumnCodec(f"{name}_dictionary")
         self._name = name
         self._connections = connections
 
-    def put(self, values: Sequence[tuple[int, str, bytes]]) -> None:
-        """Stores (domain row ID, subject, value) tuples. Unknown and pinned subjects are ignored."""
+    def put(self, values: Sequence[tuple[int, str, int, bytes]]) -> None:
+        """Stores (domain row ID, subject, checksum seed, value) tuples. Unknown and pinned subjects are ignored."""
         if not values:
             return
-        self.codec.train(self._connections.writer, (data for _, _, data in values))
+        self.codec.train(self._connections.writer, (data for _, _, _, data in values))
         [(first_id, last_id, value_count)] = self._execute(_MEASURE)
         excess = last_id - first_id + len(values) - ENTRIES_PER_VALUE * value_count
         if excess > 0:
@@ -80,7 +88,11 @@ class RingTable:
             end_id = min(first_id + min(excess, RECLAIMED_PER_APPEND * len(values)), last_id)
             self._execute(_COPY_CURRENT, end_id)
             self._execute("DELETE FROM {name}_entries WHERE id < ?", end_id)
-        rows = ((domain, subject, self.codec.writer.pack(data)) for domain, subject, data in values)
+        pack = self.codec.writer.pack
+        rows = (
+            (domain, subject, crc32(packed := pack(data), seed), packed)
+            for domain, subject, seed, data in values
+        )
         self._connections.write_rows(_APPEND.format(name=self._name), rows)
         self._execute(_UPDATE_POINTERS, last_id)
 

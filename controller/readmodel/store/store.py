@@ -1,6 +1,6 @@
 """Persists the replicated state behind the event log, and evicts inactive subjects and old index pages from memory.
 
-The event log is the source of truth. A store file that does not match the log is discarded.
+The event log is the source of truth. A store file that fails its checksums or does not match the log is discarded.
 
 Between two commits, the event loop collects a batch by copying references. A worker thread then writes the batch. A
 subject is only evicted once it is fully persisted, and never while a commit is being applied.
@@ -20,10 +20,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from google.protobuf.message import DecodeError
-
 from controller.eventlog.errors import HashUnknown
 from controller.fleet.twin.history import Histories
+from controller.readmodel.store.checksums import CORRUPTION_ERRORS
 from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.file import (
     EVICTABLE_KINDS,
@@ -140,6 +139,7 @@ class Store:
         self._folds: dict[str, Fold] = {}
         self._fold_parts: dict[str, bytes] = {}
         self._failure: StoreFileCorrupt | None = None
+        self._failed = asyncio.Event()
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="store")
         self._wake_event = asyncio.Event()
         self._write_finished = asyncio.Event()
@@ -183,8 +183,11 @@ class Store:
         provenance = Provenance(
             nonce, self._state.controller, roots.fingerprint, MERGE_RULES_DIGEST
         )
-        position = await self._run_in_thread(lambda: self._file.open(provenance))
-        rebuild_reason = "" if position is not None else "no compatible state store found"
+        try:
+            position = await self._run_in_thread(lambda: self._file.open(provenance))
+            rebuild_reason = "" if position is not None else "no compatible state store found"
+        except CorruptStore as error:
+            position, rebuild_reason = None, self._report_corruption(error)
         if position is not None and not await _is_in_log(position, hash_before):
             rebuild_reason = "state store does not match the event log"
         if rebuild:
@@ -192,14 +195,14 @@ class Store:
         if not rebuild_reason:
             try:
                 await self._restore()
-            except (CorruptStore, DecodeError, sqlite3.Error, ValueError) as error:
-                rebuild_reason = f"failed to read the state store: {error}"
+            except CORRUPTION_ERRORS as error:
+                rebuild_reason = self._report_corruption(error)
         if rebuild_reason:
             await self._run_in_thread(lambda: self._file.recreate(provenance))
             position = None
         if self._summaries is not None:
             form = self._summaries.format_id
-            await self._run_in_thread(lambda: self._file.set_summary_format(form))
+            await self._run_checked(lambda: self._file.set_summary_format(form))
         self._state.table.attach(self)
         self._histories.attach(self.transitions)
         if position is not None:
@@ -208,7 +211,7 @@ class Store:
             "opened the state store",
             extra={
                 "commits": self._written_offset,
-                "subjects": sum(map(len, self._state.table.subjects.values())),
+                "subjects": self._count_subjects(),
                 "rebuild_reason": rebuild_reason,
                 "seconds": round(time.monotonic() - start_s, 3),
             },
@@ -227,6 +230,11 @@ class Store:
             await self._run_in_thread(self._file.close)
             self._thread.shutdown(wait=False)
 
+    async def watch(self) -> None:
+        """Raises `StoreFileCorrupt` as soon as any read or write finds damage, even if its caller handles the error."""
+        await self._failed.wait()
+        self.raise_if_corrupt()
+
     async def wait_for_writer(self) -> None:
         """Waits while too many changes are unwritten, so that a fast log replay cannot exhaust memory.
 
@@ -243,7 +251,7 @@ class Store:
             self._write_finished.clear()
             self._wake_event.set()
             await self._write_finished.wait()
-            self._raise_failure()
+            self.raise_if_corrupt()
 
     def record_commit(self, applied: AppliedCommit, log_hash: bytes) -> None:
         """Queues an applied commit for persistence. `log_hash` is the log hash after that commit.
@@ -251,7 +259,7 @@ class Store:
         Raises:
             StoreFileCorrupt: If the store was found to be corrupt.
         """
-        self._raise_failure()
+        self.raise_if_corrupt()
         self._recorder.record_commit(applied)
         changed_subjects = self._changed_subjects
         for key in applied.keys:
@@ -278,28 +286,35 @@ class Store:
         try:
             packed = self._file.load_all(domain, subjects)
             return {name: unpack_aspects(packed[name], self._state.decoder) for name in subjects}
-        except (sqlite3.Error, ValueError, KeyError, CorruptStore) as error:
+        except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
 
     def transitions(self, domain: str, subject: str) -> list[Write]:
         """Returns a subject's stored transitions, in order. Raises `StoreFileCorrupt` if they cannot be read."""
         try:
             packed = self._file.history(domain, subject)
-            return unpack_history(packed, self._state.decoder) if packed is not None else []
-        except (sqlite3.Error, ValueError, CorruptStore) as error:
+            writes = unpack_history(packed, self._state.decoder) if packed else []
+        except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
+        if packed is None and self._is_stored_node(domain, subject):
+            raise self._mark_corrupt(CorruptStore(f"{subject} is missing"))
+        return writes
+
+    def _is_stored_node(self, domain: str, subject: str) -> bool:
+        is_evicted = self._state.table.mark(domain, subject) is not None
+        return is_evicted or (domain, subject) in self._clean_subjects
 
     def _read(self, domain: str, subject: str) -> tuple[Aspects, int]:
         try:
             packed, flags = self._file.load(domain, subject)
             return unpack_aspects(packed, self._state.decoder), flags
-        except (sqlite3.Error, ValueError, KeyError, CorruptStore) as error:
+        except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
 
     def _read_index_page(self, name: str) -> Columns:
         try:
             return self._file.load_index_page(name)
-        except (sqlite3.Error, ValueError, CorruptStore) as error:
+        except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
 
     # Full scans.
@@ -314,12 +329,18 @@ class Store:
         async for page in self._pages(self._file.links):
             yield page
 
+    async def scrub(self) -> None:
+        """Verifies the whole file, including values that are rarely read. Raises `StoreFileCorrupt`."""
+        steps = self._file.scrub(PAGE_ROWS)
+        while await self._run_checked(lambda: next(steps, False)):
+            pass
+
     async def _pages(
         self, read_page: Callable[[int, int], list[tuple[int, str, str, bytes | None]]]
     ) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
         after = 0
         while True:
-            rows = await self._run_in_thread(
+            rows = await self._run_checked(
                 lambda after=after: read_page(after, PAGE_ROWS)  # type: ignore[misc]
             )
             if not rows:
@@ -373,7 +394,17 @@ class Store:
                 self._fold_parts[name] = parts.put[f"{FOLD}/{name}"] = data
         source = self._summaries
         summaries = source.take_unsaved(BATCH_SUMMARIES) if source is not None else lambda: iter(())
-        return StoreBatch(self._position, rows, self._histories.take_unsaved(), parts, summaries)
+        return StoreBatch(
+            self._position,
+            rows,
+            self._histories.take_unsaved(),
+            parts,
+            summaries,
+            self._count_subjects(),
+        )
+
+    def _count_subjects(self) -> int:
+        return sum(map(len, self._state.table.subjects.values()))
 
     async def _write(self, batch: StoreBatch) -> bool:
         """Writes a batch, retrying after disk errors. Returns False on corruption, or on failure during shutdown."""
@@ -391,7 +422,7 @@ class Store:
                 self._is_disk_failing = True
                 self._write_finished.set()
                 await asyncio.sleep(RETRY_S)
-            except (sqlite3.Error, ValueError, CorruptStore) as error:
+            except CORRUPTION_ERRORS as error:
                 self._fail_writer(error)
                 return False
         self._is_disk_failing = False
@@ -447,21 +478,39 @@ class Store:
 
     # Failures.
 
+    def _report_corruption(self, error: Exception) -> str:
+        """Logs the damage, and returns the reason for the rebuild."""
+        _log.error(
+            "state store is corrupt; rebuilding it from the event log",
+            extra={"path": str(self._file.path), "error": str(error)},
+        )
+        return f"failed to read the state store: {error}"
+
     def _mark_corrupt(self, error: Exception) -> StoreFileCorrupt:
         """Marks the file as corrupt, so that it is rebuilt at the next startup, and returns the error to raise."""
         if self._failure is None:
             self._failure = StoreFileCorrupt(self._file.path, error)
+            self._report_corruption(error)
             self._file.mark_corrupt()
+            self._failed.set()
         return self._failure
 
     def _fail_writer(self, error: Exception) -> None:
-        """Records a fatal writer error. The next commit or waiting replay raises it, which stops the replica."""
+        """Records a fatal writer error, and wakes a waiting replay."""
         self._mark_corrupt(error)
         self._write_finished.set()
 
-    def _raise_failure(self) -> None:
+    def raise_if_corrupt(self) -> None:
+        """Raises `StoreFileCorrupt` if a read or write has found damage."""
         if self._failure is not None:
             raise self._failure
+
+    async def _run_checked(self, work: Callable[[], T]) -> T:
+        """Like `_run_in_thread`, but raises `StoreFileCorrupt` if the file is damaged."""
+        try:
+            return await self._run_in_thread(work)
+        except CORRUPTION_ERRORS as error:
+            raise self._mark_corrupt(error) from error
 
     async def _run_in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)

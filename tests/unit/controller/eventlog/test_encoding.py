@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.eventlog.encoding import (
+    CHECKSUM_BYTES,
     ChainVerifier,
     decode_head,
     encode_commit,
@@ -39,7 +40,7 @@ def test_unreadable_head_is_rejected(stored: bytes) -> None:
 
 def test_head_of_a_prerelease_log_is_rejected() -> None:
     with pytest.raises(LogRequestRejected, match=r"pre-release build.*a different log\.prefix"):
-        decode_head(b"\x01" + encode_head(Head(0, EMPTY_HASH, NONCE))[1:])
+        decode_head(b"\x01" + encode_head(Head(0, EMPTY_HASH, NONCE))[1:-CHECKSUM_BYTES])
 
 
 @given(st.lists(st.binary(max_size=50), max_size=8), st.integers(0, 8))
@@ -47,9 +48,9 @@ def test_chain_can_be_verified_from_any_offset(commits: list[bytes], first: int)
     head = Head(0, EMPTY_HASH, NONCE)
     stored = []
     for commit in commits:
-        stored.append(encode_commit(head.hash, commit))
+        stored.append(encode_commit(head.next_offset, head.hash, commit))
         head = head.after(commit)
-        assert hashlib.sha256(stored[-1]).digest() == head.hash
+        assert hashlib.sha256(stored[-1][:-CHECKSUM_BYTES]).digest() == head.hash
     chain = ChainVerifier(first)
     taken = [chain.verify_next(offset, stored[offset]) for offset in range(first, len(commits))]
     assert taken == list(enumerate(commits))[first:]
@@ -57,21 +58,28 @@ def test_chain_can_be_verified_from_any_offset(commits: list[bytes], first: int)
 
 def test_commit_from_a_different_history_is_rejected() -> None:
     chain = ChainVerifier(0)
-    chain.verify_next(0, encode_commit(EMPTY_HASH, b"one"))
+    chain.verify_next(0, encode_commit(0, EMPTY_HASH, b"one"))
     with pytest.raises(LogCorrupt, match="hash chain mismatch at commit 1"):
-        chain.verify_next(1, encode_commit(EMPTY_HASH, b"two"))
+        chain.verify_next(1, encode_commit(1, EMPTY_HASH, b"two"))
+
+
+def test_damage_is_detected_without_reading_the_next_commit() -> None:
+    stored = encode_commit(3, EMPTY_HASH, b"one")
+    for offset, value in ((3, stored.replace(b"one", b"onE")), (4, stored)):
+        with pytest.raises(LogCorrupt, match=f"checksum mismatch in commit {offset}.*backup"):
+            ChainVerifier(offset).verify_next(offset, value)
 
 
 def test_gap_is_rejected() -> None:
     with pytest.raises(LogCorrupt, match="commit 3 is missing: the next stored commit is 4"):
-        ChainVerifier(3).verify_next(4, encode_commit(EMPTY_HASH, b"one"))
+        ChainVerifier(3).verify_next(4, encode_commit(4, EMPTY_HASH, b"one"))
 
 
 def test_truncated_commit_is_rejected() -> None:
-    with pytest.raises(LogCorrupt, match="commit 0 is truncated"):
+    with pytest.raises(LogCorrupt, match="checksum mismatch in commit 0"):
         ChainVerifier(0).verify_next(0, b"short")
 
 
 def test_commit_stores_the_previous_hash() -> None:
     before = hashlib.sha256(b"past").digest()
-    assert extract_previous_hash(encode_commit(before, b"one")) == before
+    assert extract_previous_hash(7, encode_commit(7, before, b"one")) == before

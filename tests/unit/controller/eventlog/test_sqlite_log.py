@@ -180,3 +180,29 @@ async def test_closing_during_open_leaks_no_connection(tmp_path: Path) -> None:
     await opening
     # The last connection deletes the journal.
     assert not (tmp_path / "log.db-wal").exists()
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "DELETE FROM commits",
+        "DELETE FROM records",
+        "DELETE FROM log",
+        "UPDATE records SET name = 'other'",
+        "UPDATE log SET token = CAST('0' || substr(token, 2) AS BLOB)",
+    ],
+)
+async def test_lost_rows_and_damaged_metadata_are_reported(
+    log: SqliteLog, tmp_path: Path, statement: str
+) -> None:
+    lease = await log.campaign("a", 5)
+    await log.append(lease.leadership, await log.head(), b"one")
+    await log.put_record(lease.leadership, "cursor", b"1")
+    with sqlite3.connect(tmp_path / "log.db") as connection:
+        connection.execute(statement)
+    connection.close()
+
+    again = SqliteLog(tmp_path / "log.db", "uuid-2")
+    with pytest.raises(LogCorrupt, match="restore it from a backup"):
+        await again.open(NONCE)
+    await again.close()

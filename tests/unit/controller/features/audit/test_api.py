@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from controller.errors.exceptions import ServiceError
-from controller.eventlog.encoding import decode_head, encode_commit, encode_head
+from controller.eventlog.encoding import CHECKSUM_BYTES, decode_head, encode_commit, encode_head
 from controller.eventlog.port import hash_after
 from controller.fleet.audit.entries import write_audit
 from federation.errors import InvalidWrite
@@ -81,12 +81,12 @@ def faults(steps: list[audit_pb2.VerifyAuditResponse]) -> dict[str, str]:
 
 
 def edit_commit(at: Controller, offset: int, change: Any) -> None:
-    """Changes a stored commit behind the controller's back."""
+    """Changes a stored commit behind the controller's back, and updates its checksum as an attacker would."""
     with closing(sqlite3.connect(at.log_path)) as connection, connection:
         [stored] = connection.execute(
             "SELECT stored FROM commits WHERE log_offset = ?", (offset,)
         ).fetchone()
-        edited = change(stored)
+        edited = encode_commit(offset, stored[:32], change(stored[32:-CHECKSUM_BYTES]))
         assert edited != stored
         connection.execute("UPDATE commits SET stored = ? WHERE log_offset = ?", (edited, offset))
 
@@ -313,7 +313,7 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(
         [stored] = connection.execute(
             "SELECT stored FROM commits WHERE log_offset = ?", (offset,)
         ).fetchone()
-        commit = event_pb2.Commit.FromString(stored[32:])
+        commit = event_pb2.Commit.FromString(stored[32:-CHECKSUM_BYTES])
         run = commit.runs[-1]
         event = event_pb2.Event.FromString(run.events[0])
         event.audit.message = "bob did it"
@@ -326,7 +326,7 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(
         head = type(head)(head.next_offset, hash_after(stored[:32], forged), head.nonce)
         connection.execute(
             "UPDATE commits SET stored = ? WHERE log_offset = ?",
-            (encode_commit(stored[:32], forged), offset),
+            (encode_commit(offset, stored[:32], forged), offset),
         )
         connection.execute("UPDATE log SET head = ?", (encode_head(head),))
     found = faults(await verified(top))

@@ -208,6 +208,7 @@ async def test_controller_that_lost_its_seed_gets_upstream_keys_again(
     (region.directory / "keys/shared.json").unlink()
     with closing(sqlite3.connect(region.log_path)) as log, log:
         log.execute("DELETE FROM records")
+        log.execute("UPDATE log SET records_total = 0")
     await region.start()
     await until(lambda: published_key("a").require(root.state).name != lost.name, "a new key")
     await until(lambda: has(region, above), "the root's key")

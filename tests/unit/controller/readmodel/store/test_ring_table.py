@@ -51,7 +51,7 @@ def write(file: StoreFile, versions: Mapping[str, int], summaries: Mapping[str, 
     rows = [(ROOT, node, node_versions()[version]) for node, version in versions.items()]
     summary_rows = [(ROOT, node, data) for node, data in summaries.items()]
     parts = CheckpointDelta({}, {}, [])
-    file.write(StoreBatch(LogPosition(1, b""), rows, {}, parts, lambda: iter(summary_rows)))
+    file.write(StoreBatch(LogPosition(1, b""), rows, {}, parts, lambda: iter(summary_rows), 4_000))
 
 
 def events(aspects: Aspects) -> set[object]:

@@ -1,0 +1,77 @@
+"""A controller repairs a damaged checkpoint by itself, and reports a damaged log."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from contextlib import closing
+
+import grpc
+import pytest
+
+from controller.readmodel.store.connections import StoreFileCorrupt
+from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.replication import (
+    assert_log_verifies,
+    create_nodes,
+    create_policy,
+    policies,
+    rejected,
+)
+
+
+def damage_stored_nodes(controller: Controller) -> None:
+    with closing(sqlite3.connect(controller.data_dir / "store.sqlite")) as store, store:
+        store.execute("UPDATE subjects SET aspects = x'00' WHERE NOT pinned")
+
+
+def test_flipped_bit_in_the_checkpoint_is_repaired_at_startup(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    create_policy(fleet.root, "global/sip", "release-AAAA")
+    fleet.advance(seconds=10)
+    zone.stop()
+    checkpoint = zone.data_dir / "store.sqlite"
+    checkpoint.write_bytes(checkpoint.read_bytes().replace(b"release-AAAA", b"release-AAAC"))
+    fleet.partition(zone)
+
+    zone.start()
+
+    assert policies(zone, "global") == {"sip": "release-AAAA"}
+    assert "state store is corrupt" in zone.log
+    assert_log_verifies(zone)
+
+
+def test_running_controller_repairs_its_checkpoint_but_does_not_loop(fleet: Fleet) -> None:
+    root = fleet.root
+    create_nodes(root, "n", 1)
+    fleet.advance(seconds=6)
+
+    damage_stored_nodes(root)
+    with rejected(grpc.StatusCode.INTERNAL, "CORRUPT_STORE"):
+        assert_log_verifies(root)
+    fleet.advance(seconds=10)
+    assert root.node("n-0").id == "n-0"
+    assert_log_verifies(root)
+
+    damage_stored_nodes(root)
+    with rejected(grpc.StatusCode.INTERNAL, "CORRUPT_STORE"):
+        assert_log_verifies(root)
+    with pytest.raises(StoreFileCorrupt):
+        fleet.advance(seconds=10)
+
+
+def test_commit_lost_from_the_wal_is_reported_before_the_witness_has_seen_it(fleet: Fleet) -> None:
+    root = fleet.root
+    wal = root.data_dir / "log.sqlite-wal"
+    intact_bytes = wal.stat().st_size
+    create_policy(root, "global/sip")
+    crashed = shutil.copytree(root.data_dir, root.directory / "crashed")
+    root.stop()
+    shutil.rmtree(root.data_dir)
+    crashed.rename(root.data_dir)
+    wal.write_bytes(wal.read_bytes()[:intact_bytes])
+
+    root.start()
+    fleet.advance(seconds=3)
+
+    assert root.attention("LOG_ROLLED_BACK")

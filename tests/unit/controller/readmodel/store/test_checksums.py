@@ -1,0 +1,90 @@
+"""Tests damage to the store that leaves every value readable."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from controller.readmodel.store.connections import PAGE_BYTES, StoreFileCorrupt
+from federation.events.aspects import ACTUAL_STATE, POLICY
+from souverix.v1 import node_pb2, policy_pb2
+from tests.components import running_app
+from tests.federation_fixture import ROOT
+from tests.federation_store import contents
+from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
+
+
+async def store_version(path: Path, log: Log, version: str) -> None:
+    log.add_nodes(2)
+    log.write("policies/p", POLICY, policy_pb2.PolicySpec(version=version))
+    for node in ("nodes/n0", "nodes/n1"):
+        log.write(node, ACTUAL_STATE, node_pb2.ActualState(components=running_app(version)))
+    await stored(path, log)
+
+
+def execute(path: Path, statement: str) -> None:
+    with closing(sqlite3.connect(path)) as connection, connection:
+        assert connection.execute(statement).rowcount
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "DELETE FROM subjects WHERE subject = 'policies/p'",
+        "DELETE FROM parts WHERE name = 'authority'",
+        "UPDATE subjects SET subject = 'nodes/n7' WHERE subject = 'nodes/n1'",
+        "UPDATE subjects SET mark = mark + 1 WHERE subject = 'nodes/n1'",
+        "UPDATE domains SET name = 'other'",
+        "UPDATE reports_pointers SET entry = entry - 1",
+    ],
+)
+async def test_lost_rows_and_damaged_keys_are_found_at_startup(
+    path: Path, log: Log, statement: str
+) -> None:
+    await store_version(path, log, "1")
+    execute(path, statement)
+
+    replica = Opened(path, log)
+    assert await replica.open() == 0
+    await replica.store.close()
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "DELETE FROM reports_pointers",
+        "UPDATE reports_pointers SET entry = 1",
+        "UPDATE subjects SET mark = mark + 1",
+    ],
+)
+async def test_later_damage_is_found_when_a_node_is_loaded(
+    path: Path, log: Log, statement: str
+) -> None:
+    await store_version(path, log, "1")
+    replica = Opened(path, log)
+    await replica.open()
+    execute(path, statement)
+
+    with pytest.raises(StoreFileCorrupt):
+        replica.store.load(ROOT, "nodes/n1")
+    await replica.store.close()
+
+
+async def test_no_lost_page_write_changes_the_state(path: Path, log: Log) -> None:
+    await store_version(path, log, "1")
+    old = await asyncio.to_thread(path.read_bytes)
+    await store_version(path, log, "2")
+    new = await asyncio.to_thread(path.read_bytes)
+
+    for start in range(0, len(old), PAGE_BYTES):
+        end, copy = start + PAGE_BYTES, path.with_stem(str(start))
+        copy.write_bytes(new[:start] + old[start:end] + new[end:])
+        replica = Opened(copy, log)
+        await replica.open()
+        with suppress(StoreFileCorrupt):
+            assert contents(replica.state) == contents(log.controller.state)
+        await replica.store.close()
